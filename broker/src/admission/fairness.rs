@@ -74,7 +74,13 @@ impl FairAdmission {
             return None;
         }
         let bytes = bytes.min(self.0.bytes);
-        let admitted = self.0.budget.acquire_many(u32::try_from(bytes).ok()?);
+        let permits = u32::try_from(bytes).ok()?;
+        // This overtakes nobody: while a publish waits, it gets all permits that are returned.
+        if let Ok(permit) = self.0.budget.try_acquire_many(permits) {
+            permit.forget();
+            return Some(self.enter(bytes));
+        }
+        let admitted = self.0.budget.acquire_many(permits);
         tokio::pin!(admitted);
         for _ in 0..WAIT_STEPS {
             match tokio::time::timeout(WAIT_STEP, &mut admitted).await {

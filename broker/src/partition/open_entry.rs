@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use busbar_machine::{
-    partition::{Admission, EnvelopeLengths, Payload, Sequencer, Slot},
+    partition::{Admission, EnvelopeLengths, Payload, Sequencer, Slot, SlotMap},
     transaction::{Marker, Outcome},
 };
 use busbar_proto::{
@@ -179,14 +179,16 @@ impl OpenEntry {
     /// connection and the journal.
     pub(super) fn seal(
         self,
-        sequencers: &mut BTreeMap<Slot, Sequencer>,
+        sequencers: &mut SlotMap<Slot, Sequencer>,
         set_size: u32,
         mark: u64,
         now_ms: i64,
     ) -> Option<(Proposal, Vec<ProposedSection>)> {
-        let (mut heads, mut bodies, mut proposed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut heads = Vec::with_capacity(self.sections.len());
+        let mut bodies = Vec::with_capacity(self.sections.len());
+        let mut proposed = Vec::with_capacity(self.sections.len());
         for (slot, OpenSection { body, waiters }) in self.sections {
-            let sequencer = sequencers.get_mut(&slot).expect("a section's batches come from its sequencer");
+            let sequencer = sequencers.get_mut(slot).expect("a section's batches come from its sequencer");
             heads.push((slot, sequencer.seal(now_ms).expect("a section has a batch")));
             bodies.push((body, sequencer.leader_epoch()));
             proposed.push(ProposedSection { slot, next_offset: sequencer.next_offset(), waiters });

@@ -11,13 +11,9 @@
 //! * No publish waits for a stalled partition, such as one that has lost its quorum. It would hold node budget that the
 //!   other partitions need.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use busbar_machine::partition::{Applied as PartitionApplied, Sequencer, SetMachine, Slot};
+use busbar_machine::partition::{Applied as PartitionApplied, Sequencer, SetMachine, Slot, SlotMap};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, Reason, Refusal, Term, batch::BatchHeader, limits};
 use tokio::time::Sleep;
@@ -40,8 +36,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This many small publishes in the queue suggest that their stream has more.
 const BURST_PUBLISHES: usize = 8;
-const BURST_BATCH_BYTES_MAX: usize = 8 << 10;
-const BURST_YIELDS_MAX: usize = 4;
+const BURST_BATCH_BYTES_MAX: usize = 16 << 10;
+const BURST_YIELDS_MAX: usize = 8;
 
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +93,7 @@ struct Speculation {
     /// The group's mark after the entries in flight.
     mark: u64,
     /// The partitions that have had a publish. The others have nothing in flight.
-    sequencers: BTreeMap<Slot, Sequencer>,
+    sequencers: SlotMap<Slot, Sequencer>,
 }
 
 /// The sequencer's state.
@@ -194,8 +190,8 @@ impl SequencerTask {
                 changed = applied.changed(), if matches!(role, Role::Preparing) => if changed.is_err() { break },
                 request = self.requests.recv(), if may_take => match request {
                     Some(request) => {
-                        if self.set_size > 1 && in_flight.is_empty() && request.bytes() <= BURST_BATCH_BYTES_MAX {
-                            wait_for_burst(&self.requests).await;
+                        if self.set_size > 1 && request.bytes() <= BURST_BATCH_BYTES_MAX {
+                            wait_for_burst(&self.requests, request.bytes()).await;
                         }
                         overflow = self.take(request, &mut role, &mut in_flight, &leadership).await;
                     }
@@ -230,7 +226,7 @@ impl SequencerTask {
         // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.machine().applied().at.term == term;
         *role = if ready {
-            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: BTreeMap::new() })
+            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: SlotMap::default() })
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
@@ -256,7 +252,7 @@ impl SequencerTask {
         }
         // Without a time limit: a client may wait for the leader before as long as it likes.
         let is_new_leader = term.get() > 1;
-        let new_sequencer = |slot: &Slot| self.group.machine().read().sequencer(*slot, self.set_size, term);
+        let new_sequencer = |slot: Slot| self.group.machine().read().sequencer(slot, self.set_size, term);
         let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
         while let Some(request) = next.take() {
             if entry.body_bytes > 0 && entry.body_bytes + request.bytes() > limits::ENTRY_BYTES_TARGET {
@@ -267,12 +263,12 @@ impl SequencerTask {
                 Request::Publish(publish) => {
                     let replaced_by =
                         self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
-                    let sequencer = sequencers.entry(publish.slot).or_insert_with_key(new_sequencer);
+                    let sequencer = sequencers.get_or_insert_with(publish.slot, || new_sequencer(publish.slot));
                     entry.admit(sequencer, publish, (now_ms, replaced_by, is_new_leader), in_flight);
                 }
                 Request::Markers(markers) => {
                     for (slot, marker, respond) in markers {
-                        let sequencer = sequencers.entry(slot).or_insert_with_key(new_sequencer);
+                        let sequencer = sequencers.get_or_insert_with(slot, || new_sequencer(slot));
                         entry.admit_marker(sequencer, (slot, marker, respond), now_ms, in_flight);
                     }
                 }
@@ -341,7 +337,7 @@ impl SequencerTask {
             };
             assert!(next_offset == section.next_offset, "entry {at} ended at {next_offset}, not where it was stamped");
             if let Role::Leading(speculation) = role
-                && let Some(sequencer) = speculation.sequencers.get_mut(&section.slot)
+                && let Some(sequencer) = speculation.sequencers.get_mut(section.slot)
             {
                 sequencer.committed(at, next_offset);
             }
@@ -378,12 +374,13 @@ impl SequencerTask {
     }
 }
 
-/// Lets other tasks queue the rest of a burst. In a shared group, it would wait a round trip behind a small entry.
-async fn wait_for_burst(publishes: &Receiver<Request>) {
+/// Lets other tasks queue the rest of a burst, up to about an entry. Tokio interrupts a stream every few dozen
+/// publishes. Each such piece would become an entry, or wait a round trip behind a small one.
+async fn wait_for_burst(publishes: &Receiver<Request>, bytes_each: usize) {
     let mut before = 0;
     for _ in 0..BURST_YIELDS_MAX {
         let queued = publishes.queued();
-        if queued < before + BURST_PUBLISHES {
+        if queued < before + BURST_PUBLISHES || queued * bytes_each >= limits::ENTRY_BYTES_TARGET {
             return;
         }
         before = queued;

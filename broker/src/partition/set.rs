@@ -320,12 +320,15 @@ impl PartitionSet {
             }
         }
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
-        let permits =
-            match tokio::time::timeout(ADMISSION_TIMEOUT, self.acquire_budget(bytes, blocks_other_partitions)).await {
-                Ok(Ok(permits)) => permits,
-                Ok(Err(refusal)) => return respond(Err(refusal)),
-                Err(_) => return respond(Err(overloaded())),
-            };
+        let permits = tokio::select! {
+            biased;
+            permits = self.acquire_budget(bytes, blocks_other_partitions) => match permits {
+                Ok(permits) => permits,
+                Err(refusal) => return respond(Err(refusal)),
+            },
+            // Only a publish that waits creates a timer.
+            () = async { tokio::time::sleep(ADMISSION_TIMEOUT).await } => return respond(Err(overloaded())),
+        };
         let stamps_time = time_config.stamps_append_time;
         let publish = Publish {
             slot,

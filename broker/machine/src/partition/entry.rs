@@ -241,52 +241,57 @@ impl EntryHead {
     /// Encodes the head.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(32);
+        self.encode_to(&mut out);
+        out.freeze()
+    }
+
+    /// Appends the encoded head.
+    pub(super) fn encode_to(&self, out: &mut BytesMut) {
         out.put_u8(VERSION);
         match self {
             Self::Batches { epoch, stamped_ms, batches } => {
                 let (kind, flags) = (kind_of(batches), flags_of(batches));
                 out.put_u8(kind | flags);
-                put_unsigned(&mut out, epoch.get());
-                put_signed(&mut out, *stamped_ms);
-                put_unsigned(&mut out, batches.len() as u64);
+                put_unsigned(out, epoch.get());
+                put_signed(out, *stamped_ms);
+                put_unsigned(out, batches.len() as u64);
                 let mut expected = 0;
                 for batch in batches {
-                    put_batch(&mut out, batch, expected, *stamped_ms);
+                    put_batch(out, batch, expected, *stamped_ms);
                     if kind != KIND_BATCHES {
-                        put_unsigned(&mut out, batch.digest_bytes.into());
+                        put_unsigned(out, batch.digest_bytes.into());
                     }
                     if kind == KIND_BATCHES_WITH_KEYS {
-                        put_unsigned(&mut out, batch.key_bytes.into());
+                        put_unsigned(out, batch.key_bytes.into());
                     }
                     if flags & FLAG_RESUMES != 0 {
                         out.put_u8(batch.resumes.into());
                     }
                     if flags & FLAG_TRANSACTIONS != 0 {
-                        batch.kind.put(&mut out);
+                        batch.kind.put(out);
                     }
                     expected = batch.next_offset().get();
                 }
             }
             Self::Trim { log_start } => {
                 out.put_u8(KIND_TRIM);
-                put_unsigned(&mut out, log_start.get());
+                put_unsigned(out, log_start.get());
             }
             Self::Fence { producer, epoch, stamped_ms } => {
                 out.put_u8(KIND_FENCE);
-                put_signed(&mut out, producer.get());
-                put_signed(&mut out, epoch.get().into());
-                put_signed(&mut out, *stamped_ms);
+                put_signed(out, producer.get());
+                put_signed(out, epoch.get().into());
+                put_signed(out, *stamped_ms);
             }
             Self::TombstoneHorizon(horizon) => {
                 out.put_u8(KIND_SETTLED);
-                horizon.put(&mut out);
+                horizon.put(out);
             }
             Self::Remote(change) => {
                 out.put_u8(KIND_REMOTE);
-                change.put(&mut out);
+                change.put(out);
             }
         }
-        out.freeze()
     }
 
     /// Decodes a head that fills all of `bytes`.

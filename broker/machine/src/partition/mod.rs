@@ -24,10 +24,12 @@ mod keyed;
 mod locations;
 mod machine;
 pub mod producers;
+mod recent_locations;
 pub mod records;
 mod sequencer;
 mod set;
 mod set_entry;
+mod slot_map;
 mod transactions;
 
 pub use entry::{BatchKind, BatchSummary, EntryHead};
@@ -38,6 +40,7 @@ pub use producers::{Producer, ProducerLimits, SequenceError, StoredBatch};
 pub use sequencer::{Admission, EnvelopeLengths, Sequencer};
 pub use set::{SET_PARTITIONS_MAX, SetApplied, SetMachine};
 pub use set_entry::{Payload, Section, SetHead, Slot, sections_of};
+pub use slot_map::SlotMap;
 pub use transactions::{
     ABORTS_MAX, BatchStatus, ENDED_TRANSACTIONS_MAX, OPEN_TRANSACTIONS_MAX, OpenTransaction, TransactionError, Verified,
 };

@@ -350,7 +350,7 @@ impl ProducerTable {
         self.log_time_ms = before_ms.max(stamped_ms);
         self.expired.advance_to(self.log_time_ms);
         self.transactions.commit(draft.transactions, self.log_time_ms);
-        for (id, mut producer) in draft.touched {
+        for (id, mut producer) in draft.first.into_iter().chain(draft.others) {
             producer.last_ms = self.log_time_ms;
             self.ages_of(id).insert(producer.last().base_offset, id);
             if let Some(before) = self.producers.insert(id, producer) {
@@ -405,13 +405,22 @@ impl ProducerTable {
 /// The uncommitted changes that one entry's batches make to the producer table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Draft {
-    touched: BTreeMap<ProducerId, Producer>,
+    /// Most sections have one producer, and then allocate nothing.
+    first: Option<(ProducerId, Producer)>,
+    others: BTreeMap<ProducerId, Producer>,
     pub(super) transactions: TransactionDraft,
 }
 
 impl Draft {
+    fn get<'a>(&'a self, table: &'a ProducerTable, id: ProducerId) -> Option<&'a Producer> {
+        match &self.first {
+            Some((first, producer)) if *first == id => Some(producer),
+            _ => self.others.get(&id).or_else(|| table.get(id)),
+        }
+    }
+
     pub(super) fn knows(&self, table: &ProducerTable, id: ProducerId) -> bool {
-        self.touched.contains_key(&id) || table.get(id).is_some()
+        self.get(table, id).is_some()
     }
 
     /// The offset of a batch whose producer has just expired, if the batch is stored.
@@ -434,7 +443,7 @@ impl Draft {
         if let Some(current) = table.fences.epoch(batch.producer_id).filter(|&fence| batch.producer_epoch < fence) {
             return SequenceCheck::Error(SequenceError::Replaced { current });
         }
-        match self.touched.get(&batch.producer_id).or_else(|| table.get(batch.producer_id)) {
+        match self.get(table, batch.producer_id) {
             Some(producer) => producer.check(batch),
             None if batch.resumes => SequenceCheck::Next,
             None => first_of_epoch(batch.base_sequence),
@@ -449,7 +458,7 @@ impl Draft {
             return;
         }
         let stored = StoredBatch { base_sequence, record_count, base_offset };
-        let known = self.touched.get(&producer_id).or_else(|| table.get(producer_id));
+        let known = self.get(table, producer_id);
         let producer = match known.filter(|known| known.epoch == producer_epoch) {
             Some(known) => {
                 let mut producer = *known;
@@ -458,6 +467,10 @@ impl Draft {
             }
             None => Producer::new(producer_epoch, stored),
         };
-        self.touched.insert(producer_id, producer);
+        if self.first.as_ref().is_none_or(|(first, _)| *first == producer_id) {
+            self.first = Some((producer_id, producer));
+        } else {
+            self.others.insert(producer_id, producer);
+        }
     }
 }

@@ -9,14 +9,13 @@
 //! ```
 //! A group that has applied no section has the checkpoint of a single partition.
 
-use std::collections::BTreeMap;
-
 use busbar_proto::{LogIndex, LogPosition, PartitionId, Term};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Applied, EntryHead, PartitionMachine, ProducerLimits, Sequencer,
-    set_entry::{SetHead, Slot},
+    Applied, EntryHead, Location, PartitionMachine, ProducerLimits, Sequencer, SlotMap,
+    recent_locations::RecentLocations,
+    set_entry::{Located, SetHead, Slot},
 };
 use crate::codec::{DecodeError, Reader, put_bytes, put_unsigned};
 
@@ -47,13 +46,14 @@ pub struct SetMachine {
     /// The partition of a group that is not shared. In a shared group it stays empty, and only tracks the position.
     sole: PartitionMachine,
     /// The partitions of a shared group that have applied a section.
-    shared: BTreeMap<PartitionId, PartitionMachine>,
+    shared: SlotMap<PartitionId, PartitionMachine>,
     /// The sum of the next offsets in `shared`.
     shared_records: u64,
     /// The index of a checkpoint that came from a peer. Not replicated.
     installed_at: Option<LogIndex>,
     /// See [`Self::applied_bytes`].
     applied_bytes: u64,
+    recent: RecentLocations,
 }
 
 impl SetMachine {
@@ -71,7 +71,10 @@ impl SetMachine {
     /// If `at` is not after the last applied entry.
     pub fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<SetApplied, DecodeError> {
         let sections = match SetHead::is_shared(head) {
-            true => self.apply_sections(at, &SetHead::decode(head)?),
+            true => {
+                let (set_size, sections) = SetHead::decode_located(head)?;
+                self.apply_sections(at, set_size, sections)
+            }
             false => {
                 let head = EntryHead::decode(head)?;
                 self.applied_bytes = self.applied_bytes.wrapping_add(head.body_bytes());
@@ -83,19 +86,28 @@ impl SetMachine {
         Ok(SetApplied { sections, is_emptied })
     }
 
-    fn apply_sections(&mut self, at: LogPosition, head: &SetHead) -> Vec<Applied> {
+    fn apply_sections(&mut self, at: LogPosition, set_size: u32, sections: Located) -> Vec<Applied> {
         self.sole.advance(at);
-        let mut results = Vec::with_capacity(head.sections.len());
-        for section in &head.sections {
-            let machine = self.shared.entry(section.partition).or_insert_with(|| empty_partition(head.set_size));
+        let mut results = Vec::with_capacity(sections.len());
+        for (section, range) in sections {
+            let machine = self.shared.get_or_insert_with(section.partition, || empty_partition(set_size));
             let applied = machine.apply(at, &section.head);
             self.applied_bytes = self.applied_bytes.wrapping_add(section.head.body_bytes());
             if let Applied::Stored { base_offset, next_offset, .. } = applied {
                 self.shared_records = self.shared_records.saturating_add(next_offset.distance_from(base_offset));
+                if let Some(location) = Location::of(&section, at.index, range, 0) {
+                    self.recent.push(section.partition, location, set_size);
+                }
             }
             results.push(applied);
         }
         results
+    }
+
+    /// The locations of all sections that were stored by the entry `from` and later ones, without their
+    /// [`Location::bytes_before`]. `None` if some may be forgotten: only the last few are kept.
+    pub fn locations_since(&self, from: LogIndex) -> Option<Vec<(PartitionId, Location)>> {
+        self.recent.since(from)
     }
 
     /// Skips a blank or membership entry.
@@ -113,13 +125,13 @@ impl SetMachine {
 
     /// The state of one partition. It is empty if the partition has applied nothing.
     pub fn partition(&self, slot: Slot) -> &PartitionMachine {
-        slot.and_then(|partition| self.shared.get(&partition)).unwrap_or(&self.sole)
+        slot.and_then(|partition| self.shared.get(partition)).unwrap_or(&self.sole)
     }
 
     /// The partitions of a shared group that have applied a section; otherwise the only partition.
     pub fn partitions(&self) -> impl Iterator<Item = (Slot, &PartitionMachine)> {
         let sole = self.shared.is_empty().then_some((None, &self.sole));
-        sole.into_iter().chain(self.shared.iter().map(|(partition, machine)| (Some(*partition), machine)))
+        sole.into_iter().chain(self.shared.pairs().map(|(partition, machine)| (Some(partition), machine)))
     }
 
     /// The number of records that the group has ever stored. For a single partition, that is its high watermark.
@@ -134,7 +146,7 @@ impl SetMachine {
 
     /// A [`Sequencer`] for one of the group's `set_size` partitions, which must have no entry in flight.
     pub fn sequencer(&self, slot: Slot, set_size: u32, term: Term) -> Sequencer {
-        match slot.filter(|partition| !self.shared.contains_key(partition)) {
+        match slot.filter(|partition| self.shared.get(*partition).is_none()) {
             Some(_) => Sequencer::new(&empty_partition(set_size), term),
             None => Sequencer::new(self.partition(slot), term),
         }
@@ -165,8 +177,8 @@ impl SetMachine {
         let mut out = BytesMut::new();
         out.put_u8(VERSION);
         put_bytes(&mut out, &self.sole.encode());
-        put_unsigned(&mut out, self.shared.len() as u64);
-        for (partition, machine) in &self.shared {
+        put_unsigned(&mut out, self.shared.keys().len() as u64);
+        for (partition, machine) in self.shared.pairs() {
             put_unsigned(&mut out, partition.get().into());
             put_bytes(&mut out, &machine.encode());
         }
@@ -198,14 +210,14 @@ impl SetMachine {
         for _ in 0..count {
             let partition = PartitionId::new(reader.narrow("partition")?);
             let machine = PartitionMachine::decode(reader.bytes("partition's checkpoint", usize::MAX)?)?;
-            let is_in_order = set.shared.last_key_value().is_none_or(|(last, _)| *last < partition);
+            let is_in_order = set.shared.keys().last().is_none_or(|last| *last < partition);
             let is_covered =
                 |at: LogPosition| set.applied().is_some_and(|by| at.index <= by.index && at.term <= by.term);
             if !is_in_order || !machine.applied().is_some_and(is_covered) {
                 return Err(reader.invalid("partition", partition));
             }
             set.shared_records = set.shared_records.saturating_add(machine.next_offset().get());
-            set.shared.insert(partition, machine);
+            set.shared.get_or_insert_with(partition, || machine);
         }
         reader.finish()?;
         Ok(set)

@@ -22,6 +22,11 @@ const WHAT: &str = "a shared entry's head";
 const VERSION: u8 = 2;
 /// The partition, the length and a head of three bytes.
 const SECTION_BYTES_MIN: usize = 5;
+/// Enough for the head of a section with one batch.
+const SECTION_BYTES_USUAL: usize = 64;
+
+/// Sections with the range of their bytes in the whole entry.
+pub(super) type Located = Vec<(Section, Range<usize>)>;
 
 /// A partition's place in its Raft group: its number in a shared group, `None` if the group is its own.
 pub type Slot = Option<PartitionId>;
@@ -72,28 +77,28 @@ impl SetHead {
     }
 
     /// Builds the entry. `put_body` appends the body of the section at a position, for each one that has a body.
-    pub fn assemble(mut self, mut put_body: impl FnMut(usize, &mut BytesMut)) -> Payload {
-        let heads: Vec<Bytes> = self.sections.iter().map(|section| section.head.encode()).collect();
-        // A CRC has a fixed width, so the head's length is known before the bodies are.
-        let head_len = self.encode_with(&heads).len();
+    pub fn assemble(self, mut put_body: impl FnMut(usize, &mut BytesMut)) -> Payload {
+        let (head, section_heads) = self.encode_parts();
         let body_bytes: u64 = self.sections.iter().map(|section| section.head.body_bytes()).sum();
-        let mut out = BytesMut::with_capacity(2 * head_len + usize::try_from(body_bytes).unwrap_or(0));
-        out.resize(head_len, 0);
-        for (at, section) in self.sections.iter_mut().enumerate().filter(|(_, it)| it.head.body_bytes() > 0) {
+        let mut out = BytesMut::with_capacity(2 * head.len() + usize::try_from(body_bytes).unwrap_or(0));
+        out.put_slice(&head);
+        for (at, range) in section_heads {
+            // A CRC has a fixed width, so it can be filled in once the body is known.
+            let crc_range = range.end..range.end + size_of::<u32>();
             let start = out.len();
-            put_bytes(&mut out, &heads[at]);
+            put_bytes(&mut out, &head[range]);
             put_body(at, &mut out);
-            section.crc = crc32fast::hash(&out[start..]);
+            let crc = crc32fast::hash(&out[start..]);
+            out[crc_range].copy_from_slice(&crc.to_be_bytes());
         }
-        out[..head_len].copy_from_slice(&self.encode_with(&heads));
-        Payload { head_len: u32::try_from(head_len).unwrap_or(u32::MAX), bytes: out.freeze() }
+        Payload { head_len: u32::try_from(head.len()).unwrap_or(u32::MAX), bytes: out.freeze() }
     }
 
     /// Each section with the range of its bytes in the entry's body. The range is empty if it has none.
     pub fn ranges(&self) -> impl Iterator<Item = (&Section, Range<usize>)> {
         self.sections.iter().scan(0_usize, |at, section| {
             let start = *at;
-            *at = at.saturating_add(section.stored_bytes());
+            *at = at.saturating_add(section.stored_bytes(section.head.encode().len()));
             Some((section, start..*at))
         })
     }
@@ -119,22 +124,28 @@ impl SetHead {
 
     /// Encodes the head.
     pub fn encode(&self) -> Bytes {
-        self.encode_with(&self.sections.iter().map(|section| section.head.encode()).collect::<Vec<_>>())
+        self.encode_parts().0.freeze()
     }
 
-    fn encode_with(&self, heads: &[Bytes]) -> Bytes {
-        let mut out = BytesMut::with_capacity(8 + heads.iter().map(|head| head.len() + 8).sum::<usize>());
+    /// The encoded head and, for each section with a body, its position and the range of its own head.
+    fn encode_parts(&self) -> (BytesMut, Vec<(usize, Range<usize>)>) {
+        let mut out = BytesMut::with_capacity(SECTION_BYTES_USUAL * self.sections.len());
+        let mut head = BytesMut::with_capacity(SECTION_BYTES_USUAL);
+        let mut section_heads = Vec::with_capacity(self.sections.len());
         out.put_u8(VERSION);
         put_unsigned(&mut out, self.set_size.into());
         put_unsigned(&mut out, self.sections.len() as u64);
-        for (section, head) in self.sections.iter().zip(heads) {
+        for (at, section) in self.sections.iter().enumerate() {
+            head.clear();
+            section.head.encode_to(&mut head);
             put_unsigned(&mut out, section.partition.get().into());
-            put_bytes(&mut out, head);
+            put_bytes(&mut out, &head);
             if section.head.body_bytes() > 0 {
+                section_heads.push((at, out.len() - head.len()..out.len()));
                 out.put_u32(section.crc);
             }
         }
-        out.freeze()
+        (out, section_heads)
     }
 
     /// Decodes a head that fills all of `bytes`.
@@ -142,6 +153,12 @@ impl SetHead {
     /// # Errors
     /// The bytes are invalid or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (set_size, located) = Self::decode_located(bytes)?;
+        Ok(Self { set_size, sections: located.into_iter().map(|(section, _)| section).collect() })
+    }
+
+    /// Like [`Self::decode`]. Returns the set size, and the sections with their ranges, which cost nothing here.
+    pub(super) fn decode_located(bytes: &[u8]) -> Result<(u32, Located), DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         reader.version(VERSION)?;
         let set_size: u32 = reader.narrow("set size")?;
@@ -152,18 +169,23 @@ impl SetHead {
         if count > set_size as usize {
             return Err(reader.invalid("section count", count));
         }
-        let mut sections: Vec<Section> = Vec::with_capacity(count);
+        let mut sections: Located = Vec::with_capacity(count);
+        let mut start = bytes.len();
         for _ in 0..count {
             let partition = PartitionId::new(reader.narrow("partition")?);
-            if sections.last().is_some_and(|last| last.partition >= partition) {
+            if sections.last().is_some_and(|(last, _)| last.partition >= partition) {
                 return Err(reader.invalid("partition", format_args!("{partition}, which is out of order")));
             }
-            let head = EntryHead::decode(reader.bytes("section head", usize::MAX)?)?;
+            let encoded = reader.bytes("section head", usize::MAX)?;
+            let head = EntryHead::decode(encoded)?;
             let crc = if head.body_bytes() > 0 { u32::from_be_bytes(reader.array("section checksum")?) } else { 0 };
-            sections.push(Section { partition, head, crc });
+            let section = Section { partition, head, crc };
+            let end = start.saturating_add(section.stored_bytes(encoded.len()));
+            sections.push((section, start..end));
+            start = end;
         }
         reader.finish()?;
-        Ok(Self { set_size, sections })
+        Ok((set_size, sections))
     }
 }
 
@@ -186,13 +208,10 @@ impl Section {
         Some((bytes.split_to(end).slice(taken..), bytes))
     }
 
-    fn stored_bytes(&self) -> usize {
+    fn stored_bytes(&self, head_len: usize) -> usize {
         match usize::try_from(self.head.body_bytes()).unwrap_or(usize::MAX) {
             0 => 0,
-            body_bytes => {
-                let head_len = self.head.encode().len();
-                body_bytes.saturating_add(varint::unsigned_bytes(head_len as u64) + head_len)
-            }
+            body_bytes => body_bytes.saturating_add(varint::unsigned_bytes(head_len as u64) + head_len),
         }
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::partition::{
-    Applied, EntryHead, PartitionMachine, Payload, SET_PARTITIONS_MAX, Section, SetHead, SetMachine, sections_of,
+    Applied, EntryHead, Location, PartitionMachine, Payload, SET_PARTITIONS_MAX, Section, SetHead, SetMachine,
+    sections_of,
 };
 use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId, ProducerEpoch, ProducerId, Term};
 use bytes::BufMut as _;
@@ -141,6 +142,36 @@ fn a_section_is_verified_alone_also_after_another_is_removed() {
             }
         }
     }
+}
+
+/// An index that got only some of them would hide acknowledged records.
+#[test]
+fn apply_reports_all_locations_that_the_log_has_or_none() {
+    let mut machine = SetMachine::new();
+    let mut logged = Vec::new();
+    for number in 1..=6 {
+        let at = LogPosition::new(5, number);
+        let valid = batches(5, Sent::anonymous(1), number - 1);
+        let rejected = batches(5, Sent::anonymous(1), 99);
+        let entry = assemble(&[(0, valid.clone()), (1, rejected), (2, valid.clone()), (3, valid)]);
+        let _ = machine.apply(at, head_of(&entry)).unwrap();
+        let head = SetHead::decode(head_of(&entry)).unwrap();
+        let body = entry.head_len as usize;
+        for (section, range) in head.ranges().filter(|(section, _)| section.partition.get() != 1) {
+            let location = Location::of(section, at.index, body + range.start..body + range.end, 0).unwrap();
+            logged.push((section.partition, location));
+        }
+        for from in 1..=number + 1 {
+            let all = logged[3 * (from as usize - 1)..].to_vec();
+            let is_kept = all.len() <= 2 * SET_SIZE as usize;
+            assert_eq!(machine.locations_since(LogIndex::new(from)), is_kept.then_some(all), "{from} of {number}");
+        }
+    }
+    let mut restarted = SetMachine::decode(&machine.encode()).unwrap();
+    let entry = assemble(&[(0, batches(5, Sent::anonymous(1), 6))]);
+    let _ = restarted.apply(LogPosition::new(5, 7), head_of(&entry)).unwrap();
+    assert_eq!(restarted.locations_since(LogIndex::new(6)), None);
+    assert_eq!(restarted.locations_since(LogIndex::new(7)).unwrap().len(), 1);
 }
 
 #[derive(Clone, Copy, Debug)]

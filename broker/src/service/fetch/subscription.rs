@@ -26,6 +26,7 @@ use crate::{
     raft::LeadershipWatch,
     service::RequestContext,
     telemetry::metrics::TopicCounters,
+    util::when_woken::WhenWoken,
 };
 
 /// The maximum bytes of one read.
@@ -72,12 +73,19 @@ impl<S: FetchSink> Subscription<'_, S> {
         if !self.sink.send(opened).await {
             return Ok(());
         }
-        // The first two wait in lists that thousands of subscriptions share, so they join those only once.
+        // The first two wait in lists that thousands of subscriptions share, so they join those only once, and a
+        // delivery does not poll them.
+        let interrupted = WhenWoken::new(async {
+            tokio::select! {
+                biased;
+                refusal = unable_to_serve(replica.group().watch_leadership(), self.any_replica) => Err(refusal),
+                () = self.sink.closed() => Ok(()),
+                refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
+            }
+        });
         tokio::select! {
             biased;
-            refusal = unable_to_serve(replica.group().watch_leadership(), self.any_replica) => Err(refusal),
-            () = self.sink.closed() => Ok(()),
-            refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
+            ended = interrupted => ended,
             ended = self.send_records(&mut reader, &mut pacer) => ended,
         }
     }

@@ -1,5 +1,5 @@
-//! Keeps a section index up to date. It reads the heads of applied entries, usually from the tail cache. A restart and
-//! a rebuild take the same path, from an earlier entry.
+//! Keeps a section index up to date. It takes the locations that apply has just found. After a restart, for a rebuild,
+//! or if it has fallen behind, it reads the heads of applied entries.
 
 use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
 
@@ -7,9 +7,13 @@ use busbar_machine::partition::{Location, Manifest, SetHead, SetMachine};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};
 use busbar_storage::{Entry, ReadError, ReadMode};
+use tokio::sync::watch;
 
 use super::{Progress, SectionIndex, applied_end, refresh::Refresh};
-use crate::{raft::adapter::convert, util::when_woken::WhenWoken};
+use crate::{
+    raft::{AppliedState, adapter::convert},
+    util::when_woken::WhenWoken,
+};
 
 /// The tail is stored when it has this many locations, which bounds its memory.
 pub(super) const TAIL_LOCATIONS: usize = 16 << 10;
@@ -94,7 +98,7 @@ impl Builder {
         {
             kept = None;
         }
-        rows.truncate(kept.as_ref(), &readable.keys().copied().collect::<Vec<_>>()).await?;
+        rows.truncate(kept.as_ref(), readable.keys()).await?;
         if let Some(mut manifest) = kept {
             if planted(Bug::IndexSkipsSection) {
                 manifest.at.index = manifest.at.index.next();
@@ -113,16 +117,31 @@ impl Builder {
             let caught_up = self.catch_up(failures >= IO_ATTEMPTS).await;
             failures = if caught_up.is_ok() { 0 } else { failures.saturating_add(1) };
             match caught_up {
-                // The sender lives as long as the group, which the index holds.
-                Ok(()) => drop(applied.changed().await),
+                Ok(()) => self.keep_up(&mut applied).await,
                 Err(failure) => self.pause_after(&failure).await,
             }
         }
     }
 
-    /// Indexes everything that is applied.
+    /// Indexes entries as they are applied. Returns when the machine lacks some of their locations.
+    async fn keep_up(&self, applied: &mut watch::Receiver<AppliedState>) {
+        // The sender lives as long as the group, which the index holds.
+        while applied.changed().await.is_ok() {
+            let from = self.index.tail.read().next_index();
+            let recent = {
+                let machine = self.index.group.machine().read();
+                // An installed checkpoint moves the log starts, and `catch_up` tells the readers.
+                machine.locations_since(from).filter(|_| machine.installed_at() < Some(from)).zip(machine.applied())
+            };
+            let Some((found, at)) = recent else { return };
+            self.add_locations(&found, at, &[]);
+            self.report_progress(at.index.next());
+        }
+    }
+
+    /// Indexes everything that is applied, from the log.
     async fn catch_up(&self, skips_io_errors: bool) -> Result<(), Failure> {
-        let SectionIndex { group, tail, progress, .. } = &*self.index;
+        let SectionIndex { group, tail, .. } = &*self.index;
         let (mut end, installed_at) = {
             let machine = group.machine().read();
             (applied_end(&machine), machine.installed_at())
@@ -153,25 +172,36 @@ impl Builder {
             tail.write().push_unreadable(partition, high_watermark, appended_ms, &damage.entries);
             self.wake_readers(partition, high_watermark);
         }
+        self.report_progress(end);
+        Ok(())
+    }
+
+    fn report_progress(&self, next: LogIndex) {
+        let progress = &self.index.progress;
         progress.send_if_modified(|known| {
-            *known = Progress { next: end, failure: None };
+            *known = Progress { next, failure: None };
             !progress.is_closed() // as in `wake_readers`
         });
-        Ok(())
     }
 
     /// Adds the stored sections of consecutive entries, and returns the index after them.
     fn add(&self, entries: &[Entry], damaged: &[LogIndex]) -> Result<Option<LogIndex>, Failure> {
-        let SectionIndex { group, tail, attention, .. } = &*self.index;
         let Some(last) = entries.last() else { return Ok(None) };
         let mut found = locations_in(entries)?;
         {
-            let machine = group.machine().read();
+            let machine = self.index.group.machine().read();
             // A checkpoint that was installed during this pass does not know which earlier entries were rejected.
             found.retain(|(partition, Location { index, .. })| {
                 Some(*index) > machine.installed_at() && !machine.partition(Some(*partition)).is_rejected(*index)
             });
         }
+        self.add_locations(&found, LogPosition::new(last.term, last.index), damaged);
+        Ok(Some(LogIndex::new(last.index).next()))
+    }
+
+    /// Adds the stored sections of the entries up to `at`, and wakes their readers.
+    fn add_locations(&self, found: &[(PartitionId, Location)], at: LogPosition, damaged: &[LogIndex]) {
+        let SectionIndex { group, tail, attention, .. } = &*self.index;
         // The machine forgets a rejection once the entry is purged, so this must be checked afterwards.
         let purged = group.log().state().purged.map(|at| LogIndex::new(at.index));
         let is_due = {
@@ -180,14 +210,13 @@ impl Builder {
                 tail.push_unreadable(partition, location.base_offset, location.appended_ms, damaged);
                 tail.push(partition, location);
             }
-            tail.advance(LogPosition::new(last.term, last.index));
+            tail.advance(at);
             self.is_due(tail.size())
         };
         found.iter().for_each(|(partition, location)| self.wake_readers(*partition, location.next_offset()));
         if is_due {
             attention.notify_one();
         }
-        Ok(Some(LogIndex::new(last.index).next()))
     }
 
     fn is_due(&self, (locations, bytes): (usize, u64)) -> bool {
@@ -265,7 +294,7 @@ impl Builder {
     }
 
     fn wake_readers(&self, partition: PartitionId, end: Offset) {
-        if let Some(readable) = self.index.readable.get(&partition) {
+        if let Some(readable) = self.index.readable.get(partition) {
             // Waking nobody is not free. A reader that subscribes meanwhile waits for the lock, and so sees the value.
             readable.send_if_modified(|known| end > std::mem::replace(known, end.max(*known)) && !readable.is_closed());
         }

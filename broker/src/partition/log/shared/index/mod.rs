@@ -2,7 +2,7 @@
 //! partition does not cost the bytes of the others.
 //!
 //! ```text
-//!   applied heads ─▶ builder ─▶ tail, in memory ─▶ blocks, in the state store
+//!   apply, or the log ─▶ builder ─▶ tail, in memory ─▶ blocks, in the state store
 //! ```
 //! The index is derived from the log, and each replica has its own. A part that is lost or damaged is built again.
 //!
@@ -14,9 +14,9 @@ mod refresh;
 mod rows;
 mod tail;
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{io, sync::Arc};
 
-use busbar_machine::partition::{Location, SetMachine};
+use busbar_machine::partition::{Location, SetMachine, SlotMap};
 use busbar_proto::{LogIndex, Offset, PartitionId};
 use busbar_storage::ReadError;
 use parking_lot::{Mutex, RwLock};
@@ -45,7 +45,7 @@ pub(super) struct SectionIndex {
     tail: RwLock<Tail>,
     progress: watch::Sender<Progress>,
     /// Each partition's high watermark, so that an entry wakes only the readers of its own partitions.
-    readable: BTreeMap<PartitionId, watch::Sender<Offset>>,
+    readable: SlotMap<PartitionId, watch::Sender<Offset>>,
     /// Tells the builder that the tail is due to be stored, that the index is damaged, or of a refresh.
     attention: Notify,
     requested_refresh: Mutex<Option<Refresh>>,
@@ -77,7 +77,7 @@ impl SectionIndex {
     /// # Panics
     /// If the partition is not in the group.
     pub(super) fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
-        self.readable[&partition].subscribe()
+        self.readable.get(partition).expect("a partition of the group").subscribe()
     }
 
     /// The section that has `offset`, and some of those after it. `offset` must be below the high watermark. Cancel

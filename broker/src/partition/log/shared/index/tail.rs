@@ -1,8 +1,6 @@
 //! The part of the section index that is in memory: the locations that are not stored yet.
 
-use std::collections::BTreeMap;
-
-use busbar_machine::partition::{IndexEnd, Location, Manifest};
+use busbar_machine::partition::{IndexEnd, Location, Manifest, SlotMap};
 use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};
 
 /// The most locations that one lookup returns.
@@ -16,7 +14,7 @@ pub(super) struct Tail {
     is_damaged: bool,
     /// The last indexed entry.
     at: Option<LogPosition>,
-    partitions: BTreeMap<PartitionId, PartitionTail>,
+    partitions: SlotMap<PartitionId, PartitionTail>,
     /// The number of locations here, and the bytes of their sections.
     size: (usize, u64),
 }
@@ -76,7 +74,7 @@ impl Tail {
     }
 
     pub(super) fn end(&self, partition: PartitionId) -> IndexEnd {
-        self.partitions.get(&partition).map(|tail| tail.end).unwrap_or_default()
+        self.partitions.get(partition).map(|tail| tail.end).unwrap_or_default()
     }
 
     /// The number of locations that are not stored, and the bytes of their sections.
@@ -96,7 +94,7 @@ impl Tail {
         if damaged.is_empty() {
             return;
         }
-        let tail = self.partitions.entry(partition).or_default();
+        let tail = self.partitions.get_or_insert_with(partition, PartitionTail::default);
         let base_offset = tail.end.next_offset;
         let later = damaged.partition_point(|index| Some(*index) <= tail.last_index);
         if let Some(&index) = damaged.get(later).filter(|_| base_offset < next) {
@@ -119,7 +117,7 @@ impl Tail {
 
     /// Adds a partition's next section, and counts its bytes.
     pub(super) fn push(&mut self, partition: PartitionId, location: Location) {
-        let tail = self.partitions.entry(partition).or_default();
+        let tail = self.partitions.get_or_insert_with(partition, PartitionTail::default);
         if location.base_offset < tail.end.next_offset {
             return; // it was added as unreadable
         }
@@ -141,7 +139,7 @@ impl Tail {
 
     /// The section that has `offset` and some after it; `None` if it is not here.
     pub(super) fn locations(&self, partition: PartitionId, offset: Offset) -> Option<Vec<Location>> {
-        let all = &self.partitions.get(&partition)?.locations;
+        let all = &self.partitions.get(partition)?.locations;
         let rest = match all.last()?.base_offset <= offset {
             true => &all[all.len() - 1..], // most readers follow the end
             false => &all[all.partition_point(|location| location.next_offset() <= offset)..],
@@ -152,12 +150,12 @@ impl Tail {
     }
 
     pub(super) fn first_retained(&self, partition: PartitionId, log_start: Offset) -> Option<Location> {
-        let known = self.partitions.get(&partition)?.first_retained;
+        let known = self.partitions.get(partition)?.first_retained;
         known.filter(|first| (first.base_offset..first.next_offset()).contains(&log_start))
     }
 
     pub(super) fn set_first_retained(&mut self, generation: u64, partition: PartitionId, first: Location) {
-        if let Some(tail) = self.partitions.get_mut(&partition).filter(|_| generation == self.generation) {
+        if let Some(tail) = self.partitions.get_mut(partition).filter(|_| generation == self.generation) {
             tail.first_retained = Some(first);
         }
     }
@@ -165,9 +163,9 @@ impl Tail {
     /// A copy of the locations; `None` if there are none.
     pub(super) fn unstored(&self) -> Option<Unstored> {
         let at = self.at.filter(|_| self.size.0 > 0)?;
-        let ends = self.partitions.iter().map(|(partition, tail)| (*partition, tail.end)).collect();
-        let tails = self.partitions.iter().filter(|(_, tail)| !tail.locations.is_empty());
-        let blocks = tails.map(|(partition, tail)| (*partition, tail.locations.clone())).collect();
+        let ends = self.partitions.pairs().map(|(partition, tail)| (partition, tail.end)).collect();
+        let tails = self.partitions.pairs().filter(|(_, tail)| !tail.locations.is_empty());
+        let blocks = tails.map(|(partition, tail)| (partition, tail.locations.clone())).collect();
         Some(Unstored { manifest: Manifest { at, ends }, blocks })
     }
 
