@@ -5,7 +5,7 @@ use std::{process::Stdio, time::Duration};
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{CommandOutput, command, run, wait_for_output},
-    http::Scrape,
+    http::{HTTP_PORT, Scrape},
     process::ProcessCluster,
     wait::{eventually, within},
 };
@@ -89,7 +89,8 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_group_is_logged_and_counted() -> anyhow::Result<()> {
     let cluster =
-        ProcessCluster::start_with(1, &[("groups.offsets_retention_ms", "200"), ("groups.shards", "1")]).await?;
+        ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.offsets_retention_ms", "200"), ("groups.shards", "1")])
+            .await?;
     let busbar = Busbar { servers: cluster.servers() };
     busbar.text(&["topic", "create", "orders", "--replicas", "1"]).await?;
     busbar.text(&["pub", "orders", "a"]).await?;
