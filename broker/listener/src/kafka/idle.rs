@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::util::when_woken::WhenWoken;
+use busbar_env::{clock::deadline_after, util::when_woken::WhenWoken};
 use futures::FutureExt as _;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
 /// A connection is closed when it has sent nothing, or taken no response, for this long. Clients expect Kafka's value.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,7 +33,7 @@ impl IdleTimer {
             if let Poll::Ready(done) = work.poll_unpin(cx) {
                 return Poll::Ready(Ok(done));
             }
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + IDLE_TIMEOUT);
+            let deadline = *deadline.get_or_insert_with(|| deadline_after(IDLE_TIMEOUT));
             loop {
                 ready!(self.0.poll_unpin(cx));
                 if self.0.get().deadline() >= deadline {
