@@ -44,7 +44,7 @@ ENV = {
     "GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000",
 }
 
-# Counted as the calls of these functions. The last one can be inlined; the others are C, or called by pointer.
+# Counted as the calls of these functions. The last can be inlined, and with a profile also the one before it.
 CLOCK = r"(__)?clock_gettime.*"
 CALLS = {
     "allocations": r"_rjem_(malloc|calloc|realloc|mallocx|rallocx)",

@@ -10,6 +10,8 @@
 //! | A checkpoint beyond the end of the log makes it purge the whole log at startup. | `adapter/checkpoint.rs` |
 //! | It sleeps for 1 µs after a log write, which tokio rounds up to 1 ms or more. | `adapter/runtime.rs` |
 //! | Each pass of its core rebuilds all metrics. | `adapter/flush_gate.rs`, `adapter/wake_delay.rs` |
+//! | It computes a node's role for each question. | `adapter/members.rs` |
+//! | It builds a request for each new commit index. | `network/request_source.rs` |
 //! | A follower's server metrics change with each append. | `leadership.rs` |
 //! | Setting a timer's switch wakes the core, and an overdue timer fires at once. | `timers.rs`, `hibernation` |
 //! | A restarted follower gives its former leader a full lease. | `failover/lease.rs` |
