@@ -15,6 +15,7 @@ use busbar_proto::{
     LogIndex, Offset,
     batch::{self, BatchError},
 };
+use busbar_storage::LogEngine;
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
@@ -82,10 +83,13 @@ async fn learns_of_a_manifest(replica: &Replica, knew: Option<RemoteState>) -> b
 ///
 /// # Errors
 /// A reader returns a damaged batch. It may fail or wait instead.
-pub async fn read_damaged(node: u64, replicas: Vec<Arc<Replica>>) -> Result<(), String> {
+pub async fn read_damaged(node: u64, engine: LogEngine, replicas: Vec<Arc<Replica>>) -> Result<(), String> {
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
         let (start, end) = (replica.remote_only().end, replica.bounds().1);
-        if let Ok(Err(error)) = tokio::time::timeout(DAMAGED_READ_LIMIT, read(&replica, start, end)).await
+        // Half of the readers take one entry at a time, because joined sections are copies and have no file.
+        let bytes = if (node + u64::from(number_of(&replica))).is_multiple_of(2) { 1 } else { READ_BYTES };
+        let reading = read(&replica, start, end, bytes, |batches| as_sent(&engine, batches));
+        if let Ok(Err(error)) = tokio::time::timeout(DAMAGED_READ_LIMIT, reading).await
             && error.is::<BatchError>()
         {
             return Err(format!(
@@ -95,6 +99,13 @@ pub async fn read_damaged(node: u64, replicas: Vec<Arc<Replica>>) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// What a plaintext Kafka connection would get for batches that were just read, so that their pages are cached.
+fn as_sent(engine: &LogEngine, batches: Bytes) -> Bytes {
+    let Some(range) = engine.file_range(&batches) else { return batches };
+    let mut pages = vec![0; batches.len()];
+    range.file.read_at(&mut pages, range.bytes.start).map_or(batches, |_| pages.into())
 }
 
 /// Checks that each batch is the same on all replicas.
@@ -118,7 +129,8 @@ async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::
     let scanned = scan(replica, start, end).await.context("its log can't be scanned")?;
     let step = (end.distance_from(start) / (SEEKS + 1)).max(1);
     for from in (start.get()..end.get()).step_by(step as usize) {
-        let read = read(replica, Offset::new(from), end).await.with_context(|| format!("a reader from {from}"))?;
+        let read = read(replica, Offset::new(from), end, READ_BYTES, |batches| batches).await;
+        let read = read.with_context(|| format!("a reader from {from}"))?;
         let wanted = &scanned[scanned.partition_point(|(last, _)| *last < from)..];
         let differing = read.iter().zip(wanted).find(|(read, wanted)| read != wanted);
         ensure!(read == wanted, "a reader from {from} and the log differ: last offsets and hashes {differing:?}");
@@ -126,15 +138,22 @@ async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::
     Ok(scanned)
 }
 
-async fn read(replica: &Arc<Replica>, from: Offset, end: Offset) -> anyhow::Result<Content> {
+/// Reads in steps of `max_bytes`, and verifies what `send` makes of the batches.
+async fn read(
+    replica: &Arc<Replica>,
+    from: Offset,
+    end: Offset,
+    max_bytes: usize,
+    send: impl Fn(Bytes) -> Bytes,
+) -> anyhow::Result<Content> {
     if from == end {
         return Ok(Vec::new());
     }
     let (mut reader, mut found) = (replica.reader(from)?, Vec::new());
     while reader.next_offset() < end {
         let before = reader.next_offset();
-        for run in reader.next(READ_BYTES).await? {
-            for batch in batch::split(run.batches) {
+        for run in reader.next(max_bytes).await? {
+            for batch in batch::split(send(run.batches)) {
                 let (header, bytes) = batch?;
                 batch::verify_stored(&bytes)?;
                 found.extend((header.base_offset < end).then(|| hashed(header.next_offset(), &bytes)));
