@@ -48,7 +48,8 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
             let (remote, end) = (replica.remote_only(), replica.bounds().1);
             let known = replica.read_state(|state| state.remote());
             let content = async {
-                let mut content = read(&replica, remote.start, remote.end).await.context("a reader of the bucket")?;
+                let content = read(&replica, remote.start, remote.end, READ_BYTES, |batches| batches).await;
+                let mut content = content.context("a reader of the bucket")?;
                 content.extend(checked(&replica, remote.end, end).await?);
                 anyhow::Ok(content)
             };
