@@ -274,13 +274,17 @@ impl Batcher {
         self.expedite = self.open.is_some();
     }
 
-    /// When the batcher next needs a check: the end of the linger time, or the first deadline.
-    pub(crate) fn wake_at(&self, in_flight: usize) -> Option<Instant> {
+    /// When the open batch becomes ready, if it only waits for that time.
+    pub(crate) fn linger_end(&self, in_flight: usize) -> Option<Instant> {
         let idle = in_flight < self.options.eager_batches;
-        let linger = self.open.as_ref().filter(|_| idle).map(|open| open.lingers_until);
+        self.open.as_ref().filter(|_| idle).map(|open| open.lingers_until)
+    }
+
+    /// When the next batch expires.
+    pub(crate) fn first_deadline(&self) -> Option<Instant> {
         let deadline = self.oldest().map(|oldest| oldest.deadline);
         let own = self.full.iter().chain(&self.open).filter_map(|pending| pending.send_before);
-        linger.into_iter().chain(deadline).chain(own).min()
+        own.chain(deadline).min()
     }
 
     /// The completions of all batches, oldest first.

@@ -4,7 +4,7 @@
 //! ```text
 //!  send()      --> Enqueue         --> queue (lock) --dispatch--> stream --> node
 //!  stream      --> ResponseHandler --> queue (lock) --dispatch--> ...
-//!  maintenance --> sweep: deadlines, backoffs, linger, leaders --> each queue --dispatch--> ...
+//!  maintenance --> sweep: deadlines, backoffs, leaders --> each queue --dispatch--> ...
 //! ```
 //! The task that changes a queue also dispatches it, so no other task sits between a record and its stream.
 //!
@@ -35,6 +35,7 @@ use crate::{
         completion::{Delivery, report_of},
         identity::{self, IdentityState, Named},
         key_routing::KeyRouting,
+        lingers::Lingers,
         outcome::{AbortReason, FinishedBatch},
         pacer::Pacer,
         partition_queue::{Clock, PartitionQueue, QueueOptions},
@@ -100,6 +101,7 @@ pub(crate) struct Core {
     pub(super) scheduler: Scheduler,
     pub(super) partitioner: Partitioner,
     pub(super) timer: Timer,
+    pub(super) lingers: Lingers,
     pub(super) identity: IdentityState,
     pub(super) clock_skew: ClockSkew,
     closed: AtomicBool,
@@ -139,6 +141,7 @@ impl Core {
             scheduler: Scheduler::new(partitions, cluster.env.now()),
             partitioner: Partitioner::new(partitions, first, cluster.env.now()),
             timer: Timer::new(cluster.env.now()),
+            lingers: Lingers::new(cluster.env.now()),
             identity: IdentityState::new(options.named.clone()),
             clock_skew: ClockSkew::default(),
             closed: AtomicBool::new(false),
@@ -286,7 +289,9 @@ impl Core {
         self.update_stuck_bytes(queue, now);
         self.timer.set(queue.window.wake_at(self.options.response_timeout));
         self.timer.set(queue.window.sent_at().map(|sent| (sent + SUSPECT_AFTER).max(now + REFRESH_INTERVAL)));
-        self.timer.set(queue.batcher.wake_at(queue.ahead()));
+        self.timer.set(queue.batcher.first_deadline());
+        let linger_end = queue.batcher.linger_end(queue.ahead());
+        self.lingers.set(queue.partition, &mut queue.linger_end, linger_end);
     }
 
     /// Checks whether the partition's next batch may be sent to `node` now, and if so counts it as sent. Otherwise

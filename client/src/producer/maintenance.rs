@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use busbar_proto::PartitionId;
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     core::{Core, SUSPECT_AFTER},
     growth,
     outcome::AbortReason,
+    partition_queue::PartitionQueue,
     send_slots::SLOTS_MIN,
 };
 use crate::{
@@ -19,7 +21,13 @@ use crate::{
 
 /// Runs as long as the core does. `policies` has the changes since the core's settings were resolved.
 pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicies>) {
-    tokio::join!(run_sweeps(&core, policies), growth::follow(&core), follow_sharing(&core), expire_slots(&core));
+    tokio::join!(
+        run_sweeps(&core, policies),
+        growth::follow(&core),
+        follow_sharing(&core),
+        expire_slots(&core),
+        end_lingers(&core)
+    );
 }
 
 /// Tells the scheduler which partitions of a wide topic share Raft groups. That only affects speed, so a failure is not
@@ -50,6 +58,19 @@ async fn expire_slots(core: &Arc<Core>) {
     loop {
         core.scheduler.timer.wait().await;
         core.scheduler.timer.begin_sweep();
+        grant_free_slots(core);
+    }
+}
+
+async fn end_lingers(core: &Arc<Core>) {
+    loop {
+        core.lingers.timer.wait().await;
+        let now = core.cluster.env.now();
+        for partition in core.lingers.due(now) {
+            let queue = core.queue(partition);
+            core.lingers.set(partition, &mut queue.lock().linger_end, None);
+            check(core, queue, now);
+        }
         grant_free_slots(core);
     }
 }
@@ -91,28 +112,33 @@ fn sweep(core: &Arc<Core>) {
         core.refresh_batch_limit();
     }
     for queue in core.queues.iter() {
-        let mut finished = Vec::new();
-        let silent = {
-            let mut queue = queue.lock();
-            queue.expired(core.clock(now), &mut finished);
-            if let Some(refusal) = core.identity.fenced.get().filter(|_| queue.window.sent_at().is_none()) {
-                queue.abort(&AbortReason::Fenced(refusal.clone()), core.clock(now), &mut finished);
-            }
-            let last_response_at = queue.stream.as_ref().map(|stream| stream.last_response_at());
-            if let Some(last_response_at) = last_response_at {
-                queue.window.observe_response(last_response_at);
-            }
-            core.dispatch(&mut queue, now);
-            if queue.window.is_overdue(now, SUSPECT_AFTER) {
-                core.topic.request_refresh();
-            }
-            queue.stream.clone().filter(|_| queue.window.is_stream_silent(now, core.options.response_timeout))
-        };
-        if let Some(stream) = silent {
-            stream.abort();
-        }
-        core.complete(finished);
+        check(core, queue, now);
     }
     // A blocked partition has given up its slot.
     grant_free_slots(core);
+}
+
+/// Does what is due in one partition.
+fn check(core: &Arc<Core>, queue: &Mutex<PartitionQueue>, now: Instant) {
+    let mut finished = Vec::new();
+    let silent = {
+        let mut queue = queue.lock();
+        queue.expired(core.clock(now), &mut finished);
+        if let Some(refusal) = core.identity.fenced.get().filter(|_| queue.window.sent_at().is_none()) {
+            queue.abort(&AbortReason::Fenced(refusal.clone()), core.clock(now), &mut finished);
+        }
+        let last_response_at = queue.stream.as_ref().map(|stream| stream.last_response_at());
+        if let Some(last_response_at) = last_response_at {
+            queue.window.observe_response(last_response_at);
+        }
+        core.dispatch(&mut queue, now);
+        if queue.window.is_overdue(now, SUSPECT_AFTER) {
+            core.topic.request_refresh();
+        }
+        queue.stream.clone().filter(|_| queue.window.is_stream_silent(now, core.options.response_timeout))
+    };
+    if let Some(stream) = silent {
+        stream.abort();
+    }
+    core.complete(finished);
 }

@@ -13,7 +13,7 @@
 //! | `window` | batches in flight: sequence numbers, retries, order (pure) |
 //! | `partition_queue` | one partition: batcher, window and leader |
 //! | `send_slots`, `scheduler` | the limit on partial batches in flight to one node (pure), and to all nodes |
-//! | `core`, `maintenance` | one topic's shared state and dispatch; its timers |
+//! | `core`, `maintenance`, `lingers` | one topic's shared state and dispatch; its timers |
 //! | `publish_stream`, `send_state` | the Publish streams; whether a request has been sent |
 //! | `responses`, `clock_skew` | handling responses; detecting a broker's wrong clock |
 //! | `identity` | the producer id and its epochs |
@@ -35,6 +35,7 @@ mod failure;
 mod growth;
 mod identity;
 mod key_routing;
+mod lingers;
 mod maintenance;
 mod once;
 mod outcome;

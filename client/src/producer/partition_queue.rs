@@ -45,6 +45,8 @@ pub(crate) struct PartitionQueue {
     transactional: bool,
     pub(crate) settings: Arc<Settings>,
     pub(crate) batcher: Batcher,
+    /// Its time in [`super::lingers`].
+    pub(crate) linger_end: Option<Instant>,
     /// When the producer learned that the batch limit was raised, if it ever was.
     limit_raised_at: Option<Instant>,
     pub(crate) window: Window<SealedBatch>,
@@ -116,6 +118,7 @@ impl PartitionQueue {
             limit_raised_at: limit_changed.then_some(now),
             window,
             slot: SlotState::Idle,
+            linger_end: None,
             group: partition,
             leader: None,
             epoch: 0,

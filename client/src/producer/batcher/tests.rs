@@ -40,7 +40,7 @@ fn records_with_similar_deadlines_share_a_batch_and_the_earliest_deadline() {
     let mut batcher = batcher(LINGER);
     for (deadline, wake_at) in [(at(1000), at(5)), (at(995), at(5)), (None, at(5)), (at(3), at(3)), (at(50), at(3))] {
         push_before(&mut batcher, 10, now, deadline).expect("fits");
-        assert_eq!(batcher.wake_at(0), wake_at);
+        assert_eq!(batcher.linger_end(0).min(batcher.first_deadline()), wake_at);
     }
     let counts =
         |batches: Vec<PendingBatch>| batches.iter().map(|batch| batch.builder.record_count()).collect::<Vec<_>>();
@@ -56,7 +56,7 @@ fn an_extended_linger_holds_for_one_batch() {
     push(&mut eager, 10, now).expect("fits");
     eager.extend_linger(Duration::from_millis(10));
     assert!(!eager.is_ready(0, || now));
-    assert_eq!(eager.wake_at(0), Some(now + Duration::from_millis(10)));
+    assert_eq!(eager.linger_end(0), Some(now + Duration::from_millis(10)));
     eager.take();
     push(&mut eager, 10, now).expect("fits");
     assert!(eager.is_ready(0, || now));
@@ -68,13 +68,13 @@ fn the_open_batch_waits_for_an_idle_window_and_the_linger_time() {
     let mut lingering = batcher(LINGER);
     push(&mut lingering, 10, now).expect("fits");
     assert!(!lingering.is_ready(0, || now));
-    assert_eq!(lingering.wake_at(0), Some(now + LINGER));
+    assert_eq!(lingering.linger_end(0), Some(now + LINGER));
     assert!(lingering.is_ready(0, || now + LINGER));
     assert!(!lingering.is_ready(1, || now + LINGER), "it keeps batching while one is in flight");
     lingering.expedite();
     assert!(lingering.is_ready(1, || now), "a flush does not wait");
     assert_eq!(lingering.take().map(|batch| batch.builder.record_count()), Some(1));
-    assert!(lingering.is_empty() && lingering.wake_at(0).is_none());
+    assert!(lingering.is_empty() && lingering.linger_end(0).or(lingering.first_deadline()).is_none());
 }
 
 #[test]
