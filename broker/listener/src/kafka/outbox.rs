@@ -52,7 +52,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn new(socket: Socket, broker: Arc<Broker>, tracked: Arc<TrackedConnection>) -> Self {
-        let sends_files = !socket.lock().security().is_encrypted;
+        let sends_files = broker.node().config.kafka.sendfile && !socket.lock().security().is_encrypted;
         Self {
             socket,
             sends_files,

@@ -91,15 +91,32 @@ fn shows_page_cache(dir: &Path) -> bool {
     RealVfs::default().open(&path, Open::Existing).unwrap().seems_cached(0..6)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_records_are_sent_from_the_page_cache() {
-    let dir = tempfile::tempdir().unwrap();
+async fn start_in(dir: &Path, sendfile: bool) -> Node {
     let mut config = Config::default();
-    config.node.data_dir = dir.path().join("data");
+    config.node.data_dir = dir.join("data");
     config.listen.address = HostPort::new("127.0.0.1", 0);
     config.listen.peer_address = HostPort::new("127.0.0.1", 0);
     config.listen.kafka_address = Some(HostPort::new("127.0.0.1", 0));
-    let node = Node::start(config, Env::system(RealDisk)).await.unwrap();
+    config.kafka.sendfile = sendfile;
+    Node::start(config, Env::system(RealDisk)).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_setting_turns_it_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start_in(dir.path(), false).await;
+    fill(node.broker()).await;
+    // The first replay loads the page cache.
+    for _ in 0..2 {
+        assert_eq!(tokio::time::timeout(TIMEOUT, replay(node.broker())).await, Ok(0));
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_records_are_sent_from_the_page_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start_in(dir.path(), true).await;
     fill(node.broker()).await;
     // A stalled machine gets copies.
     let sent = async { while replay(node.broker()).await == 0 && shows_page_cache(dir.path()) {} };
