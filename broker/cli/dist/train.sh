@@ -16,7 +16,7 @@ work=$(mktemp -d)
 up() { "$busbar" dev up --detach --owner $$ --dir "$work/cluster" --base-port "$port" "$@"; }
 # A process writes its counts only if it exits by itself.
 down() { "$busbar" dev down --dir "$work/cluster"; }
-native_load() { "$bench" --server "$server" --warmup 0 --duration 2 --drain 60 "$@"; }
+native_load() { "$bench" --server "$server" --warmup 0 --duration 3 --drain 60 "$@"; }
 kafka_load() { "$work/kload" -b "$kafka" -warmup 0s -d 3s "$@"; }
 trap 'down 2>/dev/null || true; rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
@@ -36,7 +36,7 @@ kafka_load -size 300 -partitions 3 -transaction 10
 native_load --topic uploaded --rate 20000
 native_load --topic paced --rate 1000
 native_load --topic small --size 100 --compression lz4
-native_load --topic wide --partitions 2000 --producers 2 --even --duration 4
+native_load --topic wide --partitions 2000 --producers 2 --even
 
 "$busbar" topic create jobs
 seq 200000 | "$busbar" pub jobs
