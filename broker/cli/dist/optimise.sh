@@ -23,6 +23,11 @@ if [ -z "$(find "$profile" -newer "$instrumented" 2>/dev/null)" ]; then
     rm -rf "$out/counts" "$out/optimised/$host"
     # With %m, all processes add to one file.
     LLVM_PROFILE_FILE="$out/counts/%m.profraw" broker/cli/dist/train.sh "$instrumented"
+    # Without the nodes' counts, the whole broker would be compiled as cold code.
+    if ! llvm-profdata show --counts --function=kafka7produce "$out"/counts/*.profraw | grep -q 'Block counts:.*[1-9]'; then
+        echo "optimise: the nodes have written no counts" >&2
+        exit 1
+    fi
     llvm-profdata merge --output="$profile" "$out/counts"
 fi
 

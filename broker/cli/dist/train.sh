@@ -13,8 +13,7 @@ unset BUSBAR_TOKEN BUSBAR_TLS_CA BUSBAR_TLS_CERT BUSBAR_TLS_KEY BUSBAR_CONTEXT
 export BUSBAR_SERVER="$server" no_proxy=127.0.0.1
 
 work=$(mktemp -d)
-up() { "$busbar" dev up --detach --owner $$ --dir "$work/cluster" --base-port "$port" "$@"; }
-# A process writes its counts only if it exits by itself.
+up() { LD_PRELOAD="$work/exit.so" "$busbar" dev up --detach --owner $$ --dir "$work/cluster" --base-port "$port" "$@"; }
 down() { "$busbar" dev down --dir "$work/cluster"; }
 native_load() { "$bench" --server "$server" --warmup 0 --duration 3 --drain 60 "$@"; }
 kafka_load() { "$work/kload" -b "$kafka" -warmup 0s -d 3s "$@"; }
@@ -22,6 +21,8 @@ trap 'down 2>/dev/null || true; rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
 exec >/dev/null
 
+# A node ends with `_exit`, which would skip the handler that writes its counts.
+echo 'void exit(int); void _exit(int code) { exit(code); }' | cc -shared -fPIC -o "$work/exit.so" -x c -
 go build -C benches/compare/kload -buildvcs=false -o "$work/kload"
 up --remote "file://$work/bucket"
 
