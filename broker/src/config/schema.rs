@@ -242,8 +242,8 @@ schema! {
         auto_create_topics: bool = false;
         /// Apply Kafka's ACLs even if `security.mode` is not `enforced`. A resource without any then stays open to all.
         enforce_acls: bool = false;
-        /// Without TLS, send verified records from the page cache. If off, the verified copy is sent, at more CPU.
-        sendfile: bool = true;
+        /// Without TLS, send verified records from the page cache, for a little less CPU. Clients should check CRCs.
+        sendfile: bool = false;
         /// Number of partitions of a topic that a Kafka client creates without giving a number.
         default_partitions: u32 = 1, min 1;
         /// How long the first rebalance of an empty classic group waits for more members.

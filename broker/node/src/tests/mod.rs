@@ -109,6 +109,7 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     config.listen.address = HostPort::new("127.0.0.1", ports.0);
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.listen.kafka_address = Some(HostPort::new("127.0.0.1", 0));
+    config.kafka.sendfile = true;
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
     (disk.configure)(&mut config);
     Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
