@@ -1,7 +1,7 @@
 //! Task management. Only this module spawns tasks: each has a name and exits before [`Tasks::shutdown`] returns.
 //! Cancellation uses a token. A task that must clean up watches the token; the others are dropped at an await.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, sync::LazyLock, time::Duration};
 
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -10,6 +10,8 @@ use crate::util::when_woken::WhenWoken;
 
 /// The cores of a simulated machine.
 const SIMULATED_CORES: usize = 2;
+/// The cores of this machine. They are counted once, because that reads the cgroup's files, and each fetch asks.
+static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,7 +82,7 @@ impl Tasks {
     /// The cores that run blocking work. With [`Blocking::Inline`] it is the same on every machine.
     pub fn cores(&self) -> usize {
         match self.blocking {
-            Blocking::Threads => std::thread::available_parallelism().map_or(1, usize::from),
+            Blocking::Threads => *CORES,
             Blocking::Inline => SIMULATED_CORES,
         }
     }
