@@ -19,7 +19,7 @@
 //! * Batches from the last stable offset on stay, and supersede nothing. Below it, aborted batches and markers supersede
 //!   nothing and are removed: their summaries tell the outcomes. A marker at the scan end stays for Kafka's consumers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use busbar_proto::{
     Offset,
@@ -32,7 +32,8 @@ pub use super::keyed::KeyedEntry;
 use super::{
     entry::{BatchSummary, EntryHead},
     horizon::TombstoneHorizon,
-    keyed::KeyedBatch,
+    keyed::{BatchKeys, KeyedBatch},
+    live_batches::LiveBatches,
 };
 
 /// Memory per key: 32 bytes in a B-tree node of eleven entries that is typically two thirds full.
@@ -51,6 +52,7 @@ struct Newest {
 #[derive(Debug, Default)]
 pub struct NewestKeys {
     newest: BTreeMap<KeyHash, Newest>,
+    live: LiveBatches,
     /// False only if no key's newest record is a tombstone.
     has_tombstones: bool,
     /// The base offsets of the candidates that were aborted.
@@ -107,13 +109,31 @@ impl NewestKeys {
             } else if !batch.summary.is_marker()
                 && let Some(keys) = batch.keys()
             {
-                for (offset, Keyed { hash, tombstone }) in keys.iter().filter_map(|(at, keyed)| Some((at, keyed?))) {
-                    if is_candidate || self.newest.contains_key(&hash) {
-                        self.newest.insert(hash, Newest { offset, tombstone });
-                        self.has_tombstones |= tombstone;
-                    }
-                }
+                self.add_keys(&batch, &keys, is_candidate);
             }
+        }
+    }
+
+    fn add_keys(&mut self, batch: &KeyedBatch<'_>, keys: &BatchKeys<'_>, is_candidate: bool) {
+        let mut is_live = is_candidate;
+        let mut count = 0;
+        for (offset, Keyed { hash, tombstone }) in keys.iter().filter_map(|(at, keyed)| Some((at, keyed?))) {
+            let newest = Newest { offset, tombstone };
+            match self.newest.entry(hash) {
+                Entry::Occupied(mut known) => {
+                    let superseded = known.insert(newest).offset;
+                    self.live.remove(superseded);
+                    is_live &= superseded < batch.summary.base_offset;
+                }
+                Entry::Vacant(unknown) if is_candidate => _ = unknown.insert(newest),
+                Entry::Vacant(_) => continue,
+            }
+            self.has_tombstones |= tombstone;
+            is_live &= !tombstone;
+            count += 1;
+        }
+        if is_live {
+            self.live.insert(batch, count);
         }
     }
 
@@ -255,7 +275,7 @@ impl CompactionFilter {
 
     /// The bytes that replace a batch, at most `bytes_max` and none for a placeholder; `None` if it stays as it is.
     fn compact_batch(&mut self, batch: &KeyedBatch<'_>, bytes_max: usize) -> Option<Bytes> {
-        if batch.summary.is_compacted() || !self.keys.is_stable(&batch.summary) {
+        if batch.summary.is_compacted() || !self.keys.is_stable(&batch.summary) || self.keys.live.contains(batch) {
             return None;
         }
         if batch.summary.is_marker() {
@@ -269,7 +289,13 @@ impl CompactionFilter {
             return None;
         };
         let mut found = [false; 3];
-        keys.iter().for_each(|(offset, keyed)| found[self.verdict(offset, keyed) as usize] = true);
+        for (offset, keyed) in keys.iter() {
+            found[self.verdict(offset, keyed) as usize] = true;
+            // Only a tombstone waits, so the other records can add nothing.
+            if found[Verdict::Keep as usize] && found[Verdict::Remove as usize] && !self.keys.has_tombstones {
+                break;
+            }
+        }
         let [keeps, waits, removes] = [Verdict::Keep, Verdict::Wait, Verdict::Remove].map(|of| found[of as usize]);
         if !keeps && !waits {
             return Some(Bytes::new());

@@ -21,6 +21,7 @@ mod expired;
 mod fences;
 mod horizon;
 mod keyed;
+mod live_batches;
 mod locations;
 mod machine;
 pub mod producers;

@@ -104,6 +104,39 @@ fn single_records_are_removed() {
     }
 }
 
+/// The filter does not open a long batch in which the scan has found nothing to remove.
+#[test]
+fn a_long_batch_is_skipped_only_if_all_its_records_stay() {
+    let entry = |text: &str, base| {
+        let batch = stamped(batch_of(text).to_vec(), base);
+        (vec![BatchSummary::of(&BatchHeader::parse(&batch).unwrap(), Offset::new(base))], batch)
+    };
+    let long = |last: &str| entry(&format!("a b c d e f g h i j k l m n o p {last}"), 0);
+    // (its last record in the scan, that in the rewrite, the next batch, the removed offset)
+    let cases = [
+        ("q", "q", "z", None),
+        ("q", "q", "a", Some(0)),
+        ("q", "q", "q-", Some(16)),
+        ("a", "a", "z", Some(0)),
+        ("q-", "q-", "z", Some(16)),
+        // A repair has replaced the batch.
+        ("q", "z", "z-", Some(16)),
+    ];
+    for (scanned, rewritten, next, removed) in cases {
+        let mut keys = NewestKeys::default();
+        for (batches, body) in [long(scanned), entry(next, 17)] {
+            keys.insert(&KeyedEntry::new(&batches, &body).unwrap());
+        }
+        let horizon = TombstoneHorizon { offset: Offset::new(18), ..TombstoneHorizon::default() };
+        let mut filter = CompactionFilter::new(keys, horizon, true, Findings::default()).thinning(true);
+        let (batches, body) = long(rewritten);
+        let new = filter.compact(&EntryHead::Batches { epoch: Term::new(3), stamped_ms: 2_000, batches }, &body);
+        let left = new.map(|(_, body)| read(&body).iter().map(|record| record.offset.get()).collect::<Vec<u64>>());
+        let want = removed.map(|removed: u64| (0..17).filter(|offset| *offset != removed).collect::<Vec<u64>>());
+        assert_eq!(left, want, "{scanned} {rewritten} {next}");
+    }
+}
+
 /// Another replica may have thinned its copy, and must not remove the tombstone while the value is still here.
 #[test]
 fn a_batch_that_contradicts_its_digest_stays_whole_and_blocks_its_tombstone() {
