@@ -61,11 +61,15 @@ async fn level_10_opens_whole_and_its_queue_goes_on_without_a_worker() -> anyhow
     let mut jobs = Vec::new();
     let mut options = PullOptions::default();
     options.max_records = 10;
-    options.wait = Duration::from_secs(5);
+    options.wait = Duration::from_secs(30);
     while jobs.len() < 3 {
         let pulled = within(LIMIT, "jobs", async { Ok(queue.pull(&["jobs"], options.clone()).await?) }).await?;
         ensure!(!pulled.is_empty(), "{jobs:?}");
         jobs.extend(pulled.iter().map(|it| format!("{} {}", String::from_utf8_lossy(it.record.value()), it.attempt)));
+        // The leases are short, so a later pull could get these jobs again.
+        for settled in queue.settle(pulled.into_iter().map(|it| (it.receipt, Settle::Ack)).collect()).await {
+            settled?;
+        }
     }
     jobs.sort();
     assert_eq!(jobs, ["leased 2", "nacked 2", "new 1"]);

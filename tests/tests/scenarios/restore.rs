@@ -350,8 +350,11 @@ async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyho
 async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::LastRecord).await?;
-    let told = logged(&cluster, 1, "topic orders, partition 0", 1).await?;
-    assert!(told.contains("ERROR") && told.contains("two histories") && told.contains("offsets 2 to 2"), "{told}");
+    let told = logged(&cluster, 1, "offsets 2 to 2", 1).await?;
+    assert!(
+        told.contains("ERROR") && told.contains("two histories") && told.contains("topic orders, partition 0"),
+        "{told}"
+    );
     assert_eq!(dumped_offsets(&archive_of(&cluster, 1)?, &[]).await?, [3]);
     cluster.finish().await
 }
@@ -360,7 +363,8 @@ async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyh
 async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     let client = fork(&mut cluster, Lost::TopicAndRecords).await?;
-    let (status, log) = cluster.wait_for_exit(1).await?;
+    let (status, _) = cluster.wait_for_exit(1).await?;
+    let log = cluster.node(1)?.log();
     assert!(!status.success() && log.contains("the catalog has two histories"), "{log}");
     assert!(log.contains("topic orders, partition 0 has two histories: the records at offsets 2 to 3"), "{log}");
     assert_eq!(dumped_offsets(&cluster.node(1)?.data(), &["--topic", TOPIC]).await?, [1, 2, 3, 4]);

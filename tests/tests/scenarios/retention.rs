@@ -67,7 +67,7 @@ async fn check(client: &Client, published: &mut Vec<Published>) -> anyhow::Resul
     let start = read.first().context("nothing is left")?.position.offset;
     let starts = BTreeMap::from([(0, start)]);
     verify_from(&starts, published, &read)?;
-    let log_start = partition_state(client, TOPIC, 0).await?.log_start;
+    let log_start = topic::partitions(client, TOPIC).await?[0].log_start;
     ensure!(start <= log_start, "record {start} is the first, though the log starts at {log_start}");
     Ok(start)
 }

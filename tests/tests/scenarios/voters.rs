@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use busbar_client::{Permission, Record, TopicOptions};
 use busbar_kafka::messages::{InitProducerIdRequest, MetadataRequest};
+use busbar_proto::v1::{self, ListTopicsRequest, admin_client::AdminClient};
 use busbar_tests::{
     cli::Busbar,
     curl::Curl,
@@ -13,6 +14,7 @@ use busbar_tests::{
     process::{FAST_FAILOVER, KAFKA, ProcessCluster},
     secure::create_user,
     wait::eventually,
+    wire,
 };
 use serde_json::Value;
 
@@ -23,6 +25,17 @@ async fn status(busbar: &Busbar, what: &str, is_wanted: impl Fn(&Value) -> bool)
         let status = busbar.run(&["cluster", "status", "-o", "json"]).await?.success()?.json()?;
         ensure!(is_wanted(&status), "{status}");
         Ok(status)
+    })
+    .await
+}
+
+/// Waits until the node at `address` has missed the reports of exactly the `dead` nodes. The status shows them sooner.
+async fn wait_until_missed(address: &str, dead: &[u64]) -> anyhow::Result<()> {
+    eventually(LIMIT, "a node misses the dead ones", || async {
+        let request = v1::MetadataRequest::default();
+        let nodes = wire::connect(address).await?.metadata(request).await?.into_inner().nodes;
+        ensure!(nodes.iter().all(|node| node.alive != dead.contains(&node.id)), "{nodes:?}");
+        Ok(())
     })
     .await
 }
@@ -48,9 +61,18 @@ async fn five_nodes_survive_the_loss_of_two_and_keep_the_nodes_that_they_need() 
     client.producer("t").build().await?.send(Record::new("after")).await?.await?;
     status(&busbar, "no failure is left", |it| it["tolerated_failures"]["catalog"] == 0).await?;
 
+    // Any node may get a drain, and decides by the reports that it has.
+    for id in [3, 4, 5] {
+        wait_until_missed(&cluster.node(id)?.address, &[1, 2]).await?;
+    }
     // Four nodes have three voters, and two of those can still be running ones.
     let drained = busbar.run(&["cluster", "drain", "5", "--wait"]).await?.success()?;
     ensure!(drained.stderr.contains("the catalog has fewer voters"), "{drained:?}");
+    // It also decides by its own catalog, which a read brings up to date.
+    for id in [3, 4, 5] {
+        let channel = cluster.admin().channel(&cluster.node(id)?.address).await?;
+        AdminClient::new(channel).list_topics(ListTopicsRequest {}).await?;
+    }
     let refused = busbar.run(&["cluster", "drain", "4"]).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("no quorum"), "{refused:?}");
     cluster.restart_together(&[1, 2]).await?;
