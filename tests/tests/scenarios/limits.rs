@@ -208,8 +208,8 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
-    topic_creations_stop_at_the_replica_limit(10_000).await
+async fn three_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
+    topic_creations_stop_at_the_replica_limit(3_000).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

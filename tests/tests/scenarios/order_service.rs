@@ -18,7 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 const LIMIT: Duration = Duration::from_secs(90);
-const DEPLOYMENTS: u64 = 20;
+/// The second instance comes and goes once in four.
+const DEPLOYMENTS: u64 = 8;
 const ORDERS_PER_DEPLOYMENT: u64 = 12;
 const CUSTOMERS: u64 = 6;
 

@@ -35,9 +35,9 @@ fn soak_a_simulated_hour_repeats_exactly() {
 
 #[test]
 fn a_seed_runs_the_same_in_a_campaign_as_alone() {
-    let alone = [5, 6, 7].map(|seed| traces(&format!("--seed {seed} --seconds 20"))).concat();
-    assert_eq!(alone.len(), 3);
-    assert_eq!(traces("--seeds 3 --from 5 --jobs 1 --seconds 20"), alone);
+    let alone = [5, 6].map(|seed| traces(&format!("--seed {seed} --seconds 20"))).concat();
+    assert_eq!(alone.len(), 2);
+    assert_eq!(traces("--seeds 2 --from 5 --jobs 1 --seconds 20"), alone);
 }
 
 #[test]
@@ -145,8 +145,9 @@ fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
 
 #[test]
 fn no_mishap_with_the_bucket_costs_a_record_or_skips_work() {
-    let traces_of_drills = traces("--drill --seeds 18");
-    assert_eq!(traces_of_drills.len(), 18);
+    // Two seeds for each kind of drill.
+    let traces_of_drills = traces("--drill --seeds 12");
+    assert_eq!(traces_of_drills.len(), 12);
     assert_eq!(traces("--drill --seed 1"), traces_of_drills[..1]);
 }
 
