@@ -24,6 +24,7 @@ mod group_renewal;
 mod group_times;
 mod groups;
 mod growth;
+mod lingers;
 mod named_producers;
 mod outbox;
 mod outbox_examples;
