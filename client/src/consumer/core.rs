@@ -33,6 +33,7 @@ use crate::{
         fetch_budget::Reservations,
         inbox::{Inbox, Item},
         opening::{AssignmentEpoch, StreamId, SubscriptionId},
+        partition_map::PartitionMap,
         routing::Sources,
         selection::Selection,
         start::StartAt,
@@ -68,9 +69,9 @@ pub(crate) struct Core {
 }
 
 /// The current subscriptions, and the opening counters of removed ones.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Subscriptions {
-    subscriptions: BTreeMap<PartitionId, Arc<Mutex<Subscription>>>,
+    subscriptions: PartitionMap<Arc<Mutex<Subscription>>>,
     /// The last opening of each removed subscription. Bounded by the topic's partition count.
     openings: BTreeMap<PartitionId, u32>,
 }
@@ -86,7 +87,7 @@ impl Core {
         subscriptions: impl IntoIterator<Item = Subscription>,
     ) -> Arc<Self> {
         let by_partition = |subscription: Subscription| (subscription.partition(), Arc::new(Mutex::new(subscription)));
-        let subscriptions = subscriptions.into_iter().map(by_partition).collect();
+        let subscriptions = PartitionMap::new(subscriptions.into_iter().map(by_partition).collect());
         Arc::new(Self {
             tasks,
             inbox,
@@ -127,7 +128,7 @@ impl Core {
     /// Stops reading a partition if it still has this assignment epoch. Its batches stay in the inbox.
     pub(crate) fn remove(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) {
         let mut registry = self.registry.write();
-        let Some(subscription) = registry.subscriptions.get(&partition).cloned() else { return };
+        let Some(subscription) = registry.subscriptions.get(partition).cloned() else { return };
         let mut subscription = subscription.lock();
         if subscription.assignment_epoch() != assignment_epoch {
             return;
@@ -137,7 +138,7 @@ impl Core {
         }
         subscription.close();
         self.sources.remove(partition);
-        registry.subscriptions.remove(&partition);
+        registry.subscriptions.remove(partition);
         registry.openings.insert(partition, subscription.opening());
     }
 
@@ -164,7 +165,7 @@ impl Core {
     }
 
     pub(crate) fn one(&self, partition: PartitionId) -> Option<Arc<Mutex<Subscription>>> {
-        self.registry.read().subscriptions.get(&partition).cloned()
+        self.registry.read().subscriptions.get(partition).cloned()
     }
 
     /// Opens the subscription if it is due, moves it to a new leader, and abandons an overdue open.

@@ -7,6 +7,7 @@
 //! | `subscription` | one partition: position, credit, retries (pure) |
 //! | `opening` | the ids of openings and streams |
 //! | `core` | all subscriptions and streams; maintenance |
+//! | `partition_map` | finding a subscription by its partition (pure) |
 //! | `routing` | which node a partition is read from |
 //! | `growth` | adding the partitions of a growing topic |
 //! | `subscribe_stream` | one Subscribe stream |
@@ -19,6 +20,7 @@ pub(crate) mod fetch_budget;
 mod growth;
 mod inbox;
 pub(crate) mod opening;
+mod partition_map;
 mod routing;
 pub(crate) mod selection;
 mod start;

@@ -331,6 +331,11 @@ impl Core {
     /// Updates whether a partition is stuck and how many bytes it then holds. Call it after every change to either.
     pub(super) fn update_stuck_bytes(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.update_stuck(now, SUSPECT_AFTER);
+        let was_stuck = std::mem::replace(&mut queue.counted_as_stuck, queue.stuck);
+        if !was_stuck && !queue.stuck {
+            // Nothing would change, and each table of a wide topic costs a cache miss.
+            return;
+        }
         self.partitioner.load(queue.partition).hold_back(queue.stuck);
         let stuck_with = queue.stuck.then(|| queue.held_bytes() as u64);
         self.buffer.recount(queue.partition, &mut queue.counted_bytes, stuck_with);

@@ -65,6 +65,8 @@ pub(crate) struct PartitionQueue {
     pub(crate) held_by: Vec<(PolicyRef, PolicyAction)>,
     /// The partition makes no progress. Set when it is blocked or overdue, and cleared by an acknowledgement.
     pub(crate) stuck: bool,
+    /// What the buffer pool and the partitioner were last told of `stuck`.
+    pub(crate) counted_as_stuck: bool,
     /// This partition's part of the buffer pool's stuck total.
     pub(crate) counted_bytes: u64,
     /// The last failure, for the error of a batch that fails in the end.
@@ -127,6 +129,7 @@ impl PartitionQueue {
             parked: None,
             held_by: Vec::new(),
             stuck: false,
+            counted_as_stuck: false,
             counted_bytes: 0,
             stream: None,
             last: None,
