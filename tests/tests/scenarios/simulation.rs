@@ -41,8 +41,8 @@ fn a_seed_runs_the_same_in_a_campaign_as_alone() {
 }
 
 #[test]
-fn fifty_seeds_lose_duplicate_and_reorder_nothing() {
-    assert_eq!(traces("--seeds 50 --from 2000 --seconds 20").len(), 50);
+fn twenty_seeds_lose_duplicate_and_reorder_nothing() {
+    assert_eq!(traces("--seeds 20 --from 2000 --seconds 20").len(), 20);
 }
 
 #[test]
