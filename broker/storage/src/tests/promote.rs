@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -291,7 +292,14 @@ fn promotion_works_on_a_real_file_system() {
     }
     block(log.wait_durable(60)).unwrap();
     let all = |log: &GroupLog| (1..=60).all(|i| block(log.read(i, i + 1, 1, ReadMode::Full)).unwrap() == [entry(i)]);
-    assert!(all(&log) && engine.stats().promoted_bytes > 0, "{:?}", engine.stats());
+    assert!(all(&log));
+    // The ring may have grown enough for all entries, so that none has waited for a promotion.
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while engine.stats().promoted_bytes == 0 {
+        assert!(Instant::now() < deadline, "nothing is promoted: {:?}", engine.stats());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    assert!(all(&log));
     drop(log);
     engine.close();
     let engine = open();

@@ -28,9 +28,15 @@ async fn append(log: &GroupLog, entries: Vec<Entry>) {
 
 #[test]
 fn a_real_directory_keeps_acknowledged_entries() {
+    for promote_files in [false, true] {
+        write_and_reopen(promote_files);
+    }
+}
+
+fn write_and_reopen(promote_files: bool) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
-    let options = LogOptions { direct_io: true, ..threaded() };
+    let options = LogOptions { direct_io: true, promote_files, ..threaded() };
     runtime().block_on(async {
         let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), &path, options.clone()).unwrap();
         let tasks: Vec<_> = (0..8u64)
@@ -50,7 +56,9 @@ fn a_real_directory_keeps_acknowledged_entries() {
         for task in tasks {
             task.await.unwrap();
         }
-        assert!(engine.stats().retired_bytes > 0);
+        // With promotion, it depends on timing whether any entry is copied.
+        let stats = engine.stats();
+        assert!(stats.retired_bytes > 0 || (promote_files && stats.promoted_bytes > 0), "{stats:?}");
         engine.close();
         assert!(engine.group(GroupId(1)).is_err(), "closed");
     });
@@ -218,15 +226,21 @@ fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
 #[test]
 fn the_last_batch_is_confirmed_when_the_journal_is_idle() {
     let vfs = SimVfs::new();
-    let (killed, proved) = runtime().block_on(async {
-        let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), threaded()).unwrap();
-        append(&engine.group(GroupId(1)).unwrap(), vec![entry(1, 1, 900)]).await;
-        let (killed, written) = (vfs.fork(), engine.stats().journal_bytes);
-        while engine.stats().journal_bytes == written {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-        (killed, vfs.fork())
-    });
+    let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), threaded()).unwrap();
+    let (sender, receiver) = channel();
+    let disk = vfs.clone();
+    let running = engine.clone();
+    // The writer itself runs this, so it can't confirm the batch first.
+    let done = move |result: std::io::Result<()>| {
+        result.unwrap();
+        sender.send((disk.fork(), running.stats().journal_bytes)).unwrap();
+    };
+    engine.group(GroupId(1)).unwrap().append(vec![entry(1, 1, 900)], Box::new(done)).unwrap();
+    let (killed, written) = receiver.recv().unwrap();
+    while engine.stats().journal_bytes == written {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    let proved = vfs.fork();
     let name = Path::new(DIR).join("journal/0000.journal");
     for (vfs, is_known) in [(killed, false), (proved, true)] {
         let mut bytes = vfs.content(&name).unwrap();
