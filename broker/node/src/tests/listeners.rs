@@ -59,7 +59,8 @@ async fn a_node_has_no_address_on_a_listener_until_it_reports_one() {
     let first = start_with(&disks[0], ANY_PORTS, None, Some("a.invalid")).await;
     let broker: &Broker = first.broker();
     create(broker, TOPIC).await;
-    let second = start_with(&disks[1], ANY_PORTS, Some(&first), None).await;
+    let ports = ReservedPorts::new();
+    let second = start_with(&disks[1], ports.get(), Some(&first), None).await;
     until("both have reported", || broker.metadata.kafka_nodes(&CONTEXT).len() == 2).await;
     let outside = RequestContext { listener: Some("outside".into()), ..CONTEXT };
     let watch = async |topics| broker.metadata.watch(outside.clone(), topics).await.unwrap().boxed();
@@ -73,9 +74,8 @@ async fn a_node_has_no_address_on_a_listener_until_it_reports_one() {
     assert_eq!(native, [[first.address(), second.address()]; 3]);
     assert_eq!(kafka, [first.kafka_address().unwrap(), second.kafka_address().unwrap()]);
 
-    let ports = ports_of(&second);
     second.shutdown().await;
-    let second = start_with(&disks[1], ports, None, Some("b.invalid")).await;
+    let second = start_with(&disks[1], ports.get(), None, Some("b.invalid")).await;
     until("it has reported the listener", || broker.metadata.kafka_nodes(&outside).len() == 2).await;
     let (native, kafka) = addresses(broker, &outside).await;
     assert_eq!(native, [["a.invalid:1", "b.invalid:1"]; 3]);

@@ -42,7 +42,7 @@ async fn read_until(watch: &mut Watch, count: usize) {
 async fn a_change_wakes_only_its_watchers_and_nothing_is_sent_twice() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
+    wait_until_formed(broker).await;
     broker.topics.create(&CONTEXT, "t1".parse().unwrap(), 1, TopicConfig::default()).await.unwrap();
     let (mut other, mut many_others) = (watch(broker, [1]).await, watch(broker, 1..40).await);
     let (mut own, mut all) = (watch(broker, [0]).await, watch(broker, 0..0).await);

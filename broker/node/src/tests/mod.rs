@@ -40,14 +40,14 @@ use busbar_broker::{
     service::{Broker, ClientProtocol, RequestContext},
 };
 use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, state::MemoryState};
-use busbar_machine::catalog::{Command, TopicConfig};
+use busbar_machine::catalog::{Command, FeatureLevel, TopicConfig};
 use busbar_proto::{
     Offset, PartitionId, TopicId,
     batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
 };
 use busbar_storage::{LogEngine, LogOptions, OpenError, RecoveryReport, sim::SimVfs, vfs::Vfs};
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::{net::TcpSocket, sync::oneshot};
 
 use self::network::TestNetwork;
 use super::Node;
@@ -93,6 +93,24 @@ type Ports = (u16, u16);
 /// Any free ports.
 const ANY_PORTS: Ports = (0, 0);
 
+/// Ports that the kernel gives to no other test while their node restarts. These sockets never listen, so the node can.
+struct ReservedPorts([TcpSocket; 2]);
+
+impl ReservedPorts {
+    fn new() -> Self {
+        Self([(); 2].map(|()| {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_reuseaddr(true).unwrap();
+            socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+            socket
+        }))
+    }
+
+    fn get(&self) -> Ports {
+        self.0.each_ref().map(|socket| socket.local_addr().unwrap().port()).into()
+    }
+}
+
 fn ports_of(node: &Node) -> Ports {
     let port = |address: &str| address.rsplit_once(':').expect("host:port").1.parse().expect("a port");
     (port(node.address()), port(node.peer_address()))
@@ -115,13 +133,20 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
 }
 
-/// Creates a topic with one partition, once the first node has registered.
+/// Waits until the first node has registered and the feature level has risen, which happens in either order.
+async fn wait_until_formed(broker: &Broker) {
+    let level = FeatureLevel::shared_with(broker.config().cluster.feature_level_max.unwrap_or(u32::MAX));
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= level).await);
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
+}
+
+/// Creates a topic with one partition, once the cluster has formed.
 async fn create(broker: &Broker, id: TopicId) {
     create_with(broker, id, TopicConfig::default()).await;
 }
 
 async fn create_with(broker: &Broker, id: TopicId, config: TopicConfig) {
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
+    wait_until_formed(broker).await;
     let create = Command::CreateTopic {
         name: id.to_string(),
         id,
@@ -191,7 +216,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 /// Three nodes, and [`TOPIC`] with a replica on each.
 struct TestCluster {
     nodes: [Option<Node>; 3],
-    ports: [Ports; 3],
+    ports: [ReservedPorts; 3],
     disks: [TestDisk; 3],
     network: TestNetwork,
 }
@@ -210,14 +235,15 @@ impl TestCluster {
             disk
         });
         let (network, key) = (TestNetwork::default(), topic.cleanup.compacts().then_some(&b"first"[..]));
-        let first = start_on(network.of(0), &disks[0], ANY_PORTS, None).await;
-        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 1).await);
-        let second = start_on(network.of(1), &disks[1], ANY_PORTS, Some(&first)).await;
-        let third = start_on(network.of(2), &disks[2], ANY_PORTS, Some(&first)).await;
+        let ports = [(); 3].map(|()| ReservedPorts::new());
+        let first = start_on(network.of(0), &disks[0], ports[0].get(), None).await;
+        wait_until_formed(first.broker()).await;
+        let second = start_on(network.of(1), &disks[1], ports[1].get(), Some(&first)).await;
+        let third = start_on(network.of(2), &disks[2], ports[2].get(), Some(&first)).await;
         assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 3).await);
         create_with(first.broker(), TOPIC, topic).await;
         let nodes = [first, second, third];
-        let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks, network };
+        let cluster = Self { ports, nodes: nodes.map(Some), disks, network };
         for broker in cluster.brokers() {
             assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(TOPIC).is_some()).await);
         }
@@ -282,6 +308,9 @@ impl TestCluster {
     /// Makes a replica write a checkpoint, and returns its index.
     async fn checkpoint(&self, node: usize) -> busbar_proto::LogIndex {
         let replica = self.replica(node).expect("it is open");
+        // The core reports an entry as applied only after the machine shows it.
+        let applied = replica.group().machine().applied().at;
+        until("the core has caught up", || replica.group().progress().applied >= Some(applied)).await;
         let at = replica.group().progress().applied.expect("it has entries").index;
         replica.group().checkpoint().await;
         until("it is stored", || replica.group().checkpoint_from(at).unwrap().is_some()).await;
@@ -303,7 +332,7 @@ impl TestCluster {
     }
 
     async fn restart(&mut self, node: usize) {
-        self.nodes[node] = Some(start_on(self.network.of(node), &self.disks[node], self.ports[node], None).await);
+        self.nodes[node] = Some(start_on(self.network.of(node), &self.disks[node], self.ports[node].get(), None).await);
     }
 
     async fn shutdown(self) {

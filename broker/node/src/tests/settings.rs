@@ -29,9 +29,7 @@ policies:
 
 async fn single_node() -> Node {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
-    assert!(node.broker().catalog().wait_until(TIMEOUT, |it| it.feature_level() == FeatureLevel::LATEST).await);
-    // The level can rise before the node has registered.
-    assert!(node.broker().catalog().wait_until(TIMEOUT, |it| it.nodes().iter().next().is_some()).await);
+    wait_until_formed(node.broker()).await;
     node
 }
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use busbar_broker::service::Broker;
 use busbar_env::state::MemoryState;
-use busbar_machine::catalog::{FeatureLevel, Growth, NewTopic};
+use busbar_machine::catalog::{Growth, NewTopic};
 use futures::future::join_all;
 
-use super::{ANY_PORTS, CONTEXT, TIMEOUT, TestDisk, start};
+use super::{ANY_PORTS, CONTEXT, TestDisk, start, wait_until_formed};
 
 /// The number of partitions in each of a topic's groups.
 fn sets(broker: &Broker, name: &str) -> Vec<usize> {
@@ -26,8 +26,7 @@ async fn create(broker: &Broker, name: String, wanted: NewTopic) -> Vec<usize> {
 async fn a_small_topic_gets_one_group_while_the_nodes_have_many() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V5).await);
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
+    wait_until_formed(broker).await;
     let of = |partitions| NewTopic { partitions, ..NewTopic::default() };
     assert_eq!(create(broker, "first".into(), of(8)).await, [1; 8]);
     let together = join_all(["a", "b", "c"].map(|name| create(broker, name.into(), of(8)))).await;

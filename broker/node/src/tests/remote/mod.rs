@@ -30,7 +30,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Node, TIMEOUT, TOPIC, TestDisk, transactions::Writer, until};
+use super::{Node, TOPIC, TestDisk, transactions::Writer, until, wait_until_formed};
 
 const URL: &str = "file:///bucket";
 /// Uploads, and keeps everything on the replica too.
@@ -73,7 +73,7 @@ impl World {
         let (disk, buckets) = (TestDisk::new(Arc::new(MemoryState::default())), Arc::<MemoryBuckets>::default());
         let world = Self::open(disk, config, buckets).await;
         let catalog = world.node.broker().catalog();
-        assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= level).await);
+        wait_until_formed(world.node.broker()).await;
         let create = Command::CreateTopic {
             name: "events".to_owned(),
             id: TOPIC,
@@ -263,7 +263,7 @@ async fn in_an_outage_only_readers_of_old_records_wait() {
         assert!(refusal.message.contains("the bucket is down"), "{refusal}");
     }
     assert_eq!(replica.remote_only(), Offset::ZERO..Offset::new(20));
-    assert!(world.status().pending_since_ms.is_some());
+    until("the records count as pending", || world.status().pending_since_ms.is_some()).await;
 
     *world.bucket.is_down.lock() = false;
     world.wait_until_only_remote().await;

@@ -123,7 +123,10 @@ async fn dead_letters_are_uploaded_and_restored_with_their_topic() {
     let is_remote = |name| first.topic(name).config.remote.is_enabled;
     until("they have remote storage", || is_remote("orders.dlq") && is_remote("orders.dlq.replays")).await;
     assert!(!is_remote("local.dlq"));
-    until("they are uploaded", || first.objects("/manifests/").len() >= 3).await;
+    for name in ["orders", "orders.dlq", "orders.dlq.replays"] {
+        let manifests = format!("{}/0/manifests/", first.topic(name).id);
+        until("it is uploaded", || !first.objects(&manifests).is_empty()).await;
+    }
     first.wait_for_backup().await;
 
     let second = Site::start(&buckets, None, 1).await;
@@ -148,7 +151,7 @@ async fn an_offset_is_not_restored_before_the_records_that_wait_behind_a_transac
         // The sweep has time to delete what no restore would use.
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    assert!(results.set().remote().status.lock().held_since_ms.is_some());
+    until("the records wait", || results.set().remote().status.lock().held_since_ms.is_some()).await;
 
     for (newest_offsets, offset, lagging) in [(false, 5, vec!["transactions/0"]), (true, 8, vec![])] {
         let second = Site::start(&buckets, Some(SECOND), 1).await;

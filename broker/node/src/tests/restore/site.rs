@@ -167,7 +167,8 @@ impl Site {
         for shard in self.node.broker().shards() {
             for (name, group) in shard.read().groups() {
                 all.extend(group.partitions().iter().map(|(key, at)| {
-                    let topic = &catalog.topics().by_id(key.topic).unwrap().name;
+                    // A shard drops the offsets of a deleted topic later than the catalog drops the topic.
+                    let topic = catalog.topics().by_id(key.topic).map_or("(deleted)", |topic| topic.name.as_str());
                     let OffsetMetadata { leader_epoch, text } = at.metadata.clone().unwrap_or_default();
                     format!("{name} {topic} {} {leader_epoch} {text}", at.committed.as_ref().unwrap().offset)
                 }));
