@@ -8,7 +8,7 @@ use busbar_client::{
 };
 use tokio::{
     io::{AsyncWriteExt, duplex},
-    net::TcpListener,
+    net::TcpSocket,
 };
 
 use crate::{
@@ -18,9 +18,10 @@ use crate::{
 
 #[tokio::test]
 async fn an_unreachable_broker_gives_an_error_with_address_and_advice() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let free = listener.local_addr().expect("an address").to_string();
-    drop(listener);
+    // It does not listen, and keeps other tests from the port.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
+    let free = socket.local_addr().expect("an address").to_string();
     let error = Client::connect(free.as_str()).await.expect_err("no server listens");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
     let text = error.to_string();

@@ -229,11 +229,17 @@ async fn responses_arrive_in_order_until_one_is_missing() {
         }
         _ => None,
     };
-    let links = links(respond_below_5, Duration::from_millis(300)).await;
-    let got = responses(links, vec![append(Some(3)), append(Some(4)), append(Some(5))]).await;
-    let indexes: Vec<_> =
-        got.iter().map(|response| response.as_ref().ok()?.as_ref().ok()?.map(|id| id.index())).collect();
-    assert_eq!(indexes, [Some(3), Some(4), None]);
+    let links = links(respond_below_5, Duration::from_secs(20)).await;
+    let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
+    let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
+    let input = Box::pin(stream::iter([3, 4, 5].map(|index| append(Some(index)))).chain(stream::pending()));
+    let mut responses = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+    for index in [3, 4] {
+        assert_eq!(responses.next().await.unwrap().unwrap().unwrap().map(|id| id.index()), Some(index));
+    }
+    // Skips the timeout. A short one could end the wait for the first two responses too.
+    tokio::time::pause();
+    assert!(responses.next().await.unwrap().is_err());
 }
 
 /// The follower may have been restored meanwhile, and detects that only from the start of a stream.
@@ -386,7 +392,7 @@ async fn a_request_without_a_response_times_out_and_is_removed() {
 }
 
 /// A machine that loses power closes no connection.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idle_incoming_connection_times_out() {
     let (received, timeout) = (AtomicBool::new(true), Duration::from_millis(100));
     let sends = async {

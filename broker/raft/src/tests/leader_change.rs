@@ -174,7 +174,6 @@ impl Fixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
     let (fixture, failover) = Fixture::new().await;
-    fixture.tasks.spawn("failover", failover.run());
     let group = &fixture.group;
     group.initialize([NODE]).await.unwrap();
     let mut leadership = group.watch_leadership();
@@ -186,6 +185,8 @@ async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
 
     group.transfer_leader(NodeId::new(2)).await.unwrap();
     assert!(group.propose(proposal()).await.is_err(), "the leader has started a transfer");
+    // Only now, or it could end the transfer before that proposal.
+    fixture.tasks.spawn("failover", failover.run());
     let again = async {
         while !leadership.current().is_self || leadership.current().term == before {
             assert!(leadership.changed().await);

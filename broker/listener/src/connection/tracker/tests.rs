@@ -102,7 +102,7 @@ fn the_largest_and_longest_stalls_are_evicted_first() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
     let (tracker, clock) = tracker(9);
     let evictor = tokio::spawn(tracker.clone().run_eviction());
