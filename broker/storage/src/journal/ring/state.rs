@@ -62,7 +62,8 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn files(&self) -> usize {
-        self.spares.len() + self.being_filled + self.sealed.len() + usize::from(self.active.is_some())
+        let with_writer = usize::from(self.active.is_some()) + usize::from(self.next_active.is_some());
+        self.spares.len() + self.being_filled + self.sealed.len() + with_writer
     }
 
     /// Whether the ring should shrink. In a quiet journal enlarged files count by their size, because every startup

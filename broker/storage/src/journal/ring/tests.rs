@@ -196,6 +196,7 @@ fn a_file_is_listed_while_the_writer_rolls_to_it() {
     ring.set_active(file(&vfs, 0, 1, bytes), 0);
     assert!(ring.take_spare(true).is_some());
     assert_eq!(ring.slots(), [(0, Role::Active), (1, Role::Active)]);
+    assert_eq!(ring.len(), 2, "or the ring would grow past its limit during a roll");
     ring.rolled(next);
     assert_eq!(ring.slots(), [(0, Role::Sealed), (1, Role::Active)]);
 }
