@@ -52,7 +52,9 @@ pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
 /// The shards that this node leads, and `None` for the catalog.
 fn led(node: &LocalNode) -> BTreeMap<(GroupId, Term), Option<Arc<Shard>>> {
     let mut led = BTreeMap::new();
-    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V8 {
+    // The id names the cluster's directory, and a new cluster may reach its feature level first.
+    let has_cluster_id = node.catalog.read(|catalog| catalog.incarnation().is_some());
+    if !has_cluster_id || node.catalog.read(Catalog::feature_level) < FeatureLevel::V8 {
         return led;
     }
     let catalog = node.catalog.group();
