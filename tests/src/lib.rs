@@ -28,6 +28,7 @@
 pub mod cli;
 pub mod curl;
 pub mod dev;
+mod feature_level;
 pub mod flood;
 pub mod groups;
 pub mod hostile;

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    kafka,
+    feature_level, kafka,
     node::{ServerNode, free_address, free_addresses},
     secure::{Certificates, Credentials},
     wait::eventually,
@@ -133,6 +133,7 @@ impl ProcessCluster {
             node.ready().await?;
         }
         cluster.formed().await?;
+        feature_level::wait_until_raised(&cluster).await?;
         Ok(cluster)
     }
 
