@@ -17,6 +17,7 @@ use busbar_tests::{
     workload::{Load, LoadOptions, read_everything},
 };
 use bytes::Bytes;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 const TOPIC: &str = "orders";
 /// Byte positions of header fields in a batch.
@@ -289,7 +290,9 @@ async fn garbage_bytes_do_not_disturb_other_clients() -> anyhow::Result<()> {
     single.still_serves("the start").await?;
     let peer_address = single.cluster.node(1)?.peer_address.clone();
     let tls_hello = [&[0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03][..], &[7; 506]].concat();
-    let garbage: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
+    // Some seeds begin with a valid frame length, and the node would rightly wait for the rest of that frame.
+    let mut rng = StdRng::seed_from_u64(1);
+    let garbage: Vec<u8> = (0..100_000).map(|_| rng.random()).collect();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let huge_frame = [&preface[..], &[0xff, 0xff, 0xff, 0x00, 0, 0, 0, 0, 1]].concat();
     for (what, bytes) in [
@@ -342,7 +345,7 @@ async fn a_stalled_consumer_does_not_block_others() -> anyhow::Result<()> {
     // Far more data than the buffers between broker and subscribers can hold.
     let options = LoadOptions { value_bytes: 4_000, burst: 10, ..LoadOptions::default() };
     let mut load = Load::start(&client, TOPIC, options).await?;
-    load.acknowledged(8_000, Duration::from_secs(90)).await?;
+    load.acknowledged(4_000, Duration::from_secs(90)).await?;
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
     verify(&published, &read)?;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, Record, StartAt, TopicOptions};
 use busbar_proto::v1::PartitionState;
-use busbar_tests::{process::ProcessCluster, wait::eventually};
+use busbar_tests::{process::ProcessCluster, topic, wait::eventually};
 
 const TOPIC: &str = "quiet";
 const PARTITIONS: u32 = 9;
@@ -62,7 +62,7 @@ async fn publish(client: &Client, to: impl IntoIterator<Item = u32>) -> anyhow::
 
 /// Checks that every partition holds `each` records.
 async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::Result<()> {
-    for state in partitions(client).await? {
+    for state in topic::partitions(client, TOPIC).await? {
         let (partition, stored) = (state.partition, state.high_watermark);
         ensure!(stored == each, "partition {partition} has {stored} records and not {each}");
     }

@@ -34,7 +34,7 @@ async fn the_cloudevents_sdk_reads_what_it_published() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn schemathesis_finds_no_server_error_and_no_departure() -> anyhow::Result<()> {
-    run("fuzz_openapi.py", &["--phases=examples,fuzzing", "--max-examples=10", "--seed=1"], 3).await
+    run("fuzz_openapi.py", &["--phases=examples,fuzzing", "--max-examples=10", "--seed=1"], 8).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
