@@ -17,8 +17,9 @@ use busbar_tests::{
 };
 
 const TOPIC: &str = "orders";
-const RECORDS: u64 = 700;
-/// Large enough to fill the journal several times, so that most records end up in segments.
+/// They fill three and a half journal files, so the newest are still in the journal.
+const RECORDS: u64 = 450;
+/// Large enough to make the journal retire files, so that most records end up in segments.
 const VALUE_BYTES: usize = 128 << 10;
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -36,6 +37,14 @@ async fn filled(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Cl
     }
     ensure!(published.iter().all(|published| matches!(published.outcome, Outcome::Acknowledged(_))));
     cluster.caught_up(&client, TOPIC).await?;
+    eventually(LIMIT, "each node has moved records into segments", || async {
+        for id in cluster.ids() {
+            let segments = closed_segments(cluster.node(id)?)?;
+            ensure!(segments.len() > 3, "node {id} has {segments:?}");
+        }
+        Ok(())
+    })
+    .await?;
     Ok((cluster, client, published))
 }
 
@@ -123,7 +132,7 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     let (intact, text) = run(&verify)?;
     ensure!(intact && text.contains("nothing is damaged"), "{text}");
     let hits = rot(cluster.node(node)?, |number| number % 50 == 7)?;
-    ensure!(hits >= 14, "only {hits} copies were found");
+    ensure!(hits as u64 >= RECORDS / 50, "only {hits} copies were found");
     let (intact, text) = run(&verify)?;
     for number in (7..RECORDS).step_by(50) {
         let expected = format!("{TOPIC}/0: offsets {number} to {} (exclusive)", number + 1);

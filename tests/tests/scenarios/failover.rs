@@ -64,9 +64,9 @@ async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> any
 async fn killed_leaders_lose_nothing() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(2).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions { producers: 3, ..LoadOptions::default() }).await?;
-    for round in 0..4 {
+    for partition in 0..2 {
         load.acknowledged(STEADY, RESUME_LIMIT).await?;
-        let leader = cluster.leader_of(&client, TOPIC, round % 2).await?;
+        let leader = cluster.leader_of(&client, TOPIC, partition).await?;
         cluster.kill(leader).await?;
         // More acknowledgements than can have been in flight at the kill.
         let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;

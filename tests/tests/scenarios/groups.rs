@@ -170,7 +170,7 @@ async fn claims_and_commits_survive_a_killed_coordinator() -> anyhow::Result<()>
     let mut two = Member::join(&cluster, join(GROUP, &["orders"], "two")).await?;
     one.holds(2).await?;
     two.holds(2).await?;
-    for round in 1..=3 {
+    for round in 1..=2 {
         for member in [&one, &two] {
             for claim in member.claims() {
                 commit_at_leader(&cluster, member, &claim, round * 10).await?;

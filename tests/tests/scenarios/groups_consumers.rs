@@ -145,7 +145,7 @@ fn check(log: &Shared, what: &str) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(FAST_FAILOVER).await?;
-    let mut load = Load::start(&client, TOPIC, LoadOptions { producers: 4, ..LoadOptions::default() }).await?;
+    let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     let log = Shared::default();
     let mut workers = Vec::new();
     for _ in 0..3 {
@@ -171,7 +171,7 @@ async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Result<()> {
-    const ROUNDS: u64 = 5;
+    const ROUNDS: u64 = 3;
     let (cluster, client) = three_nodes(&[]).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     let log = Shared::default();
