@@ -1,5 +1,6 @@
 """Lints the chart, and gives what it renders to `busbar check-config`. BUSBAR names the program."""
 
+import functools
 import json
 import os
 import re
@@ -38,10 +39,15 @@ SECRETS = {
 }
 
 
+@functools.cache
+def helm_template(values: str, *flags: str) -> str:
+    return output_of(["helm", "template", "shop", CHART, "--namespace=prod", "--values=-", *flags], values)
+
+
 def render(values: Object, *flags: str) -> dict[str, Object]:
     """The objects of the release `shop`, by KIND/NAME."""
-    text = output_of(["helm", "template", "shop", CHART, "--namespace=prod", "--values=-", *flags], json.dumps(values))
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
+    objects = yaml.load_all(helm_template(json.dumps(values), *flags), yaml.CSafeLoader)
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects if each}
 
 
 def first_pod(owner: Object, labels: Object) -> Object:

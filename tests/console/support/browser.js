@@ -13,11 +13,33 @@ import { Cluster, LIMIT_MS } from "./cluster.js";
 const { chromium } = createRequire(import.meta.url)("playwright-core");
 const SOURCES = join(import.meta.dirname, "../../../broker/gateway");
 
+const DISABLED_FEATURES = [
+  // Each new window would spend a second of CPU time on its address bar.
+  "WebUIOmniboxAimPopup",
+  "WebUIOmniboxPopup",
+  // Playwright disables these, but Chromium takes only the last list.
+  "AimEnabled",
+  "AvoidCorsURLLoaderRestartOnRedirect",
+  "AvoidUnnecessaryBeforeUnloadCheckSync",
+  "DestroyProfileOnBrowserClose",
+  "HttpsFirstBalancedModeAutoEnable",
+  "HttpsUpgrades",
+  "LensOverlay",
+  "MediaRouter",
+  "NetworkTimeServiceQuerying",
+  "OptimizationHints",
+  "PaintHolding",
+  "PreconnectToSearch",
+  "SuppressFullscreenFromUnfocusedView",
+  "ThirdPartyStoragePartitioning",
+];
+
 export function launch() {
   const onPath = process.env.PATH.split(delimiter).map((dir) => join(dir, "chromium"));
   const executablePath = process.env.CHROMIUM ?? onPath.find(existsSync);
   assert(executablePath, "no chromium on PATH: run .ci/deps, or set CHROMIUM");
-  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  const args = ["--disable-gpu", "--disable-quic", `--disable-features=${DISABLED_FEATURES.join()}`];
+  return chromium.launch({ executablePath, args });
 }
 
 /** Returns a page, and the list of what goes wrong in it. */

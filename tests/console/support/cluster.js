@@ -35,6 +35,8 @@ export class Cluster {
     TMPDIR: process.env.TMPDIR,
     XDG_CONFIG_HOME: "/dev/null",
     BUSBAR_SERVER: `127.0.0.1:${BASE_PORT}`,
+    // A node fills its journal files with zeros when it starts.
+    BUSBAR_LOG__JOURNAL_FILE_BYTES: "16MiB",
   };
   #children = [];
 
