@@ -15,6 +15,7 @@
 //! | A follower's server metrics change with each append. | `leadership.rs` |
 //! | Setting a timer's switch wakes the core, and an overdue timer fires at once. | `timers.rs`, `hibernation` |
 //! | A restarted follower gives its former leader a full lease. | `failover/lease.rs` |
+//! | A lease also refuses the pre-votes of its own leader. | `failover/lease.rs` |
 //! | It counts the time that a group was asleep as time without a quorum. | `failover/heartbeat_suppression.rs` |
 //! | The metrics of a failed core still show it as the leader. | `recovery/fatal.rs` |
 //! | It assumes that committed entries are the same on all replicas. | `recovery/divergence.rs`, `recovery/conflict` |

@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_env::clock::deadline_after;
+use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -55,6 +56,17 @@ impl LeaderLease {
         let Some(vote) = self.inherited.lock().take() else { return };
         if vote.is_committed() && self.core.vote() == vote && self.core.since_leader_request().is_none() {
             self.revoke_on_suspicion(vote).await;
+        }
+    }
+
+    /// Revokes the lease if its own leader asks for the vote `wanted`, after it has stepped down. That node is alive,
+    /// so nothing else ends the lease, and openraft would refuse its pre-votes until then.
+    pub(crate) async fn revoke_if_stepped_down(&self, wanted: &RaftVote) {
+        let vote = self.core.vote();
+        let is_from_leader = vote.is_committed() && wanted.leader_id().node_id() == vote.leader_id().node_id();
+        // A pre-vote for the very next term proves nothing: it may be from before the leader had won its own.
+        if is_from_leader && wanted.leader_id().term() > vote.leader_id().term().saturating_add(1) {
+            self.revoke(vote).await;
         }
     }
 

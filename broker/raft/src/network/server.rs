@@ -449,6 +449,7 @@ pub(crate) async fn vote(
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }
     control.lease.revoke_if_inherited().await;
+    control.lease.revoke_if_stepped_down(&vote).await;
     // In a group that slept, the lease has long expired although the leader may be alive. So the leader is probed and
     // gets a moment to respond. If it has failed after all, a later request finds the group awake.
     let was_asleep = control.sleep.wake_and_heartbeat().await;

@@ -239,6 +239,27 @@ async fn a_suspected_leader_that_returns_is_not_deposed_by_one_voter() {
     fixture.shut_down().await;
 }
 
+/// A leader steps down when it learns that it was restored. Its group must not wait for the end of its lease.
+#[tokio::test]
+async fn a_lease_does_not_hold_back_its_own_leader_after_it_has_stepped_down() {
+    let (fixture, _) = Fixture::new().await;
+    fixture.follow().await;
+    for (case, term, node, want) in [
+        ("another candidate", 3, 3, false),
+        ("a delayed request from before the leader had won", 2, LEADER.get(), false),
+        ("the leader has left its term", 3, LEADER.get(), true),
+    ] {
+        let message = wire::Vote {
+            vote: Some(wire::RaftVote { term, node, committed: false }),
+            last: Some(wire::LogId { term: 1, index: 0 }),
+            pre_vote: true,
+            ..wire::Vote::default()
+        };
+        assert_eq!(fixture.grants(message).await, want, "{case}");
+    }
+    fixture.shut_down().await;
+}
+
 /// A partition moves away and returns. A voter that was offline all that time lacks the later commits, and still counts
 /// both nodes as voters. With this node's vote it would become a second leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
