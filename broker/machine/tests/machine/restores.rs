@@ -47,6 +47,7 @@ fn start(change: impl FnOnce(&mut RestoredTopic)) -> Command {
         layout: vec![(3, 2), (5, 1)],
         offset_backups: 8,
         offset_pins: Vec::new(),
+        findings: Vec::new(),
         producer_floor: ProducerId::new(500),
         unreachable: Vec::new(),
         node_replicas_max: 100,
@@ -90,6 +91,24 @@ fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
     assert_eq!(catalog.producers().next_id(), ProducerId::new(500));
     let again = start(|wanted| wanted.id = OTHER);
     assert_eq!(apply(&mut catalog, &again), Ok(Outcome::TopicCreated { id: TOPIC }));
+}
+
+#[test]
+fn findings_have_stable_bytes_and_last_as_long_as_their_topic() {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut catalog = cluster();
+    let raise = Command::RaiseFeatureLevel { level: FeatureLevel::V11, nodes: catalog.nodes().ids().collect() };
+    let incomplete = start(|wanted| wanted.findings = vec!["no backup".to_owned()]);
+    assert_eq!(incomplete.required_level(), FeatureLevel::V11);
+    assert!(text(&incomplete.encode()).contains(r#""findings":["no backup"]"#));
+    assert!(!text(&start(|_| {}).encode()).contains("findings"));
+    for command in [raise, incomplete, start(|_| {})] {
+        let _ = apply(&mut catalog, &command).unwrap();
+    }
+    assert_eq!(catalog.restores().findings(TOPIC), ["no backup"]);
+    assert!(text(&catalog.encode()).contains(&format!(r#""findings":{{"{TOPIC}":["no backup"]}}"#)));
+    let _ = apply(&mut catalog, &Command::DeleteTopic { name: "events".to_owned(), id: None }).unwrap();
+    assert!(!text(&catalog.encode()).contains("findings"));
 }
 
 #[test]

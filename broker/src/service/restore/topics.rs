@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use busbar_machine::{
     catalog::{
-        Catalog, Command, ObjectCheck, Origin, Pin, RemoteConfig, RestoreCommand, RestoredTopic, Topic, TopicConfig,
+        Catalog, Command, FeatureLevel, ObjectCheck, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RemoteConfig,
+        RestoreCommand, RestoredTopic, Topic, TopicConfig,
     },
     group::PartitionKey,
 };
@@ -44,6 +45,8 @@ pub(super) struct PlannedTopic {
     pub(super) report: ops::RestoredTopic,
     /// Its partitions that get records.
     targets: Targets,
+    /// What its Raft groups lack.
+    warnings: Vec<String>,
 }
 
 impl PlannedTopic {
@@ -67,7 +70,8 @@ impl PlannedTopic {
         report.replicas = config.replicas;
         report.reads_source = config.remote.is_restoring && config.remote.is_enabled && !config.cleanup.compacts();
         report.expires_from_ms = config.remote.expires_from_ms.unwrap_or_default();
-        let mut planned = Self { id, wanted: None, pins: BTreeMap::new(), report, targets: Targets::new() };
+        let mut planned =
+            Self { id, wanted: None, pins: BTreeMap::new(), report, targets: Targets::new(), warnings: Vec::new() };
         planned.set_id(id);
         planned
     }
@@ -79,7 +83,23 @@ impl PlannedTopic {
         }
         self.pins.insert(members[0], pinned.pin);
         self.report.partitions.extend(pinned.partitions);
+        self.warnings.extend(pinned.warnings);
     }
+
+    /// Has the catalog remember what the topic lacks. A later request leaves the topic as it is, and can't tell that
+    /// from the source, which may be repaired by then.
+    fn keep_findings(&mut self, offset_warnings: &[String]) {
+        if let Some(wanted) = self.wanted.as_mut().filter(|wanted| wanted.config.remote.is_restoring) {
+            wanted.findings = summary(&self.warnings).into_iter().chain(summary(offset_warnings)).collect();
+        }
+    }
+}
+
+/// The first warning and the number of the others, because the catalog holds this for each topic.
+fn summary(warnings: &[String]) -> Option<String> {
+    let (first, others) = warnings.split_first()?;
+    let first = &first[..first.floor_char_boundary(RESTORE_CAUSE_BYTES_MAX)];
+    Some(if others.is_empty() { first.to_owned() } else { format!("{first} (and {} more)", others.len()) })
 }
 
 /// A topic's plan, or why it is left out.
@@ -120,10 +140,16 @@ pub(super) async fn plan(
         topic.report.partitions.sort_by_key(|partition| partition.partition);
         targets.append(&mut topic.targets);
     }
+    let first_offset_warning = report.warnings.len();
     if !targets.is_empty() {
         let mut wanted: Vec<_> = planned.iter_mut().filter_map(|topic| topic.wanted.as_mut()).collect();
         let planner = offsets::Planner { source, request, targets: &targets, level: target.feature_level() };
         planner.plan(&mut wanted, report).await.map_err(|outage| refusal(&outage))?;
+    }
+    if target.feature_level() >= FeatureLevel::V11 {
+        for topic in &mut planned {
+            topic.keep_findings(&report.warnings[first_offset_warning..]);
+        }
     }
     Ok(planned)
 }
@@ -134,6 +160,13 @@ fn warn_of_gaps(source: &Source, target: &Catalog, topic: &SourceTopic, plan: &P
         incomplete(
             report,
             format!("topic {name}: an earlier call has restored it without records that the source lacked"),
+        );
+    }
+    for finding in target.restores().findings(plan.id) {
+        let remedy = "To restore it from a repaired source, delete the topic first";
+        incomplete(
+            report,
+            format!("topic {name} stays as an earlier call has restored it, which found: {finding}. {remedy}"),
         );
     }
     let topics = source.catalog.topics();
@@ -177,6 +210,7 @@ fn plan_topic(node: &LocalNode, source: &Source, target: &Catalog, topic: &Sourc
         layout: topic.description.layout.clone(),
         offset_backups: 0,
         offset_pins: Vec::new(),
+        findings: Vec::new(),
         producer_floor: ProducerId::new(source.catalog.producers().next_id().get().saturating_add(PRODUCER_ID_GAP)),
         unreachable: avoided_nodes(node, config.replicas),
         node_replicas_max: node.config.limits.replicas_max,
@@ -252,8 +286,8 @@ async fn pin_records(
             pinned.pin.gaps = Some(check);
             pinned.warnings.push(format!("topic {}: {lost}; it is restored without them", topic.description.name));
         }
-        for warning in pinned.warnings.drain(..) {
-            incomplete(report, warning);
+        for warning in &pinned.warnings {
+            incomplete(report, warning.clone());
         }
         plan.add_set(topic.id, members, pinned);
     }

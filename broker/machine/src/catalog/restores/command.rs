@@ -1,4 +1,4 @@
-//! The commands of restores. They need feature level 8 or 9, and their serde names are stored data.
+//! The commands of restores. They need feature level 8 or higher, and their serde names are stored data.
 
 use std::collections::BTreeMap;
 
@@ -54,6 +54,7 @@ pub enum RestoreCommand {
 impl RestoreCommand {
     pub(in crate::catalog) fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::Start(wanted) if !wanted.findings.is_empty() => FeatureLevel::V11,
             Self::Start(wanted) if !wanted.offset_pins.is_empty() => FeatureLevel::V9,
             Self::Pin { pins, .. } if pins.values().any(|pin| pin.gaps.is_some()) => FeatureLevel::V9,
             _ => FeatureLevel::V8,
@@ -82,6 +83,9 @@ pub struct RestoredTopic {
     /// The backups with its offsets. Below feature level 9 there are none, and the newest ones are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offset_pins: Vec<OffsetPin>,
+    /// What is missing or damaged in the source, and makes its restore incomplete. From feature level 11.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<String>,
     /// New producer ids are at least this, so that none is in a restored batch.
     pub producer_floor: ProducerId,
     /// Nodes that the proposer recently could not reach. They get no replica.

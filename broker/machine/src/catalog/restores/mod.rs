@@ -34,6 +34,9 @@ pub struct Restores {
     /// The topics that lack records which their source had lost, from feature level 9.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with_gaps: BTreeSet<TopicId>,
+    /// See [`RestoredTopic::findings`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    findings: BTreeMap<TopicId, Vec<String>>,
 }
 
 /// What is left of a topic's restore.
@@ -88,6 +91,11 @@ impl Restores {
         self.with_gaps.contains(&topic)
     }
 
+    /// What was missing or damaged in the source when a topic's restore began.
+    pub fn findings(&self, topic: TopicId) -> &[String] {
+        self.findings.get(&topic).map(Vec::as_slice).unwrap_or_default()
+    }
+
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
@@ -103,6 +111,7 @@ impl Restores {
         self.origins.remove(&topic);
         self.running.remove(&topic);
         self.with_gaps.remove(&topic);
+        self.findings.remove(&topic);
     }
 }
 
@@ -155,6 +164,9 @@ impl Catalog {
             self.restores.running.insert(id, progress);
             self.restores.producer_floor = self.restores.producer_floor.max(Some(wanted.producer_floor));
             self.producers.skip_to(wanted.producer_floor);
+        }
+        if !wanted.findings.is_empty() {
+            self.restores.findings.insert(id, wanted.findings);
         }
         self.restores.origins.insert(id, origin);
         Ok(Changed(Outcome::TopicCreated { id }))

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 use busbar_broker::config::Millis;
 use busbar_machine::{
     catalog::{Cleanup, Command, TopicConfig},
+    remote::ObjectId,
     transaction::Outcome,
 };
 use busbar_proto::{Refusal, ops};
 
-use super::{FIRST, SECOND, Site, remote, source};
+use super::{FIRST, SECOND, Site, objects, remote, source};
 use crate::tests::{CONTEXT, transactions::Writer, until};
 
 async fn restore_with(
@@ -166,4 +167,42 @@ async fn an_offset_is_not_restored_before_the_records_that_wait_behind_a_transac
     open.end(&brokers, Outcome::Commit).await;
     until("nothing waits", || results.set().remote().status.lock().held_since_ms.is_none()).await;
     first.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_restore_names_what_the_first_one_lacked_until_the_topic_is_deleted() {
+    let buckets = Arc::default();
+    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    first.create("orders", 1, remote(Cleanup::Delete)).await;
+    first.publish("orders", 3).await;
+    first.commit("reader", "orders", 2).await;
+    first.wait_for_backup().await;
+    first.node.shutdown().await;
+    let whole = objects(&buckets, FIRST, "");
+    let (manifest, _) = objects(&buckets, FIRST, "/manifests/").pop_last().unwrap();
+    let (dir, name) = manifest.rsplit_once('/').unwrap();
+    let mut damaged: ObjectId = name.parse().unwrap();
+    damaged.number += 1;
+    let bucket = buckets.bucket(FIRST);
+    bucket.objects.lock().insert(format!("{dir}/{damaged}"), vec![0_u8; 64].into());
+    bucket.objects.lock().retain(|path, _| !path.contains("/groups/"));
+
+    let second = Site::start(&buckets, None, 1).await;
+    let before = second.restore(FIRST, &[]).await;
+    *bucket.objects.lock() = whole;
+    let after = second.restore(FIRST, &[]).await;
+    for report in [before, after] {
+        assert!(!report.is_complete, "{report:?}");
+        for finding in ["groups/0 has no readable backup", "an older manifest is used"] {
+            assert!(report.warnings.iter().any(|warning| warning.contains(finding)), "{report:?}");
+        }
+    }
+    assert!(second.offsets().is_empty());
+
+    delete(&second, "orders").await;
+    for _ in 0..2 {
+        assert!(second.restore(FIRST, &[]).await.is_complete);
+    }
+    assert_eq!(second.offsets(), ["reader orders 2 -1 note"]);
+    second.node.shutdown().await;
 }

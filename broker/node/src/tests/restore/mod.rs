@@ -246,6 +246,7 @@ async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() 
         layout: vec![(1, 1)],
         offset_backups: 1,
         offset_pins: Vec::new(),
+        findings: Vec::new(),
         producer_floor: ProducerId::new(1),
         unreachable: Vec::new(),
         node_replicas_max: 100,
