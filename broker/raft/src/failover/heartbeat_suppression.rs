@@ -3,6 +3,9 @@
 //!
 //! openraft has this feature (`quorum_loss_probe_interval`), but counts the time that a group was asleep as time
 //! without a quorum. It would suppress the first heartbeats after a wake-up.
+//!
+//! A restored follower probes its leader for seconds before it acknowledges anything. It can't campaign, and an idle
+//! leader learns only from a heartbeat that it lacks entries. So a probe starts a period with heartbeats.
 
 use std::{
     sync::{
@@ -27,12 +30,18 @@ pub(crate) struct HeartbeatSuppression {
     core: Arc<CoreHandle>,
     /// This replica's vote as the leader, and the time at which it was first observed.
     term_start: Mutex<Option<(RaftVote, Instant)>>,
+    first_probe: FirstProbe,
     is_suppressing: AtomicBool,
 }
 
 impl HeartbeatSuppression {
     pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
-        Self { core, term_start: Mutex::default(), is_suppressing: AtomicBool::new(false) }
+        Self {
+            core,
+            term_start: Mutex::default(),
+            first_probe: FirstProbe::default(),
+            is_suppressing: AtomicBool::new(false),
+        }
     }
 
     /// Whether heartbeats are off.
@@ -40,12 +49,19 @@ impl HeartbeatSuppression {
         self.is_suppressing.load(Ordering::Relaxed)
     }
 
+    /// Records a follower's [probe](crate::workarounds::leader_probe).
+    pub(crate) fn record_probe(&self, sleep: &ReplicaSleep) {
+        if self.core.is_leader() {
+            self.first_probe.record(self.time_without_quorum(sleep));
+        }
+    }
+
     /// Turns heartbeats on or off. `silence_counts` is false after this node has stalled, when missing responses say
     /// nothing about the peers.
     pub(crate) fn update(&self, sleep: &ReplicaSleep, silence_counts: bool) {
         let core = &self.core;
         let is_exempt = !silence_counts || sleep.is_asleep() || !core.is_leader() || core.has_single_voter();
-        let enabled = is_exempt || !is_suppressed(self.time_without_quorum(sleep), core.lease());
+        let enabled = is_exempt || !self.first_probe.is_suppressed(self.time_without_quorum(sleep), core.lease());
         core.timers().allow_heartbeats(enabled);
         self.is_suppressing.store(!enabled, Ordering::Relaxed);
     }
@@ -65,6 +81,29 @@ impl HeartbeatSuppression {
     }
 }
 
+/// When a leader was first probed since it had a quorum. Later probes do not count, or they could block an election
+/// forever.
+#[derive(Default)]
+struct FirstProbe(Mutex<Option<Instant>>);
+
+impl FirstProbe {
+    fn age(&self, without_quorum: Duration) -> Option<Duration> {
+        self.0.lock().map(|at| at.elapsed()).filter(|age| *age < without_quorum)
+    }
+
+    fn record(&self, without_quorum: Duration) {
+        if self.age(without_quorum).is_none() {
+            *self.0.lock() = Some(deadline_after(Duration::ZERO));
+        }
+    }
+
+    /// The periods continue as if the first one without heartbeats had ended at the probe.
+    fn is_suppressed(&self, without_quorum: Duration, lease: Duration) -> bool {
+        let shifted = self.age(without_quorum).map(|age| lease + lease * PERIOD_LEASES + age);
+        is_suppressed(shifted.unwrap_or(without_quorum), lease)
+    }
+}
+
 /// Whether a leader sends no heartbeats after this much time without a quorum.
 fn is_suppressed(without_quorum: Duration, lease: Duration) -> bool {
     let period_ms = (lease * PERIOD_LEASES).as_millis().max(1);
@@ -74,6 +113,25 @@ fn is_suppressed(without_quorum: Duration, lease: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_probe_after_each_loss_of_the_quorum_starts_a_period_with_heartbeats() {
+        let lease = Duration::from_secs(2);
+        let probe = FirstProbe::default();
+        // A character for each second without a quorum, with `+` for heartbeats.
+        for (probes_from, want) in [(1, "+++++++------++"), (4, "++--++++++------++"), (99, "++------++++++--")] {
+            let mut seen = String::new();
+            for second in 0..want.len() as u64 {
+                let without_quorum = Duration::from_secs(second);
+                if second >= probes_from {
+                    probe.record(without_quorum);
+                }
+                seen.push(if probe.is_suppressed(without_quorum, lease) { '-' } else { '+' });
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(seen, want, "probes from second {probes_from}");
+        }
+    }
 
     #[test]
     fn followers_of_a_leader_without_a_quorum_get_time_for_an_election() {

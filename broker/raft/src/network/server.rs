@@ -450,6 +450,9 @@ pub(crate) async fn vote(
     }
     control.lease.revoke_if_inherited().await;
     control.lease.revoke_if_stepped_down(&vote).await;
+    if message.pre_vote && last_log_id.is_none() {
+        control.heartbeats.record_probe(&control.sleep);
+    }
     // In a group that slept, the lease has long expired although the leader may be alive. So the leader is probed and
     // gets a moment to respond. If it has failed after all, a later request finds the group awake.
     let was_asleep = control.sleep.wake_and_heartbeat().await;
