@@ -43,6 +43,8 @@ async fn a_bucket_is_restored_exported_and_verified() -> anyhow::Result<()> {
     let records = run(&old, "sub t -n 3 -o json").await?.success()?.json_lines()?;
     eventually(LIMIT, "the bucket has the records and the offset", || async {
         ensure!(log(&url, "export --topic t").await?.success()?.json_lines()? == records);
+        // An attempt before the shard's first backup leaves a topic whose restore stays incomplete.
+        run(&new, "topic delete t").await?;
         let report = run(&new, &format!("restore {url} -o json")).await?.success()?.json()?;
         let group = run(&new, "sub t --group g -n 1").await?.success()?;
         run(&new, "topic delete t").await?.success()?;
