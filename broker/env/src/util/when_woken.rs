@@ -32,6 +32,10 @@ struct Relay {
 
 impl Wake for Relay {
     fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
         self.wakes.fetch_add(1, Ordering::Release);
         self.task.wake_by_ref();
     }

@@ -130,6 +130,10 @@ struct TaskState {
 
 impl Wake for TaskState {
     fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
             self.executor.push(Ready::Woken(self.slot));
         }

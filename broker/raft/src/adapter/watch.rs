@@ -101,7 +101,11 @@ impl Signal {
         });
         waiters.slots[slot] = Some(waker.clone());
         drop(waiters);
-        (cursor.slot, cursor.registered) = (Some(slot), Some((cursor.seen, waker.clone())));
+        cursor.slot = Some(slot);
+        match &mut cursor.registered {
+            Some((at, known)) if known.will_wake(waker) => *at = cursor.seen,
+            other => *other = Some((cursor.seen, waker.clone())),
+        }
         true
     }
 }
