@@ -11,6 +11,8 @@ use std::sync::{
 const ENTRIES: usize = 8;
 /// The same limit on a busy node: one entry being written and one behind it.
 const ENTRIES_BUSY: usize = 2;
+/// The limit for a shared group's small entries while the journal has a backlog, unless the node is busy.
+const ENTRIES_BESIDE_BACKLOG: usize = 4;
 /// The number of entries in flight at which a node counts as busy.
 const BUSY: usize = 64;
 /// From this size on, waiting for the entry before costs more throughput than the Raft work of another entry.
@@ -34,8 +36,13 @@ impl InflightLimiter {
 
     /// The same for a shared group, whose newest entry in flight has `last_bytes`. Its many partitions would keep any
     /// pipeline full of small entries, so it is deep only for large ones.
-    pub(crate) fn has_shared_capacity(&self, in_flight: usize, last_bytes: usize) -> bool {
-        in_flight == 0 || (last_bytes >= LARGE_ENTRY_BYTES && self.has_capacity(in_flight))
+    ///
+    /// Beside a backlog, an entry takes many times as long, and a publish should not also wait for the one before.
+    pub(crate) fn has_shared_capacity(&self, in_flight: usize, last_bytes: usize, is_beside_backlog: bool) -> bool {
+        if last_bytes >= LARGE_ENTRY_BYTES {
+            return self.has_capacity(in_flight);
+        }
+        in_flight == 0 || (is_beside_backlog && in_flight < ENTRIES_BESIDE_BACKLOG && self.count() < BUSY)
     }
 
     /// The entries in flight on the node.
@@ -58,6 +65,19 @@ impl Drop for InflightPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shared_group_pipelines_small_entries_only_beside_a_backlog() {
+        let inflight = InflightLimiter::default();
+        let depth = |bytes: usize, is_beside_backlog: bool| {
+            (0..100).take_while(|in_flight| inflight.has_shared_capacity(*in_flight, bytes, is_beside_backlog)).count()
+        };
+        assert_eq!(depth(100, false), 1);
+        assert_eq!(depth(100, true), ENTRIES_BESIDE_BACKLOG);
+        assert_eq!(depth(LARGE_ENTRY_BYTES, false), ENTRIES);
+        let _others: Vec<_> = (0..BUSY).map(|_| inflight.acquire()).collect();
+        assert_eq!(depth(100, true), 1, "the node is busy");
+    }
 
     #[test]
     fn a_busy_node_allows_fewer_entries_in_flight() {

@@ -207,9 +207,10 @@ impl SequencerTask {
     }
 
     fn has_capacity(&self, in_flight: &VecDeque<InFlight>) -> bool {
+        let last_bytes = in_flight.back().map_or(0, |last| last.bytes);
         match self.set_size {
             1 => self.inflight.has_capacity(in_flight.len()),
-            _ => self.inflight.has_shared_capacity(in_flight.len(), in_flight.back().map_or(0, |last| last.bytes)),
+            _ => self.inflight.has_shared_capacity(in_flight.len(), last_bytes, self.group.log().is_beside_backlog()),
         }
     }
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::oneshot;
 
@@ -47,6 +48,11 @@ impl GroupLog {
     /// Whether the entry at `index`, if it exists, would be read from memory.
     pub fn is_cached(&self, index: u64) -> bool {
         index >= self.group.inner.lock().cache_base()
+    }
+
+    /// Whether light groups keep overtaking a backlog in the journal, so that even a small append waits for long writes.
+    pub fn is_beside_backlog(&self) -> bool {
+        self.core.is_overtaking.load(Relaxed)
     }
 
     /// Appends entries at the log's end; the very first append may start at any index. The entries are readable when

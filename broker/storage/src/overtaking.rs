@@ -119,9 +119,12 @@ fn bytes_by_group<T: Queued>(items: &[T]) -> BTreeMap<u64, usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::{path::Path, sync::Arc};
+
     use proptest::{bool::weighted, collection::vec, prelude::*};
 
     use super::*;
+    use crate::{Entry, GroupId, GroupLog, LogEngine, LogOptions, Threading, sim::SimVfs};
 
     const TURN: usize = 800;
 
@@ -159,6 +162,33 @@ mod tests {
         assert!(beside_backlog((3, 10, true)));
         assert!((1..BULK_TURNS).all(|_| !beside_backlog((2, 10, true))));
         assert!(beside_backlog((2, 10, true)), "its part of the load has ended");
+    }
+
+    #[test]
+    fn a_log_is_beside_a_backlog_once_small_appends_keep_overtaking() {
+        let options = LogOptions {
+            file_bytes: 1 << 20,
+            batch_bytes: 8 << 10,
+            threading: Threading::Manual,
+            ..LogOptions::default()
+        };
+        let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
+        let [heavy, light] = [1, 2].map(|id| engine.group(GroupId(id)).unwrap());
+        let append = |log: &GroupLog, index: u64, bytes: usize| {
+            let payload = vec![0_u8; bytes].into();
+            let entry = Entry { term: 1, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload };
+            log.append(vec![entry], Box::new(drop)).unwrap();
+        };
+        for index in 1..=8 {
+            assert!(!light.is_beside_backlog(), "before entry {index}");
+            append(&heavy, index, 20 << 10);
+            if index > 4 {
+                append(&light, index, 100);
+            }
+            engine.drive();
+        }
+        assert!(light.is_beside_backlog());
+        engine.close();
     }
 
     proptest! {

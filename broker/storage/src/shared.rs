@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -80,6 +80,8 @@ pub(crate) struct Core {
     pub(crate) options: LogOptions,
     pub(crate) file_systems: FileSystems,
     pub(crate) queue: Queue,
+    /// See [`crate::GroupLog::is_beside_backlog`].
+    pub(crate) is_overtaking: AtomicBool,
     pub(crate) ring: Ring,
     pub(crate) cache: TailCache,
     pub(crate) page_cache: PageCache,
@@ -119,6 +121,7 @@ impl Core {
     pub(crate) fn new(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions, ring: Ring, written: &Snapshot) -> Core {
         Core {
             queue: Queue::new(options.queue_bytes),
+            is_overtaking: AtomicBool::new(false),
             ring,
             cache: TailCache::new(options.tail_cache_bytes),
             page_cache: PageCache::new(options.page_cache_bytes),

@@ -41,6 +41,10 @@ impl BatchLimit {
         (self.bytes()..self.full_bytes).contains(&bytes)
     }
 
+    pub(super) fn do_light_appends_repeat(&self) -> bool {
+        self.short_batches == SHORT_BATCHES && self.batches_since < SHORT_BATCHES
+    }
+
     pub(super) fn note_light_append(&mut self) {
         let earned = if self.batches_since <= SHORT_BATCHES { self.short_batches * GROWTH } else { 0 };
         self.short_batches = earned.clamp(1, SHORT_BATCHES);
@@ -85,8 +89,10 @@ mod tests {
         let mut limit = settled(sync_time);
         let fitting = (SHORT_TIME - sync_time).as_nanos() as usize / 4;
         assert!(limit.bytes().abs_diff(fitting) < 1000, "{}", limit.bytes());
+        assert!(limit.do_light_appends_repeat());
         (0..SHORT_BATCHES).for_each(|_| limit.record(fitting, SHORT_TIME));
         assert_eq!(limit.bytes(), FULL);
+        assert!(!limit.do_light_appends_repeat());
     }
 
     #[test]

@@ -174,6 +174,7 @@ impl Writer {
         if !self.stalled && self.overtaking.reorder(&mut self.taken.normal) {
             self.limit.note_light_append();
         }
+        self.core.is_overtaking.store(self.limit.do_light_appends_repeat(), Relaxed);
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
         // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
