@@ -16,28 +16,19 @@ const BUSY_GAP: Duration = Duration::from_micros(200);
 
 /// Remembers when a socket or stream last drained its queue.
 #[derive(Debug, Default)]
-pub struct WriteCoalescer {
-    drained_at: Option<Instant>,
-    was_shared: bool,
-}
+pub struct WriteCoalescer(Option<Instant>);
 
 impl WriteCoalescer {
     /// Call before a write. Under load, yields so that other tasks can add to it. Cancel safe.
     pub async fn yield_under_load(&self) {
-        if self.was_shared || self.drained_at.is_some_and(|sent| sent.elapsed() < BUSY_GAP) {
+        if self.0.is_some_and(|sent| sent.elapsed() < BUSY_GAP) {
             tokio::task::yield_now().await;
         }
     }
 
     /// Records that the queue was drained.
     pub fn record_drained(&mut self) {
-        self.drained_at = Some(deadline_after(Duration::ZERO));
-    }
-
-    /// Records whether several tasks have added to a write. That indicates load too, however late the next write is:
-    /// requests with many topics cause bursts, and the first frame of each would otherwise travel alone.
-    pub fn record_shared(&mut self, is_shared: bool) {
-        self.was_shared = is_shared;
+        self.0 = Some(deadline_after(Duration::ZERO));
     }
 }
 
@@ -77,8 +68,7 @@ mod tests {
         WriteCoalescer::default().yield_under_load().await;
         assert!(!ran.load(Ordering::Relaxed), "an idle writer does not yield");
         // A time in the future counts as recent, however slow the machine is.
-        let drained_at = Some(deadline_after(Duration::from_secs(60)));
-        WriteCoalescer { drained_at, was_shared: false }.yield_under_load().await;
+        WriteCoalescer(Some(deadline_after(Duration::from_secs(60)))).yield_under_load().await;
         assert!(ran.load(Ordering::Relaxed));
     }
 

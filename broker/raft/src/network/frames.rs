@@ -201,8 +201,6 @@ pub(crate) async fn write_queued(
             let Ok(frame) = queue.try_recv() else { break };
             backlog.push_back(Waiting(frame));
         }
-        let first_group = backlog.front().map(Waiting::group);
-        coalescer.record_shared(backlog.iter().any(|frame| Some(frame.group()) != first_group));
         overtaking.reorder(&mut backlog);
         while outgoing.bytes < GATHER_BYTES {
             let Some(Waiting(frame)) = backlog.pop_front() else { break };
@@ -290,7 +288,6 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
 mod tests {
     use busbar_env::util::channel::channel;
     use busbar_peer::{Append, Beat, Entry, Hello};
-    use futures::FutureExt as _;
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
@@ -363,25 +360,6 @@ mod tests {
         let light = Frame { group: 8, ..small.clone() };
         let bytes = written(vec![heavy.clone(), heavy.clone(), small.clone(), light.clone()]);
         assert!(read(bytes, 64 << 10) == [light, heavy.clone(), heavy, small].map(Ok));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_frame_waits_for_others_only_after_a_write_of_several_groups() {
-        let (mut near, mut far) = tokio::io::duplex(1 << 10);
-        let (sender, mut queue) = channel(2);
-        let mut writer = std::pin::pin!(write_queued(&mut queue, &mut near, || {}));
-        let mut bytes = [0; 1 << 10];
-        for (groups, want_polls) in [([1, 1], 1), ([1, 2], 1), ([3, 4], 2), ([1, 1], 2), ([1, 1], 1)] {
-            tokio::time::advance(std::time::Duration::from_millis(5)).await;
-            for group in groups {
-                sender.send(Frame { group, ..heartbeat(1) }).await.unwrap();
-            }
-            for poll in 1..=want_polls {
-                assert!(futures::poll!(writer.as_mut()).is_pending());
-                let is_written = far.read(&mut bytes).now_or_never().is_some();
-                assert_eq!(is_written, poll == want_polls, "{groups:?}");
-            }
-        }
     }
 
     proptest! {
