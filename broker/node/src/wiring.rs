@@ -234,7 +234,6 @@ pub(super) fn open_log(
 
 fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
     let log = &config.log;
-    let defaults = LogOptions::default();
     LogOptions {
         file_bytes: log.journal_file_bytes.get(),
         files_max: log.journal_files_max as usize,
@@ -248,9 +247,7 @@ fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
         direct_io: log.direct_io,
         flush_interval: Duration::from_millis(log.flush_interval_ms.get()),
         open_segments_max,
-        // Only `sendfile` needs to know where in a file the bytes of a read are.
-        file_range_bytes_min: if config.kafka.sendfile { defaults.file_range_bytes_min } else { usize::MAX },
-        ..defaults
+        ..LogOptions::default()
     }
 }
 

@@ -24,6 +24,7 @@ use crate::log::GroupLog;
 use crate::options::PAYLOAD_BYTES_MAX;
 use crate::read::{check_readable, read_disk};
 use crate::segment::file::Segment;
+use crate::segment::positions;
 use crate::segment::reader::ReadRange;
 use crate::segment::view::segment_view;
 use crate::shared::Core;
@@ -225,8 +226,7 @@ impl PartReader {
     fn read_segment(&self, segment: &Arc<Segment>, wanted: &mut [Wanted]) -> Result<(), ReadError> {
         let store = &self.core.store;
         let (Ok(opened), Ok(end)) = (segment.opened(store), segment.end(store)) else { return Ok(()) };
-        let indexes: Vec<u64> = wanted.iter().map(|(part, _)| part.index).collect();
-        let frames = opened.positions.read(&self.core, segment, end.last.index, &indexes);
+        let frames = positions::read(&self.core, segment, wanted.iter().map(|(part, _)| part.index));
         let place = |((part, _), frame): (&Wanted, Option<u64>)| {
             let start = frame.filter(|_| part.index <= end.last.index)? + HEADER as u64;
             let len = end.bytes.checked_sub(start)?.min(PAYLOAD_BYTES_MAX as u64);

@@ -24,7 +24,6 @@ use parking_lot::Mutex;
 
 use super::index::{IndexBuilder, IndexPoint, decode_points};
 use super::origin::{Origin, read_end};
-use super::positions::PositionReader;
 use super::store::SegmentStore;
 use super::verify::{Cursor, scan_for_end};
 use crate::frame::correct::{correct_header, correct_short};
@@ -82,7 +81,6 @@ pub(crate) fn log_name(first: u64) -> String {
 pub(crate) struct Opened {
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) points: Mutex<Vec<IndexPoint>>,
-    pub(crate) positions: PositionReader,
 }
 
 impl Opened {
@@ -259,7 +257,7 @@ impl Segment {
         let due = due.min(end.last.index.saturating_sub(self.first)); // a large entry has only one point
         let lost = (points.len() as u64) < due || !self.is_index_of(&points, &*file)?;
         let points = if lost { self.rebuild_points(store, &*file, end.bytes)? } else { points };
-        let opened = Arc::new(Opened { file, points: Mutex::new(points), positions: PositionReader::default() });
+        let opened = Arc::new(Opened { file, points: Mutex::new(points) });
         *self.opened.lock() = Some(Arc::clone(&opened));
         store.open_segments.note(self, store.options.open_segments_max);
         Ok(opened)

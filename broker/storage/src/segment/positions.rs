@@ -4,18 +4,15 @@
 //! ```text
 //!  <segment>.positions: for each entry from the segment's first, a u32: its frame's offset / 8, or 0 if unknown
 //! ```
-//! The file is read on demand, in blocks. It has no checksum, because callers verify the parts that they read.
+//! The file is read on demand and takes no memory. It has no checksum, because callers verify the parts that they read.
 //! It is synced only when its segment is sealed: an entry without a position is found through the sparse index.
 
-use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::file::Segment;
-use crate::frame::ALIGN;
+use crate::frame::{ALIGN, u32_at};
 use crate::shared::Core;
 use crate::vfs::ranges::read_ranges;
 use crate::vfs::{Open, Vfs, VfsFile, overwrite};
@@ -24,8 +21,6 @@ use crate::vfs::{Open, Vfs, VfsFile, overwrite};
 pub(crate) const EXTENSION: &str = "positions";
 /// Bytes for each entry.
 const WIDTH: u64 = 4;
-/// The entries in one block of the disk.
-const BLOCK_ENTRIES: u64 = 4096 / WIDTH;
 
 /// The positions of consecutive entries, encoded.
 #[derive(Debug, Default)]
@@ -55,63 +50,14 @@ fn place(segment: &Segment, index: u64) -> Range<u64> {
     start..start.saturating_add(WIDTH)
 }
 
-/// Part of a position file.
-#[derive(Debug, Default)]
-struct Block {
-    /// The index of its first entry.
-    first: u64,
-    bytes: Vec<u8>,
-}
-
-impl Block {
-    fn position(&self, index: u64) -> Option<u64> {
-        let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        let (words, _) = self.bytes.as_chunks::<{ WIDTH as usize }>();
-        let pos = u64::from(u32::from_le_bytes(*words.get(at)?)) * ALIGN as u64;
-        (pos > 0).then_some(pos)
-    }
-}
-
-/// Reads an open segment's positions. It keeps the last block, which saves most reads four system calls.
-#[derive(Debug, Default)]
-pub(crate) struct PositionReader {
-    recent: Mutex<Block>,
-}
-
-impl PositionReader {
-    /// The frame offset of each of these entries, where it is known. `last` is the segment's last entry.
-    pub(crate) fn read(&self, core: &Core, segment: &Segment, last: u64, indexes: &[u64]) -> Vec<Option<u64>> {
-        let recent = self.recent.lock();
-        let known: Vec<Option<u64>> = indexes.iter().map(|index| recent.position(*index)).collect();
-        drop(recent);
-        if known.iter().all(Option::is_some) {
-            return known;
-        }
-        let Ok(mut blocks) = read_blocks(core, segment, last, indexes) else { return known };
-        let position = |index: &u64| {
-            let at = blocks.partition_point(|block| block.first <= *index).checked_sub(1)?;
-            blocks[at].position(*index)
-        };
-        let found = indexes.iter().map(position).collect();
-        if let Some(block) = blocks.pop() {
-            *self.recent.lock() = block;
-        }
-        found
-    }
-}
-
-/// The blocks with these entries, ascending. They end with entry `last`: the next append overwrites whatever follows.
-fn read_blocks(core: &Core, segment: &Segment, last: u64, indexes: &[u64]) -> io::Result<Vec<Block>> {
-    let stored = indexes.iter().copied().filter(|index| *index <= last);
-    let firsts: BTreeSet<u64> = stored.map(|index| index - (index - segment.first) % BLOCK_ENTRIES).collect();
-    let range = |first: u64| {
-        let last = last.min(first.saturating_add(BLOCK_ENTRIES - 1));
-        place(segment, first).start..place(segment, last).end
-    };
-    let ranges: Vec<Range<u64>> = firsts.iter().copied().map(range).collect();
-    let file = core.vfs.open(&segment.positions_path(), Open::Existing)?;
-    let found = read_ranges(&core.buffers, &*file, &ranges)?;
-    Ok(firsts.into_iter().zip(found).map(|(first, bytes)| Block { first, bytes: bytes.to_vec() }).collect())
+/// The frame offset of each of these entries of the segment, where it is known.
+pub(crate) fn read(core: &Core, segment: &Segment, indexes: impl Iterator<Item = u64>) -> Vec<Option<u64>> {
+    let places: Vec<Range<u64>> = indexes.map(|index| place(segment, index)).collect();
+    let file = core.vfs.open(&segment.positions_path(), Open::Existing);
+    let found = file.and_then(|file| read_ranges(&core.buffers, &*file, &places));
+    let Ok(found) = found else { return vec![None; places.len()] };
+    let decode = |bytes: &[u8]| (bytes.len() as u64 == WIDTH).then(|| u64::from(u32_at(bytes, 0)) * ALIGN as u64);
+    found.iter().map(|bytes| decode(bytes).filter(|pos| *pos > 0)).collect()
 }
 
 /// Deletes the file before another segment takes the name. Returns whether there was one: the caller must then sync the

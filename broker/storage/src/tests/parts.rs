@@ -199,14 +199,13 @@ fn positions_follow_a_rewrite_through_a_power_loss_at_any_moment() {
         let vfs = SimVfs::new();
         let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), LogOptions { promote_files, ..options() });
         let log = fill(&engine, 1, 1..=100, 2400);
-        assert_parts_match(&log, &read_all(&log)); // loads the old positions
         let shorten = |entry: &Entry| Some(NewPayload { head_len: 0, payload: entry.payload.slice(400..) });
         vfs.record();
         driven(&engine, log.rewrite_segment(1, Box::new(shorten))).unwrap();
         assert_parts_match(&log, &read_all(&log));
         vfs.count_reads();
         block(log.read_parts(vec![Part { index: 9, range: 0..1 }])).unwrap();
-        assert_eq!(vfs.bytes_read(), BLOCK, "one block of the segment, whose positions are in memory");
+        assert_eq!(vfs.bytes_read(), 2 * BLOCK, "one block of positions and one of the segment");
         at_power_losses(&vfs, 1, |found, _| {
             let (engine, _) = open(found);
             let log = engine.group(GROUP).unwrap();
