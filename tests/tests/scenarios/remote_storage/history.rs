@@ -148,7 +148,8 @@ async fn write_under_kills(cluster: &mut ProcessCluster, minio: &mut Minio, prod
             minio.restart().await?;
         }
     }
-    wait_for(cluster, "local_start", HISTORY * 3 / 4).await?;
+    // What is still in the journal stays, and after a failover most of that can belong to one partition.
+    wait_for(cluster, "local_start", HISTORY / 2).await?;
     for id in cluster.ids() {
         eventually(LIMIT, &format!("node {id} frees disk space"), || async {
             let bytes = cluster.node(id)?.disk_bytes();
