@@ -80,6 +80,18 @@ async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Res
     nodes.kill().await
 }
 
+/// `level-11-cluster.sh` says what this fixture holds.
+#[tokio::test]
+async fn level_11_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
+    let nodes = ThreeNodes::start("level-11-cluster.tar.xz").await?;
+    let source = format!("file://{}", nodes.dir.path().join("source").display());
+    for prefix in ["checkpoint", "journal"] {
+        eventually(LIMIT, "the cluster serves its data", || check_level_11(prefix, &source)).await?;
+    }
+    publish_as_relay("journal-healed").await?;
+    nodes.kill().await
+}
+
 /// This fixture has segments and a section index. `format-2.sh` says what else it holds.
 #[tokio::test]
 async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
@@ -229,7 +241,7 @@ pub(super) async fn start_single_node_with(dir: &Path, port: u16, more_settings:
 /// The running nodes of a three-node fixture.
 struct ThreeNodes {
     nodes: Vec<ServerNode>,
-    _dir: TempDir,
+    dir: TempDir,
     _guard: TcpListener,
 }
 
@@ -241,7 +253,7 @@ impl ThreeNodes {
         for node in &mut nodes {
             node.ready().await?;
         }
-        Ok(Self { nodes, _dir: dir, _guard: guard })
+        Ok(Self { nodes, dir, _guard: guard })
     }
 
     /// Frees the nodes' ports before the guard.
@@ -357,6 +369,25 @@ async fn level_8_contents() -> anyhow::Result<String> {
     let is_set = |(name, value): &(&str, &str)| settings.lines().any(|it| it.contains(*name) && it.contains(*value));
     writeln!(text, "settings {}", [("order", "true"), ("limit", "7")].into_iter().filter(is_set).count())?;
     Ok(text)
+}
+
+async fn check_level_11(prefix: &str, source: &str) -> anyhow::Result<()> {
+    let busbar = Busbar::new(SERVERS.to_owned());
+    for (suffix, replicas) in [("grown", 3), ("reassigned", 2), ("healed", 3), ("restored", 1)] {
+        let topic = format!("{prefix}-{suffix}");
+        let read = busbar.run(&["sub", &topic, "--until", "end"]).await?.success()?.stdout;
+        ensure!(read.trim() == topic, "{topic} has {read:?}");
+        let described = busbar.run(&["topic", "describe", &topic, "-o", "json"]).await?.success()?.json()?;
+        ensure!(described["partitions"][0]["replicas"].as_array().map(Vec::len) == Some(replicas), "{described}");
+    }
+    let status = busbar.text(&["cluster", "status"]).await?;
+    let healed = format!("{prefix}-healed/0");
+    ensure!(status.lines().any(|line| line.contains(&healed) && line.contains("is dead")), "{status}");
+    ensure!(status.contains("not balanced: 4 Raft groups"), "{status}");
+
+    let report = busbar.run(&["restore", source, "--topic", &format!("{prefix}-restored")]).await?;
+    ensure!(report.code == Some(1) && report.stdout.contains("has no readable backup"), "{report:?}");
+    Ok(())
 }
 
 /// Two lines for each topic, with its digest by each protocol, and one for each group.

@@ -11,8 +11,11 @@ use busbar_tests::{
 use serde_json::Value;
 
 /// Each file has what its release added.
-const RELEASED: &str =
-    concat!(include_str!("../../released/interface-0.2.0.txt"), include_str!("../../released/interface-0.3.0.txt"));
+const RELEASED: &str = concat!(
+    include_str!("../../released/interface-0.2.0.txt"),
+    include_str!("../../released/interface-0.3.0.txt"),
+    include_str!("../../released/interface-0.4.0.txt")
+);
 
 #[tokio::test]
 async fn everything_released_is_listed() -> anyhow::Result<()> {
