@@ -13,7 +13,7 @@ GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
 GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
 SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
-SHELL_SOURCES += broker/cli/dist/optimise.sh broker/cli/dist/train.sh
+SHELL_SOURCES += broker/cli/dist/optimise.sh broker/cli/dist/train.sh tests/released/level-11-cluster.sh
 LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
@@ -156,8 +156,9 @@ dist: shipped ## a tarball and a Debian package of that program, in dist/ of the
 installcheck: dist ## try the tarball, the Debian package, the packaged crates and `cargo install`
 	@$(RELEASE_ENV); broker/cli/dist/check.sh
 
-deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)
-	cargo deny --locked check bans licenses sources
+deny: ## check the dependencies' licences, sources and bans against deny.toml
+	@.ci/deps deny
+	$(CARGO) deny --locked check bans licenses sources
 
 bench: build ## a local three-node cluster under full load for 10 s (ARGS: --secure or --policy, then options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
