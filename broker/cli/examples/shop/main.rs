@@ -1,7 +1,7 @@
 //! The shop's stock service, on the Rust client. `run.sh` starts it, with the cluster's address as its argument.
 
 use anyhow::Context as _;
-use busbar_client::Client;
+use busbar_client::{Client, HandlerError};
 use serde_json::Value;
 
 #[tokio::main]
@@ -11,7 +11,7 @@ async fn main() -> anyhow::Result<()> {
     let mut consumer = group.build().await?;
     while let Some(record) = consumer.next().await? {
         let Ok(order) = serde_json::from_slice::<Value>(record.value()) else {
-            record.reject("not JSON")?;
+            record.finish(Err(HandlerError::reject("not JSON")));
             continue;
         };
         let actions = record.events().iter().filter_map(|event| {
@@ -19,7 +19,7 @@ async fn main() -> anyhow::Result<()> {
             Some(format!("{}/{} {}", policy.name, policy.version, event.action.as_str()))
         });
         println!("stock (Rust)        order {} {}", order["id"], actions.collect::<Vec<_>>().join(", "));
-        record.ack()?;
+        record.done();
     }
     Ok(())
 }
