@@ -393,7 +393,8 @@ impl Member {
 
     pub(super) fn count_expired(&self, leases: u64) {
         if let Some(total) = self.counters.expired.add_noting(leases) {
-            let advice = "settle them sooner, or use a worker or next_batch; a worker's handler must not block";
+            let advice = "settle them sooner, or use a worker or next_batch; a batch must fit into window_records, \
+                          and a worker's handler must not block";
             tracing::warn!(
                 group = self.options.group,
                 total,
