@@ -312,7 +312,7 @@ fn main() -> anyhow::Result<ExitCode> {
         args = Args::parse_from(std::iter::once(String::new()).chain(requested));
     }
     if args.list_planted {
-        Bug::ALL.iter().for_each(|bug| println!("{:24}{}", bug.name(), bug.story()));
+        Bug::ALL.iter().for_each(|bug| println!("{:24} {}", bug.name(), bug.story()));
         return Ok(ExitCode::SUCCESS);
     }
     let is_too_small = args.run.availability == Some(LastingFault::Overlap) && args.run.nodes.is_some_and(|it| it < 5);
