@@ -169,7 +169,7 @@ kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, again
 
 kafka-chaos: ## 30 kills, partial partitions and a fault policy under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
 	@$(RELEASE_ENV); .ci/deps kafka
-	@$(RELEASE_ENV); use_kafka_libraries; lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
+	@$(RELEASE_ENV); use_kafka_libraries; lib=$$($(KAFKA)/install.py librdkafka-patched)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
 	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \
 	LD_LIBRARY_PATH="$$lib$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
 		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000 --fault-policy)

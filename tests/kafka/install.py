@@ -1,6 +1,6 @@
 """Installs Apache Kafka, applications and the outside test suites, at pinned versions, among the tools of `.ci/env`.
 
-As a program, it installs `apache-kafka` or `librdkafka` and prints the directory.
+As a program, it installs `apache-kafka`, `librdkafka` or `librdkafka-patched` and prints the directory.
 """
 
 import importlib
@@ -41,6 +41,7 @@ KAFKAJS_VERSION = "2.2.4"
 SARAMA_VERSION = "1.62.0"
 AIOKAFKA_VERSION = "0.14.0"
 SENTRY_SCHEMAS_VERSION = "3.0.2"
+MAKE_JOBS = f"-j{os.cpu_count()}"
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir"]
 
 # Maven's jars come without the scripts of Kafka's distribution.
@@ -131,18 +132,42 @@ def librdkafka() -> Path:
 
     def build(home: Path) -> None:
         shutil.copytree(_librdkafka_sources(), home, dirs_exist_ok=True)
-        # Without optimization the build takes a third of the time.
-        options = ["--disable-optimization", "--disable-debug-symbols", "--no-download", f"--prefix={home / 'prefix'}"]
-        features = ["--disable-curl", "--disable-gssapi", "--disable-lz4-ext", "--enable-ssl", "--enable-zstd"]
-        _run("./configure", *options, *features, "--enable-zlib", cwd=home)
-        jobs = f"-j{os.cpu_count()}"
-        _run("make", jobs, "libs", cwd=home)
-        _run("make", "-C", "src", "all", "install", cwd=home)
-        _run("make", jobs, "-C", "tests", "build", cwd=home)
+        _build_librdkafka(home)
+        _run("make", MAKE_JOBS, "-C", "tests", "build", cwd=home)
         _run("make", "-C", "tests/java", f"KAFKA_PATH={apache_kafka()}", cwd=home)
 
     # Without RapidJSON, the tests that read statistics skip themselves.
     return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build, _run("pkg-config", "--modversion", "RapidJSON"))
+
+
+def patched_librdkafka() -> Path:
+    """The library in `prefix`, without a deadlock that leaves a run of the chaos lane without a verdict.
+
+    When OffsetForLeaderEpoch fails, a consumer takes its client's lock while it holds the partition's. The thread of a
+    broker that has left the metadata takes them in the other order: https://github.com/confluentinc/librdkafka/issues/5476
+    """
+    query = r"rd_kafka_topic_leader_query0\(rk, rktp->rktp_rkt, [^;]*;"
+    unlocked = r"{ rd_kafka_toppar_unlock(rktp); \g<0> rd_kafka_toppar_lock(rktp); }"
+
+    def build(home: Path) -> None:
+        shutil.copytree(_librdkafka_sources(), home, dirs_exist_ok=True)
+        source = home / "src" / "rdkafka_offset.c"
+        patched, count = re.subn(query, unlocked, source.read_text())
+        if count != 1:
+            raise RuntimeError(f"the patch fits {count} places in {source}: check whether this version needs it")
+        source.write_text(patched)
+        _build_librdkafka(home)
+
+    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}-patched", build, query + unlocked)
+
+
+def _build_librdkafka(home: Path) -> None:
+    # Without optimization the build takes a third of the time.
+    options = ["--disable-optimization", "--disable-debug-symbols", "--no-download", f"--prefix={home / 'prefix'}"]
+    features = ["--disable-curl", "--disable-gssapi", "--disable-lz4-ext", "--enable-ssl", "--enable-zstd"]
+    _run("./configure", *options, *features, "--enable-zlib", cwd=home)
+    _run("make", MAKE_JOBS, "libs", cwd=home)
+    _run("make", "-C", "src", "all", "install", cwd=home)
 
 
 def _librdkafka_sources() -> Path:
@@ -244,4 +269,5 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 if __name__ == "__main__":
-    print({"apache-kafka": apache_kafka, "librdkafka": librdkafka}[sys.argv[1]]())
+    installers = {"apache-kafka": apache_kafka, "librdkafka": librdkafka, "librdkafka-patched": patched_librdkafka}
+    print(installers[sys.argv[1]]())
