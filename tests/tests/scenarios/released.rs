@@ -83,7 +83,8 @@ async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Res
 /// `level-11-cluster.sh` says what this fixture holds.
 #[tokio::test]
 async fn level_11_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
-    let nodes = ThreeNodes::start("level-11-cluster.tar.xz").await?;
+    // The status shows pins and past moves only while healing is on.
+    let nodes = ThreeNodes::start_with("level-11-cluster.tar.xz", r#"cluster.heal_after_ms = "1h""#).await?;
     let source = format!("file://{}", nodes.dir.path().join("source").display());
     for prefix in ["checkpoint", "journal"] {
         eventually(LIMIT, "the cluster serves its data", || check_level_11(prefix, &source)).await?;
@@ -247,9 +248,13 @@ struct ThreeNodes {
 
 impl ThreeNodes {
     async fn start(archive: &str) -> anyhow::Result<Self> {
+        Self::start_with(archive, "").await
+    }
+
+    async fn start_with(archive: &str, settings: &str) -> anyhow::Result<Self> {
         let dir = unpack(archive).await?;
         let guard = eventually(2 * LIMIT, "the ports are free", || async { Ok(TcpListener::bind(GUARD)?) }).await?;
-        let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id)).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id, settings)).collect::<anyhow::Result<Vec<_>>>()?;
         for node in &mut nodes {
             node.ready().await?;
         }
@@ -271,7 +276,7 @@ fn kafka_address(node: u64) -> String {
 }
 
 /// Starts a node of a three-node fixture, configured with the released names of the keys.
-fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
+fn spawn_node(dir: &Path, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
     let (address, peer_address) = (format!("127.0.0.1:2760{id}"), format!("127.0.0.1:2770{id}"));
     let bucket = dir.join("bucket");
     let url = format!("file://{}", bucket.display());
@@ -279,13 +284,15 @@ fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
     let configuration = format!(
         r#"
         node = {{ id = {id}, data_dir = {data:?} }}
-        cluster = {{ name = "released", initial_nodes = {INITIAL_NODES:?} }}
+        cluster.name = "released"
+        cluster.initial_nodes = {INITIAL_NODES:?}
         listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = {kafka:?} }}
         log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, segment_bytes = "16MiB" }}
         limits = {{ untaken_bytes = "64MiB" }}
         raft = {{ election_min_ms = 3000, election_max_ms = 3100 }}
         groups = {{ offsets_retention_ms = 0 }}
         {remote}
+        {settings}
         "#,
         data = dir.join(format!("node-{id}")),
         kafka = kafka_address(id),
