@@ -71,6 +71,8 @@ check() {
     fi
 
     echo "== $1: the public API"
+    # All versions of a crate write one JSON file. If cargo skipped one as fresh, another would be compared in its place.
+    rm -f "$CARGO_TARGET_DIR"/debug/.fingerprint/busbar-*/doc-*
     # Whatever the version numbers say, `--release-type minor` allows additions and no removals.
     cargo semver-checks -p busbar-proto -p busbar-client --all-features --release-type minor --baseline-root "$old/src"
 
