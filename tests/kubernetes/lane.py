@@ -18,26 +18,26 @@ import subprocess
 import sys
 import tempfile
 import time
+import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-import yaml
 from confluent_kafka.admin import AdminClient
 
+import feature_level
 import load
 from control_plane import NAMESPACE, ZONES, control_plane
 from install import TARGET
 from kubelet import Kubelet
-from pods import CHART, ROOT, Object
+from pods import LATEST_LEVEL, ROOT, Object
 from processes import eventually, output_of
 
 MANUAL = ROOT / "docs/operating/KUBERNETES.md"
 PROGRAMS = TARGET / "tools/kubernetes/bin"
 DOMAIN = "busbar.test"
 FIRST_LEVEL = 8
-LAST_LEVEL = yaml.safe_load((CHART / "values.yaml").read_text())["featureLevel"]
 # What differs from the chart's defaults. The feature level is lower, so that raising it is a real step.
 VALUES: Object = {
     "listenHost": "$(POD_IP)",
@@ -290,7 +290,7 @@ class Lane:
             "upgrade": lambda: self.roll("Upgrade", FIRST_LEVEL),
             "rollback": lambda: self.roll("Rollback", FIRST_LEVEL),
             "upgrade with a pod down": self.upgrade_with_a_pod_down,
-            "raise the feature level": lambda: self.roll("Raising the feature level", LAST_LEVEL),
+            "raise the feature level": lambda: self.roll("Raising the feature level", LATEST_LEVEL),
             "settings": self.apply_settings,
             "bad configuration": self.upgrade_with_a_bad_key,
             "maintenance": self.stop_one_node,
@@ -339,6 +339,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("make kubernetes ARGS=", description=__doc__)
     add = parser.add_argument
     add("--secure", action="store_true", help="an enforced cluster, with the load on its external listener")
+    add("--levels-only", action="store_true", help="only test which feature level the chart sets, without brokers")
     add("--rate", type=int, default=600, help="records per second (default: %(default)s)")
     add(
         "--dns-delay",
@@ -384,6 +385,11 @@ def main() -> int:
     )
     print(output_of(["busbar", "--version"]) + output_of(["kube-apiserver", "--version"]) + f"logs: {logs}")
     with control_plane(PROGRAMS, state, logs) as api:
+        levels = unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromModule(feature_level))
+        if not levels.wasSuccessful():
+            return 1
+        if arguments.levels_only:
+            return 0
         kubelet = Kubelet(api, arguments.busbar, state, logs, arguments.dns_delay)
         with kubelet.running():
             return run(Lane(kubelet, arguments.secure), arguments)

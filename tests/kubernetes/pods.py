@@ -10,6 +10,7 @@ Object = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "docker/helm/busbar"
 SIDECAR = ROOT / "docker/helm/push-sidecar.yaml"
+LATEST_LEVEL = max(map(int, re.findall(r"(?m)^\| (\d+) \|", (ROOT / "docs/operating/UPGRADING.md").read_text())))
 ZONE = "topology.kubernetes.io/zone"
 
 

@@ -3,7 +3,6 @@
 import functools
 import json
 import os
-import re
 import shutil
 import subprocess
 import tempfile
@@ -100,8 +99,12 @@ class Chart(unittest.TestCase):
     def test_versions_are_those_of_the_source(self) -> None:
         chart, version = yaml.safe_load((CHART / "Chart.yaml").read_text()), output_of([BUSBAR, "--version"]).split()[1]
         self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
-        levels = re.findall(r"(?m)^\| (\d+) \|", (pods.ROOT / "docs/operating/UPGRADING.md").read_text())
-        self.assertEqual(yaml.safe_load((CHART / "values.yaml").read_text())["featureLevel"], max(map(int, levels)))
+        self.assertIn(f"feature_level_max = {pods.LATEST_LEVEL}\n", node_toml(first_pod(render({})[NODES], {})))
+
+    def test_a_new_cluster_is_held_at_the_level_of_its_image(self) -> None:
+        objects = render({"image": {"tag": "v0.3.0-arm64"}})
+        self.assertIn("feature_level_max = 8\n", node_toml(first_pod(objects[NODES], {})))
+        self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": "8"})
 
     def test_defaults(self) -> None:
         objects = render({})
@@ -232,6 +235,7 @@ class Chart(unittest.TestCase):
         cases: list[tuple[Object, str]] = [
             ({"replica": 5}, "replica"),
             ({"replicas": 0}, "replicas"),
+            ({"featureLevel": "latest"}, "featureLevel"),
             ({"storage": {"size": "20GB"}}, "size"),
             ({"security": {"mode": "strict"}}, "mode"),
             ({"config": {"node": {"id": 1}}}, "config.node"),

@@ -11,9 +11,10 @@ image:
 # Drain and remove the last nodes before you lower this.
 replicas: 3
 
-# The cluster rises to this feature level and no further, so an upgrade can be rolled back. Keep it in your own values:
-# a newer chart may have a higher default. With null, the level rises with the last upgraded pod.
-featureLevel: 11
+# The cluster rises to this feature level and no further, so an upgrade can be rolled back. With `keep`, a new cluster
+# gets the latest level, and an existing one keeps its own. With null, the level rises with the last upgraded pod.
+# Set a number for `helm template` and Argo CD: they can't see the cluster, so `keep` gives them the latest level.
+featureLevel: keep
 
 # How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.
 stopWaitSeconds: 120

@@ -47,13 +47,18 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- toJson $seeds }}
 {{- end }}
 
+{{/* The x of an image tag 0.x. Empty for any other tag. */}}
+{{- define "busbar.minorVersion" -}}
+{{ .Values.image.tag | default .Chart.AppVersion | regexFind "^v?0\\.[0-9]+" | splitList "." | last }}
+{{- end }}
+
 {{/* Not empty if the image is of 0.4.0 or later. Older ones refuse the keys and flags that they don't know. With a tag
 that is none of Busbar's versions, only a feature level beyond that of 0.3.0 shows it. */}}
 {{- define "busbar.isAtLeast04" -}}
-{{- $version := .Values.image.tag | default .Chart.AppVersion | regexFind "^v?0\\.[0-9]+" }}
-{{- if $version }}
-{{- if ge (splitList "." $version | last | atoi) 4 }}true{{ end }}
-{{- else if gt (.Values.featureLevel | default 11 | int) 8 }}true{{ end }}
+{{- $minor := include "busbar.minorVersion" . }}
+{{- if $minor }}
+{{- if ge (atoi $minor) 4 }}true{{ end }}
+{{- else if gt (include "busbar.featureLevel" . | default (include "busbar.latestLevel" .) | atoi) 8 }}true{{ end }}
 {{- end }}
 
 {{/* Before 0.4.0, "[::]" fails in a kernel without IPv6. */}}
@@ -92,12 +97,14 @@ cluster is enforced, a port takes connections with and without TLS. */}}
 {{- $cluster := print $name "." .Release.Namespace | trunc 64 }}
 {{- $config := dict
   "node" (dict "data_dir" "/var/lib/busbar/data" "stop_wait_ms" (mul .Values.stopWaitSeconds 1000))
-  "cluster" (dict "name" $cluster "seeds" $seeds "replace_dead_node" true "feature_level_max" .Values.featureLevel)
+  "cluster" (dict "name" $cluster "seeds" $seeds "replace_dead_node" true)
   "listen" (dict "http_hosts" (include "busbar.serviceHosts" . | fromJsonArray))
   "security" (deepCopy .Values.security) }}
+{{- $level := include "busbar.featureLevel" . | atoi }}
+{{- if $level }}{{ $_ := set $config.cluster "feature_level_max" $level }}{{ end }}
 {{- /* After `--reuse-values`, the values that are newer than the release are missing. So templates repeat their defaults. */}}
 {{- $healing := .Values.healing | default dict }}
-{{- if and (dig "enabled" true $healing) (include "busbar.isAtLeast04" .) (ge (.Values.featureLevel | default 11 | int) 11) }}
+{{- if and (dig "enabled" true $healing) (include "busbar.isAtLeast04" .) (or (not $level) (ge $level 11)) }}
 {{- $_ := set $config.cluster "heal_after_ms" ($healing.after | default "10m") }}
 {{- end }}
 {{- if .Values.tls.enabled }}

@@ -1,0 +1,39 @@
+{{- define "busbar.latestLevel" }}11{{ end }}
+
+{{/* The value of `cluster.feature_level_max`, or empty for no limit. Templates use this, not .Values.featureLevel. */}}
+{{- define "busbar.featureLevel" -}}
+{{- if eq (toString .Values.featureLevel) "keep" }}
+{{- /* A limit above the image's own level would let the next image raise it. */}}
+{{- $new := eq (include "busbar.minorVersion" .) "3" | ternary "8" (include "busbar.latestLevel" .) }}
+{{- include "busbar.installedLevel" . | default $new }}
+{{- else if .Values.featureLevel }}
+{{- int .Values.featureLevel }}
+{{- end }}
+{{- end }}
+
+{{/* The limit of the existing cluster. Empty if there is none yet, or if Helm renders without an API server. */}}
+{{- define "busbar.installedLevel" -}}
+{{- $name := include "busbar.name" . }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if or $set (include "busbar.hasClaims" .) }}
+{{- $config := dig "spec" "template" "metadata" "annotations" "busbar/node.toml" "" $set }}
+{{- if not $config }}
+{{- /* Chart 0.3.0 has node.toml in a ConfigMap. */}}
+{{- $config = lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "node.toml" "" }}
+{{- end }}
+{{- $level := regexFind "(?m)^feature_level_max = [0-9]+" $config | regexFind "[0-9]+" }}
+{{- /* The StatefulSet comes first, because a rollback to chart 0.3.0 does not reset the saved level. */}}
+{{- if not $set }}
+{{- $level = lookup "v1" "ConfigMap" .Release.Namespace (print $name "-feature-level") | dig "data" "level" $level }}
+{{- end }}
+{{- /* No guess is safe: a higher level can't be undone, and with a lower one no node can join. */}}
+{{- required "set featureLevel to this cluster's level (`busbar cluster status`; 8 for 0.3.0), or to null to let it rise: its pods or volumes exist, but have no level for the chart to keep" $level }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if a pod would start on an existing volume. */}}
+{{- define "busbar.hasClaims" -}}
+{{- range until (int .Values.replicas) }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" (include "busbar.name" $) .) }}true{{ end }}
+{{- end }}
+{{- end }}
