@@ -12,6 +12,7 @@ use crate::journal::recovery::{RecoveryReport, recover};
 use crate::journal::ring::Ring;
 use crate::log::GroupLog;
 use crate::options::{LogOptions, Threading};
+use crate::read::read_without_repair;
 use crate::segment::file::{Segment, SegmentError};
 use crate::segment::verify::{Loss, VerifyProgress, verify, verify_header_and_footer};
 use crate::segment::view::{corrupt, gap_before, segment_view};
@@ -111,7 +112,7 @@ impl InspectedLog {
     /// As [`GroupLog::read`].
     pub fn read(&self, from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>, ReadError> {
         // With `Threading::Manual` a read completes on its first poll.
-        let mut read = std::pin::pin!(self.0.read_without_repair(from, to, bytes, ReadMode::Full));
+        let mut read = std::pin::pin!(read_without_repair(&self.0, from, to, bytes, ReadMode::Full));
         match read.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())) {
             std::task::Poll::Ready(read) => read,
             std::task::Poll::Pending => {

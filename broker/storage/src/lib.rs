@@ -16,7 +16,8 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `engine`, `log`, `read`, `parts`, `search` | the public API: the engine, and each group's writes, reads and searches |
+//! | `engine`, `log` | the public API: the engine, and each group's log |
+//! | `read`, `parts`, `search` | reading entries and parts of them, and finding them by mark or time |
 //! | `shared`, `group`, `cache`, `page_cache`, `jobs` | in-memory state of the engine and of each group |
 //! | `file_ranges` | where a read's bytes are in a sealed file, for sending them without a copy |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |

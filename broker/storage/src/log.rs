@@ -1,4 +1,5 @@
-//! The handle to one group's log, and its write API.
+//! The handle to one group's log, with all of its methods. They call `read`, `parts`, `search`, `merge` and `repair`
+//! for the algorithms.
 //!
 //! Every change takes effect in memory immediately, in call order, and is queued for the journal in the same order.
 //! Callbacks, [`GroupLog::durable_index`] and [`GroupLog::wait_durable`] report durability.
@@ -7,20 +8,33 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::error::{AppendError, RewriteError};
+use crate::error::{AppendError, ReadError, RepairError, RewriteError};
 use crate::group::Group;
-use crate::jobs::RewriteRequest;
+use crate::group::state::GroupState;
+use crate::jobs::{Merge, RewriteRequest};
 use crate::journal::queue::{Op, Pending};
-use crate::options::PAYLOAD_BYTES_MAX;
-use crate::overtaking;
+use crate::merge::{self, MergePause};
+use crate::options::{PAYLOAD_BYTES_MAX, Threading};
+use crate::read::{self, read_with_repair, read_without_repair};
+use crate::repair::scrub::{ScrubCursor, ScrubReport, scrub};
+use crate::repair::{self, Damaged, RepairReport};
+use crate::search::{Recent, find_mark_in_memory, find_time_in_memory, segment_mark, segment_time};
 use crate::segment::directory;
+use crate::segment::reader::{OnDamage, ReadRange, term_of};
+use crate::segment::view::{corrupt, gone, segment_of};
 use crate::shared::Core;
-use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, RewriteReport, SegmentInfo, Vote};
+use crate::types::{
+    Entry, FlushCallback, GroupId, LogState, Part, Position, ReadMode, RepairData, RepairRequest, RewriteFn,
+    RewriteReport, SegmentInfo, Vote,
+};
+use crate::{overtaking, parts};
 
 /// The log of one group. Clones are the same log.
 #[derive(Clone)]
@@ -35,6 +49,7 @@ impl std::fmt::Debug for GroupLog {
     }
 }
 
+/// State and settings.
 impl GroupLog {
     pub(crate) fn new(core: Arc<Core>, group: Arc<Group>) -> GroupLog {
         GroupLog { core, group }
@@ -45,9 +60,29 @@ impl GroupLog {
         self.group.id
     }
 
-    /// Whether the entry at `index`, if it exists, would be read from memory.
-    pub fn is_cached(&self, index: u64) -> bool {
-        index >= self.group.inner.lock().cache_base()
+    /// First and last entry, purge position, last mark.
+    pub fn state(&self) -> LogState {
+        self.group.inner.lock().state()
+    }
+
+    /// Bytes of the log on disk, journal and segments together. A purged segment does not count, even while its file
+    /// exists: retention would delete as many live bytes in its place.
+    pub fn size_bytes(&self) -> u64 {
+        let (journal, first, newest) = {
+            let inner = self.group.inner.lock();
+            (inner.slots.bytes(), inner.hard.first, inner.hard.segment)
+        };
+        journal + directory::size_bytes(&self.core, &self.group, first, newest).unwrap_or(0)
+    }
+
+    /// The number of logs in the engine, including this one.
+    pub fn logs_in_engine(&self) -> usize {
+        self.core.groups.read().len()
+    }
+
+    /// Size at which a segment of this log is closed.
+    pub fn segment_bytes(&self) -> u64 {
+        self.core.options.segment_bytes
     }
 
     /// Whether light groups keep overtaking a backlog in the journal, so that even a small append waits for long writes.
@@ -55,6 +90,21 @@ impl GroupLog {
         self.core.is_overtaking.load(Relaxed)
     }
 
+    /// Sets whether entries stay in the page cache when they move to segments, within
+    /// [`crate::LogOptions::page_cache_bytes`]. Default false.
+    pub fn expect_readers(&self, expects: bool) {
+        self.group.expects_readers.store(expects, Relaxed);
+    }
+
+    /// Makes the segments that are written from now on record the position of every entry, at 4 bytes of disk each.
+    /// Without that, [`GroupLog::read_parts`] reads whole entries from segments.
+    pub fn index_every_entry(&self) {
+        self.group.segments.has_positions.store(true, Relaxed);
+    }
+}
+
+/// Appending and dropping entries.
+impl GroupLog {
     /// Appends entries at the log's end; the very first append may start at any index. The entries are readable when
     /// this returns. The journal thread calls `done` once they are durable.
     ///
@@ -70,6 +120,17 @@ impl GroupLog {
         }
         self.admit()?;
         self.enqueue_entries(entries, Some(done), true)
+    }
+
+    /// Like [`GroupLog::append`], but calls `done` immediately on this thread. The entries are in memory and become
+    /// durable within about `flush_interval`. For logs that are acknowledged once a quorum holds the entries in memory.
+    pub fn append_lazy(&self, entries: Vec<Entry>, done: FlushCallback) -> Result<(), AppendError> {
+        if !entries.is_empty() {
+            self.admit()?;
+            self.enqueue_entries(entries, None, false)?;
+        }
+        done(Ok(()));
+        Ok(())
     }
 
     /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Small appends have a
@@ -99,20 +160,50 @@ impl GroupLog {
         queued
     }
 
+    /// Drops the entries above `last`, or all entries for `None`. Readers see the truncation immediately; it reaches
+    /// the disk in order with appends. Committed entries cannot be dropped.
+    pub fn truncate_after(&self, last: Option<u64>) -> Result<(), AppendError> {
+        let mut inner = self.group.inner.lock();
+        self.check_alive(inner.removed)?;
+        let next = last.map_or(0, |last| last.saturating_add(1));
+        if next >= inner.hard.next {
+            return Ok(());
+        }
+        if let Some(committed) = inner.hard.committed.filter(|at| at.index >= next && at.index >= inner.hard.first) {
+            let (group, committed) = (self.group.id, committed.index);
+            return Err(AppendError::BelowCommitted { group, after: last, committed });
+        }
+        let (freed, tail) = inner.truncate(next);
+        self.core.cache.dropped(freed);
+        inner.drops += 1;
+        let pending = Pending::new(&self.group, Op::Truncate(last, tail), inner.epoch);
+        let queued = self.enqueue(Pending { sync: true, ..pending });
+        drop(inner);
+        self.group.changed.notify_waiters();
+        queued
+    }
+
+    /// Drops the entries up to and including `upto`, which then count as committed. If `upto` is beyond the log's end,
+    /// the log becomes empty and continues at `upto.index + 1`.
+    ///
+    /// The purge is durable within about `flush_interval`; segments entirely below it are deleted after that. An
+    /// earlier position is ignored, and so is an index of 2^63 or more.
+    pub fn purge(&self, upto: Position) {
+        let mut inner = self.group.inner.lock();
+        if self.check_alive(inner.removed).is_err() {
+            return;
+        }
+        let was_durable = upto.index < inner.durable_next;
+        let Some(freed) = inner.purge(upto) else { return };
+        self.core.cache.dropped(freed);
+        inner.drops += 1;
+        // A closed engine ignores the purge.
+        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch));
+    }
+
     fn admit(&self) -> Result<(), AppendError> {
         let core = &self.core;
         core.queue.admit(core.options.append_wait).map_err(|queued| AppendError::Overloaded { queued })
-    }
-
-    /// Like [`GroupLog::append`], but calls `done` immediately on this thread. The entries are in memory and become
-    /// durable within about `flush_interval`. For logs that are acknowledged once a quorum holds the entries in memory.
-    pub fn append_lazy(&self, entries: Vec<Entry>, done: FlushCallback) -> Result<(), AppendError> {
-        if !entries.is_empty() {
-            self.admit()?;
-            self.enqueue_entries(entries, None, false)?;
-        }
-        done(Ok(()));
-        Ok(())
     }
 
     fn enqueue_entries(&self, entries: Vec<Entry>, done: Option<FlushCallback>, sync: bool) -> Result<(), AppendError> {
@@ -142,30 +233,10 @@ impl GroupLog {
         }
         Ok(())
     }
+}
 
-    /// Drops the entries above `last`, or all entries for `None`. Readers see the truncation immediately; it reaches
-    /// the disk in order with appends. Committed entries cannot be dropped.
-    pub fn truncate_after(&self, last: Option<u64>) -> Result<(), AppendError> {
-        let mut inner = self.group.inner.lock();
-        self.check_alive(inner.removed)?;
-        let next = last.map_or(0, |last| last.saturating_add(1));
-        if next >= inner.hard.next {
-            return Ok(());
-        }
-        if let Some(committed) = inner.hard.committed.filter(|at| at.index >= next && at.index >= inner.hard.first) {
-            let (group, committed) = (self.group.id, committed.index);
-            return Err(AppendError::BelowCommitted { group, after: last, committed });
-        }
-        let (freed, tail) = inner.truncate(next);
-        self.core.cache.dropped(freed);
-        inner.drops += 1;
-        let pending = Pending::new(&self.group, Op::Truncate(last, tail), inner.epoch);
-        let queued = self.enqueue(Pending { sync: true, ..pending });
-        drop(inner);
-        self.group.changed.notify_waiters();
-        queued
-    }
-
+/// The vote and the committed position.
+impl GroupLog {
     /// Stores a vote, in order with appends. `done` is called once the vote is durable.
     pub fn save_vote(&self, vote: Vote, done: FlushCallback) -> Result<(), AppendError> {
         let mut inner = self.group.inner.lock();
@@ -199,6 +270,11 @@ impl GroupLog {
         }
     }
 
+    /// The committed position, clamped to the log's durable end.
+    pub fn read_committed(&self) -> Option<Position> {
+        self.group.inner.lock().committed()
+    }
+
     /// Allows the entries up to `upto` to move into segments. They can be truncated until they move, and count as
     /// committed afterwards. For logs that are acknowledged from memory, where a quorum can lose committed entries.
     pub fn allow_retire_to(&self, upto: u64) {
@@ -210,35 +286,10 @@ impl GroupLog {
     pub fn revoke_retire(&self) {
         self.group.inner.lock().movable = 0;
     }
+}
 
-    /// The committed position, clamped to the log's durable end.
-    pub fn read_committed(&self) -> Option<Position> {
-        self.group.inner.lock().committed()
-    }
-
-    /// Drops the entries up to and including `upto`, which then count as committed. If `upto` is beyond the log's end,
-    /// the log becomes empty and continues at `upto.index + 1`.
-    ///
-    /// The purge is durable within about `flush_interval`; segments entirely below it are deleted after that. An
-    /// earlier position is ignored, and so is an index of 2^63 or more.
-    pub fn purge(&self, upto: Position) {
-        let mut inner = self.group.inner.lock();
-        if self.check_alive(inner.removed).is_err() {
-            return;
-        }
-        let was_durable = upto.index < inner.durable_next;
-        let Some(freed) = inner.purge(upto) else { return };
-        self.core.cache.dropped(freed);
-        inner.drops += 1;
-        // A closed engine ignores the purge.
-        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch));
-    }
-
-    /// First and last entry, purge position, last mark.
-    pub fn state(&self) -> LogState {
-        self.group.inner.lock().state()
-    }
-
+/// Durability.
+impl GroupLog {
     /// The last durable entry, or `None` when no entry of the log is durable.
     pub fn durable_index(&self) -> Option<u64> {
         let inner = self.group.inner.lock();
@@ -293,27 +344,174 @@ impl GroupLog {
             changed.await;
         }
     }
+}
 
-    /// Bytes of the log on disk, journal and segments together. A purged segment does not count, even while its file
-    /// exists: retention would delete as many live bytes in its place.
-    pub fn size_bytes(&self) -> u64 {
-        let (journal, first, newest) = {
+/// Reads.
+impl GroupLog {
+    /// Reads contiguous entries from `from`, below `to_exclusive`. Returns as many as fit into `max_bytes` of payload
+    /// (of heads, for [`ReadMode::HeadOnly`]), but at least one. Uncommitted and unsynced entries are included. Cached
+    /// entries are returned without awaiting. Cancel safe.
+    ///
+    /// # Errors
+    /// [`ReadError::Purged`] and [`ReadError::BeyondEnd`]. [`ReadError::Corrupt`] if the entry at `from` is damaged and
+    /// no intact copy was found ([`crate::LogEngine::set_repair_source`]). Damage after `from` only ends the result; a
+    /// read that starts there gets the error.
+    pub async fn read(
+        &self,
+        from: u64,
+        to_exclusive: u64,
+        max_bytes: usize,
+        mode: ReadMode,
+    ) -> Result<Vec<Entry>, ReadError> {
+        read_with_repair(self, || read_without_repair(self, from, to_exclusive, max_bytes, mode)).await
+    }
+
+    /// As [`GroupLog::read`], but only from memory; `None` when the entry at `from` is not there.
+    pub fn try_read_cached(
+        &self,
+        from: u64,
+        to_exclusive: u64,
+        max_bytes: usize,
+        mode: ReadMode,
+    ) -> Option<Vec<Entry>> {
+        let inner = self.group.inner.lock();
+        let held = from >= inner.cache_base() && from < inner.hard.next && from < to_exclusive;
+        held.then(|| read::cached(&inner, ReadRange::new(from..to_exclusive, max_bytes, mode)))
+    }
+
+    /// Whether the entry at `index`, if it exists, would be read from memory.
+    pub fn is_cached(&self, index: u64) -> bool {
+        index >= self.group.inner.lock().cache_base()
+    }
+
+    /// The head of an entry, if it is readable without a repair.
+    pub async fn peek(&self, index: u64) -> Option<Entry> {
+        read_without_repair(self, index, index + 1, 1, ReadMode::HeadOnly).await.ok()?.pop()
+    }
+
+    /// The term of an entry, even if its payload is damaged. Cancel safe.
+    pub async fn term_of(&self, index: u64) -> Result<u64, ReadError> {
+        let known = {
             let inner = self.group.inner.lock();
-            (inner.slots.bytes(), inner.hard.first, inner.hard.segment)
+            if index < inner.hard.first {
+                return Err(ReadError::Purged { first: inner.hard.first });
+            }
+            if inner.unknown_term.contains(&index) {
+                let location = "an unknown location (no journal file holds it)".to_owned();
+                return Err(ReadError::Corrupt { group: self.id(), index, location });
+            }
+            inner.term_at(index)
         };
-        journal + directory::size_bytes(&self.core, &self.group, first, newest).unwrap_or(0)
+        if let Some(term) = known {
+            return Ok(term);
+        }
+        let read = || {
+            let core = Arc::clone(&self.core);
+            let group = Arc::clone(&self.group);
+            self.run_blocking(move || match segment_of(&core, &group, index)? {
+                Some((segment, _)) => term_of(&core, &segment, index).map_err(|f| corrupt(&group, index, f)),
+                None => Err(gone(&group, index)),
+            })
+        };
+        read_with_repair(self, read).await
     }
 
-    /// The number of logs in the engine, including this one.
-    pub fn logs_in_engine(&self) -> usize {
-        self.core.groups.read().len()
+    /// Reads byte ranges of entries' payloads, and returns one result for each part. Parts should ascend by index, so
+    /// that neighbours share a read. If all entries are cached, it returns without awaiting. Cancel safe.
+    ///
+    /// **The bytes are not verified.** They may be wrong or short if the entry is damaged, was rewritten, or has just
+    /// moved. The caller checks them, and uses [`GroupLog::read`] if that fails.
+    ///
+    /// # Errors
+    /// [`ReadError::Purged`], [`ReadError::BeyondEnd`], [`ReadError::Gone`] and [`ReadError::Io`].
+    pub async fn read_parts(&self, parts: Vec<Part>) -> Result<Vec<Bytes>, ReadError> {
+        self.open_parts(parts, Vec::new(), |found| found).await
     }
 
-    /// Size at which a segment of this log is closed.
-    pub fn segment_bytes(&self) -> u64 {
-        self.core.options.segment_bytes
+    /// Like [`GroupLog::read_parts`], and passes the bytes to `open` on the thread that has read them. If they come from
+    /// files, the disk also starts on the `next` parts, so that it works while the caller sends these. Cancel safe.
+    pub async fn open_parts<T: Send + 'static>(
+        &self,
+        parts: Vec<Part>,
+        next: Vec<Part>,
+        open: impl FnOnce(Vec<Bytes>) -> T + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let mut wanted = parts::plan(&self.core, &self.group, parts)?;
+        if parts::read_inline(&self.core, &mut wanted) {
+            return Ok(open(parts::found_bytes(wanted)));
+        }
+        let core = Arc::clone(&self.core);
+        let group = Arc::clone(&self.group);
+        self.run_blocking(move || parts::open_from_disk(core, group, wanted, next, open)).await
     }
 
+    /// Runs a disk read on the blocking pool, or inline with manual threading or without a runtime.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        if self.core.options.threading == Threading::Manual {
+            return read();
+        }
+        match tokio::runtime::Handle::try_current() {
+            Err(_) => read(),
+            Ok(runtime) => {
+                let gone = |error: tokio::task::JoinError| ReadError::Gone { group: self.id(), why: error.to_string() };
+                runtime.spawn_blocking(read).await.map_err(gone)?
+            }
+        }
+    }
+}
+
+/// Searches.
+impl GroupLog {
+    /// Index of the first entry whose mark is above `mark`; `None` when there is none. Cancel safe.
+    pub async fn find_mark(&self, mark: u64) -> Result<Option<u64>, ReadError> {
+        let find = || {
+            let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Fail);
+            self.find(move |inner| find_mark_in_memory(inner, mark), in_segments)
+        };
+        read_with_repair(self, find).await
+    }
+
+    /// Like [`GroupLog::find_mark`], but skips unreadable entries and repairs nothing. A skipped entry may also have a
+    /// mark above `mark`, which the caller must allow for. Cancel safe.
+    pub async fn find_mark_past_damage(&self, mark: u64) -> Result<Option<u64>, ReadError> {
+        let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Skip);
+        self.find(move |inner| find_mark_in_memory(inner, mark), in_segments).await
+    }
+
+    /// Index of the first entry whose time is at least `time_ms`; `None` when there is none. Cancel safe.
+    pub async fn find_time(&self, time_ms: i64) -> Result<Option<u64>, ReadError> {
+        self.find_time_from(0, time_ms).await
+    }
+
+    /// Like [`GroupLog::find_time`], for the entries from `from` on. Cancel safe.
+    pub async fn find_time_from(&self, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
+        let recent = move |inner: &GroupState| Recent {
+            found: find_time_in_memory(inner, from, time_ms),
+            in_segments: inner.hard.first.max(from) < inner.slots.base,
+        };
+        read_with_repair(self, || self.find(recent, move |core, group| segment_time(core, group, from, time_ms))).await
+    }
+
+    async fn find(
+        &self,
+        recent: impl Fn(&GroupState) -> Recent,
+        in_segments: impl FnOnce(&Core, &Arc<Group>) -> Result<Option<u64>, ReadError> + Send + 'static,
+    ) -> Result<Option<u64>, ReadError> {
+        let recently = recent(&self.group.inner.lock());
+        if !recently.in_segments {
+            return Ok(recently.found);
+        }
+        let core = Arc::clone(&self.core);
+        let group = Arc::clone(&self.group);
+        Ok(self.run_blocking(move || in_segments(&core, &group)).await?.or(recently.found))
+    }
+}
+
+/// Listing, rewriting and merging segments.
+impl GroupLog {
     /// The segments, oldest first. Entries still in the journal are not included. The first call reads from disk. The
     /// list stops at the first unreadable segment.
     pub fn oldest_segments(&self) -> Vec<SegmentInfo> {
@@ -322,7 +520,8 @@ impl GroupLog {
 
     /// Like [`GroupLog::oldest_segments`], but reads on the blocking pool. Cancel safe.
     pub async fn segments(&self) -> Vec<SegmentInfo> {
-        let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
+        let core = Arc::clone(&self.core);
+        let group = Arc::clone(&self.group);
         self.run_blocking(move || Ok(directory::infos(&core, &group))).await.unwrap_or_default()
     }
 
@@ -349,11 +548,116 @@ impl GroupLog {
         self.run_rewrite(request).await
     }
 
+    /// Waits for a running merge, and prevents others. Call it before listing segments in order to rewrite them:
+    /// otherwise one that was merged meanwhile would look deleted. Cancel safe.
+    pub async fn pause_merges(&self) -> MergePause {
+        MergePause { _boundaries: Arc::clone(&self.group.segments.boundaries).read_owned().await }
+    }
+
+    /// Merges small segments, unless merges are paused, and returns by how many the segments fell. Another call may
+    /// merge the results. It does no I/O if nothing has changed since a call that found no work. Cancel safe.
+    ///
+    /// # Errors
+    /// The first failure, such as a full disk or a damaged segment. The other segments are merged nevertheless.
+    pub async fn merge_segments(&self) -> io::Result<usize> {
+        let newest = self.group.inner.lock().hard.segment.map_or(0, |end| end.first);
+        if self.group.segments.merged_below.load(Relaxed) == newest {
+            return Ok(0);
+        }
+        let core = Arc::clone(&self.core);
+        let group = Arc::clone(&self.group);
+        let planned = self.run_blocking(move || Ok(merge::plan(&core, &group, newest))).await??;
+        let mut removed = 0;
+        let mut result = Ok(());
+        for inputs in planned {
+            let Ok(boundaries) = Arc::clone(&self.group.segments.boundaries).try_write_owned() else { break };
+            let count = inputs.len();
+            let request = RewriteRequest::merge(Arc::clone(&self.group), Merge { inputs, _boundaries: boundaries });
+            match self.run_rewrite(request).await {
+                Ok(_) => removed += count - 1,
+                Err(RewriteError::Missing { .. } | RewriteError::Gone(_)) => {}
+                Err(error) => result = result.and(Err(io::Error::other(error))),
+            }
+        }
+        result.map(|()| removed)
+    }
+
     /// Queues a rewrite and waits for its result.
     pub(crate) async fn run_rewrite(&self, request: RewriteRequest) -> Result<RewriteReport, RewriteError> {
         let (reply, result) = oneshot::channel();
         self.core.rewrites.push(RewriteRequest { reply: Some(reply), ..request });
         self.core.ring.wake();
         result.await.unwrap_or(Err(RewriteError::Gone(self.group.id)))
+    }
+}
+
+/// Finding and repairing damage.
+impl GroupLog {
+    /// Verifies about `bytes` of the log's segments, from `at` or from the first segment. Cancel safe.
+    ///
+    /// # Errors
+    /// A file cannot be read at all.
+    pub async fn scrub(&self, at: Option<ScrubCursor>, bytes: u64) -> Result<ScrubReport, ReadError> {
+        let core = Arc::clone(&self.core);
+        let group = Arc::clone(&self.group);
+        self.run_blocking(move || scrub(&core, &group, at, bytes)).await
+    }
+
+    /// The known damaged entries that are not in segments yet.
+    pub fn damaged(&self) -> Vec<Damaged> {
+        let inner = self.group.inner.lock();
+        let known = |index: &u64| {
+            let slot = inner.slots.get(*index)?;
+            let before =
+                index.checked_sub(1).and_then(|before| inner.term_and_mark(before)).map_or(0, |(_, mark)| mark);
+            let (at, marks) = (Position { term: slot.term, index: *index }, before.min(slot.mark)..slot.mark);
+            Some(Damaged { at, marks, is_term_unknown: inner.unknown_term.contains(index) })
+        };
+        inner.damaged.iter().filter_map(known).collect()
+    }
+
+    /// Repairs entry `index` if it is damaged, and any other damage in its segment. Entries that remain damaged also
+    /// appear in [`GroupLog::missing`]. A group runs one repair at a time. Cancel safe: repaired entries stay repaired.
+    ///
+    /// # Errors
+    /// [`RepairError::BackingOff`] shortly after a failed attempt. Other errors if the disk or the engine fails.
+    pub async fn repair(&self, index: u64) -> Result<RepairReport, RepairError> {
+        let mut backoff = self.group.repair_backoff.lock().await;
+        if backoff.is_too_soon(index) && self.core.options.threading != Threading::Manual {
+            return Err(RepairError::BackingOff(self.id()));
+        }
+        let (seen, mut repaired) = match repair::attempt(self, index).await {
+            Ok(done) => done,
+            Err(error) => {
+                backoff.record(index..index + 1, false);
+                return Err(error);
+            }
+        };
+        if let Some(missing) = repaired.missing.first() {
+            repaired.replaced = repair::first_replaced(self, missing.start).await;
+        }
+        repair::note_repaired(self, index, repaired.entries);
+        self.group.inner.lock().note_missing(&seen, &repaired.missing);
+        backoff.record(seen, repaired.missing.is_empty());
+        Ok(repaired)
+    }
+
+    /// The entries that the last repair attempt left damaged.
+    pub fn missing(&self) -> Vec<Range<u64>> {
+        self.group.inner.lock().missing.clone()
+    }
+
+    /// How often entries of a closed segment were replaced by another replica's copies. Such copies may contain records
+    /// that were already compacted here.
+    pub fn copied(&self) -> u64 {
+        self.group.copied.load(Relaxed)
+    }
+
+    /// Serves another replica's repair request from this log. Changes nothing.
+    pub async fn serve_repair(&self, request: &RepairRequest, max_bytes: usize) -> RepairData {
+        let Range { start, end } = request.indexes;
+        let committed = self.read_committed().map_or(0, |at| at.index);
+        let read = read_without_repair(self, start, end, max_bytes, ReadMode::Full).await;
+        RepairData { entries: read.unwrap_or_default(), committed }
     }
 }

@@ -11,7 +11,6 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
@@ -20,7 +19,6 @@ use crate::file_ranges::note_if_sealed;
 use crate::frame::HEADER;
 use crate::group::Group;
 use crate::group::slots::Slot;
-use crate::log::GroupLog;
 use crate::options::PAYLOAD_BYTES_MAX;
 use crate::read::{check_readable, read_disk};
 use crate::segment::file::Segment;
@@ -36,7 +34,7 @@ use crate::vfs::ranges::{prefetch_ranges, read_ranges};
 const INLINE_BYTES: usize = 64 << 10;
 
 /// Where a part is, or its bytes once they are read.
-enum Source {
+pub(crate) enum Source {
     Found(Bytes),
     Journal(Slot),
     Segments,
@@ -54,62 +52,34 @@ impl Source {
 }
 
 /// A part and its source.
-type Wanted = (Part, Source);
+pub(crate) type Wanted = (Part, Source);
 
-impl GroupLog {
-    /// Makes the segments that are written from now on record the position of every entry, at 4 bytes of disk each.
-    /// Without that, [`GroupLog::read_parts`] reads whole entries from segments.
-    pub fn index_every_entry(&self) {
-        self.group.segments.has_positions.store(true, Relaxed);
-    }
-
-    /// Reads byte ranges of entries' payloads, and returns one result for each part. Parts should ascend by index, so
-    /// that neighbours share a read. If all entries are cached, it returns without awaiting. Cancel safe.
-    ///
-    /// **The bytes are not verified.** They may be wrong or short if the entry is damaged, was rewritten, or has just
-    /// moved. The caller checks them, and uses [`GroupLog::read`] if that fails.
-    ///
-    /// # Errors
-    /// [`ReadError::Purged`], [`ReadError::BeyondEnd`], [`ReadError::Gone`] and [`ReadError::Io`].
-    pub async fn read_parts(&self, parts: Vec<Part>) -> Result<Vec<Bytes>, ReadError> {
-        self.open_parts(parts, Vec::new(), |found| found).await
-    }
-
-    /// Like [`GroupLog::read_parts`], and passes the bytes to `open` on the thread that has read them. If they come from
-    /// files, the disk also starts on the `next` parts, so that it works while the caller sends these. Cancel safe.
-    pub async fn open_parts<T: Send + 'static>(
-        &self,
-        parts: Vec<Part>,
-        mut next: Vec<Part>,
-        open: impl FnOnce(Vec<Bytes>) -> T + Send + 'static,
-    ) -> Result<T, ReadError> {
-        let mut wanted = plan(&self.core, &self.group, parts)?;
-        if read_inline(&self.core, &mut wanted) {
-            return Ok(open(found_bytes(wanted)));
-        }
-        let reader =
-            PartReader { core: Arc::clone(&self.core), group: Arc::clone(&self.group), only_prefetches: false };
-        self.run_blocking(move || {
-            reader.read(&mut wanted)?;
-            let opened = open(found_bytes(wanted));
-            let cache_base = reader.group.inner.lock().cache_base();
-            next.retain(|part| part.index < cache_base);
-            let reader = PartReader { only_prefetches: true, ..reader };
-            // The read of these parts will report a failure.
-            let _ = plan(&reader.core, &reader.group, next).and_then(|mut next| reader.read_files(&mut next));
-            Ok(opened)
-        })
-        .await
-    }
+/// Reads the parts that are not found yet, passes all to `open`, and starts the disk on the `next` parts. Blocks.
+pub(crate) fn open_from_disk<T>(
+    core: Arc<Core>,
+    group: Arc<Group>,
+    mut wanted: Vec<Wanted>,
+    mut next: Vec<Part>,
+    open: impl FnOnce(Vec<Bytes>) -> T,
+) -> Result<T, ReadError> {
+    let reader = PartReader { core, group, only_prefetches: false };
+    reader.read(&mut wanted)?;
+    let opened = open(found_bytes(wanted));
+    let cache_base = reader.group.inner.lock().cache_base();
+    next.retain(|part| part.index < cache_base);
+    let reader = PartReader { only_prefetches: true, ..reader };
+    // The read of these parts will report a failure.
+    let _ = plan(&reader.core, &reader.group, next).and_then(|mut next| reader.read_files(&mut next));
+    Ok(opened)
 }
 
-fn found_bytes(wanted: Vec<Wanted>) -> Vec<Bytes> {
+pub(crate) fn found_bytes(wanted: Vec<Wanted>) -> Vec<Bytes> {
     let bytes = |(_, source)| if let Source::Found(bytes) = source { bytes } else { Bytes::new() };
     wanted.into_iter().map(bytes).collect()
 }
 
 /// Takes short parts that have just left the tail cache from the page cache. Returns whether all parts are found.
-fn read_inline(core: &Core, wanted: &mut [Wanted]) -> bool {
+pub(crate) fn read_inline(core: &Core, wanted: &mut [Wanted]) -> bool {
     let missing = wanted.iter().filter(|(_, source)| !matches!(source, Source::Found(_)));
     if missing.map(|(part, _)| part.range.len()).sum::<usize>() > INLINE_BYTES {
         return false;
@@ -132,7 +102,7 @@ fn journal_range(part: &Part, slot: &Slot) -> Range<u64> {
 }
 
 /// Finds each part's source, and takes the cached ones.
-fn plan(core: &Core, group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
+pub(crate) fn plan(core: &Core, group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
     let mut wanted = Vec::with_capacity(parts.len());
     let inner = group.inner.lock();
     for part in parts {

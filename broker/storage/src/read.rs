@@ -9,7 +9,6 @@
 //! planned again. Only a second failure at the same location counts as damage. Entries are slices of the read buffer.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
@@ -21,9 +20,8 @@ use crate::group::slots::Slot;
 use crate::group::state::GroupState;
 use crate::journal::reader::{RUN_MAX, Run, RunError};
 use crate::log::GroupLog;
-use crate::options::Threading;
-use crate::segment::reader::{ReadRange, read as read_segment, term_of};
-use crate::segment::view::{SegmentView, corrupt, gone, segment_of, segment_view};
+use crate::segment::reader::{ReadRange, read as read_segment};
+use crate::segment::view::{SegmentView, corrupt, gone, segment_view};
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
 
@@ -80,7 +78,7 @@ fn disk_bytes(range: ReadRange) -> u64 {
     if range.mode == ReadMode::HeadOnly { RUN_MAX } else { range.bytes as u64 }
 }
 
-fn cached(inner: &GroupState, range: ReadRange) -> Vec<Entry> {
+pub(crate) fn cached(inner: &GroupState, range: ReadRange) -> Vec<Entry> {
     let skip = (range.from - inner.cache_base()) as usize;
     let count = usize::try_from(range.to - range.from).unwrap_or(usize::MAX);
     let mut bytes = 0;
@@ -138,139 +136,58 @@ impl PartialRead {
     }
 }
 
-impl GroupLog {
-    /// Sets whether entries stay in the page cache when they move to segments, within
-    /// [`crate::LogOptions::page_cache_bytes`]. Default false.
-    pub fn expect_readers(&self, expects: bool) {
-        self.group.expects_readers.store(expects, Relaxed);
-    }
-
-    /// Reads contiguous entries from `from`, below `to_exclusive`. Returns as many as fit into `max_bytes` of payload
-    /// (of heads, for [`ReadMode::HeadOnly`]), but at least one. Uncommitted and unsynced entries are included. Cached
-    /// entries are returned without awaiting. Cancel safe.
-    ///
-    /// # Errors
-    /// [`ReadError::Purged`] and [`ReadError::BeyondEnd`]. [`ReadError::Corrupt`] if the entry at `from` is damaged and
-    /// no intact copy was found ([`crate::LogEngine::set_repair_source`]). Damage after `from` only ends the result; a
-    /// read that starts there gets the error.
-    pub async fn read(
-        &self,
-        from: u64,
-        to_exclusive: u64,
-        max_bytes: usize,
-        mode: ReadMode,
-    ) -> Result<Vec<Entry>, ReadError> {
-        self.read_with_repair(|| self.read_without_repair(from, to_exclusive, max_bytes, mode)).await
-    }
-
-    /// Runs `read`, and runs it again after each successful repair of the damage that it hit.
-    pub(crate) async fn read_with_repair<T, F: Future<Output = Result<T, ReadError>>>(
-        &self,
-        read: impl Fn() -> F,
-    ) -> Result<T, ReadError> {
-        let mut repaired = None;
-        loop {
-            let error = match read().await {
-                Err(error @ ReadError::Corrupt { .. }) => error,
-                other => return other,
-            };
-            let ReadError::Corrupt { index, .. } = error else { return Err(error) };
-            // An entry that is still damaged after its repair means that the disk loses writes there.
-            // Boxed, so that the future of every read has no space reserved for a repair.
-            if repaired == Some(index) || !Box::pin(self.try_repair(index)).await {
-                return Err(error);
-            }
-            repaired = Some(index);
-        }
-    }
-
-    async fn try_repair(&self, index: u64) -> bool {
-        match self.repair(index).await {
-            Ok(repaired) => !repaired.missing.iter().any(|missing| missing.contains(&index)),
-            Err(error) => {
-                tracing::debug!(%error, index, "a read hit a damaged entry and the repair failed");
-                false
-            }
-        }
-    }
-
-    /// Like [`GroupLog::read`], but does not try to repair damage.
-    pub(crate) async fn read_without_repair(
-        &self,
-        from: u64,
-        to_exclusive: u64,
-        max_bytes: usize,
-        mode: ReadMode,
-    ) -> Result<Vec<Entry>, ReadError> {
-        let mut reading = PartialRead::new(ReadRange::new(from..to_exclusive, max_bytes, mode));
-        while !reading.is_done {
-            match plan(&self.core, &self.group, reading.rest) {
-                Ok(Plan::Memory(part)) => reading.add(Ok(part))?,
-                Ok(_) => {
-                    let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-                    reading = self.run_blocking(move || reading.read_from_disk(&core, &group)).await?;
-                }
-                Err(error) => reading.add(Err(error))?,
-            }
-        }
-        Ok(reading.entries)
-    }
-
-    /// As [`GroupLog::read`], but only from memory; `None` when the entry at `from` is not there.
-    pub fn try_read_cached(
-        &self,
-        from: u64,
-        to_exclusive: u64,
-        max_bytes: usize,
-        mode: ReadMode,
-    ) -> Option<Vec<Entry>> {
-        let inner = self.group.inner.lock();
-        let held = from >= inner.cache_base() && from < inner.hard.next && from < to_exclusive;
-        held.then(|| cached(&inner, ReadRange::new(from..to_exclusive, max_bytes, mode)))
-    }
-
-    /// The term of an entry, even if its payload is damaged. Cancel safe.
-    pub async fn term_of(&self, index: u64) -> Result<u64, ReadError> {
-        let known = {
-            let inner = self.group.inner.lock();
-            if index < inner.hard.first {
-                return Err(ReadError::Purged { first: inner.hard.first });
-            }
-            if inner.unknown_term.contains(&index) {
-                let location = "an unknown location (no journal file holds it)".to_owned();
-                return Err(ReadError::Corrupt { group: self.id(), index, location });
-            }
-            inner.term_at(index)
+/// Runs `read`, and runs it again after each successful repair of the damage that it hit.
+pub(crate) async fn read_with_repair<T, F: Future<Output = Result<T, ReadError>>>(
+    log: &GroupLog,
+    read: impl Fn() -> F,
+) -> Result<T, ReadError> {
+    let mut repaired = None;
+    loop {
+        let error = match read().await {
+            Err(error @ ReadError::Corrupt { .. }) => error,
+            other => return other,
         };
-        if let Some(term) = known {
-            return Ok(term);
+        let ReadError::Corrupt { index, .. } = error else { return Err(error) };
+        // An entry that is still damaged after its repair means that the disk loses writes there.
+        // Boxed, so that the future of every read has no space reserved for a repair.
+        if repaired == Some(index) || !Box::pin(try_repair(log, index)).await {
+            return Err(error);
         }
-        let read = || {
-            let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-            self.run_blocking(move || match segment_of(&core, &group, index)? {
-                Some((segment, _)) => term_of(&core, &segment, index).map_err(|f| corrupt(&group, index, f)),
-                None => Err(gone(&group, index)),
-            })
-        };
-        self.read_with_repair(read).await
+        repaired = Some(index);
     }
+}
 
-    /// Runs a disk read on the blocking pool, or inline with manual threading or without a runtime.
-    pub(crate) async fn run_blocking<T: Send + 'static>(
-        &self,
-        read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        if self.core.options.threading == Threading::Manual {
-            return read();
-        }
-        match tokio::runtime::Handle::try_current() {
-            Err(_) => read(),
-            Ok(runtime) => {
-                let gone = |error: tokio::task::JoinError| ReadError::Gone { group: self.id(), why: error.to_string() };
-                runtime.spawn_blocking(read).await.map_err(gone)?
-            }
+async fn try_repair(log: &GroupLog, index: u64) -> bool {
+    match log.repair(index).await {
+        Ok(repaired) => !repaired.missing.iter().any(|missing| missing.contains(&index)),
+        Err(error) => {
+            tracing::debug!(%error, index, "a read hit a damaged entry and the repair failed");
+            false
         }
     }
+}
+
+/// Like [`GroupLog::read`], but does not try to repair damage.
+pub(crate) async fn read_without_repair(
+    log: &GroupLog,
+    from: u64,
+    to_exclusive: u64,
+    max_bytes: usize,
+    mode: ReadMode,
+) -> Result<Vec<Entry>, ReadError> {
+    let mut reading = PartialRead::new(ReadRange::new(from..to_exclusive, max_bytes, mode));
+    while !reading.is_done {
+        match plan(&log.core, &log.group, reading.rest) {
+            Ok(Plan::Memory(part)) => reading.add(Ok(part))?,
+            Ok(_) => {
+                let core = Arc::clone(&log.core);
+                let group = Arc::clone(&log.group);
+                reading = log.run_blocking(move || reading.read_from_disk(&core, &group)).await?;
+            }
+            Err(error) => reading.add(Err(error))?,
+        }
+    }
+    Ok(reading.entries)
 }
 
 /// Reads entries from wherever they are now. Blocks.

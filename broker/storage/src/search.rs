@@ -6,64 +6,18 @@ use std::sync::Arc;
 use crate::error::ReadError;
 use crate::group::Group;
 use crate::group::state::GroupState;
-use crate::log::GroupLog;
 use crate::segment::reader::{OnDamage, find_mark, find_time};
 use crate::segment::view::{corrupt, gap_before, gone, segment_view};
 use crate::shared::Core;
 
-impl GroupLog {
-    /// Index of the first entry whose mark is above `mark`; `None` when there is none. Cancel safe.
-    pub async fn find_mark(&self, mark: u64) -> Result<Option<u64>, ReadError> {
-        let find = || {
-            let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Fail);
-            self.find(move |inner| find_mark_in_memory(inner, mark), in_segments)
-        };
-        self.read_with_repair(find).await
-    }
-
-    /// Like [`GroupLog::find_mark`], but skips unreadable entries and repairs nothing. A skipped entry may also have a
-    /// mark above `mark`, which the caller must allow for. Cancel safe.
-    pub async fn find_mark_past_damage(&self, mark: u64) -> Result<Option<u64>, ReadError> {
-        let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Skip);
-        self.find(move |inner| find_mark_in_memory(inner, mark), in_segments).await
-    }
-
-    /// Index of the first entry whose time is at least `time_ms`; `None` when there is none. Cancel safe.
-    pub async fn find_time(&self, time_ms: i64) -> Result<Option<u64>, ReadError> {
-        self.find_time_from(0, time_ms).await
-    }
-
-    /// Like [`GroupLog::find_time`], for the entries from `from` on. Cancel safe.
-    pub async fn find_time_from(&self, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
-        let recent = move |inner: &GroupState| Recent {
-            found: find_time_in_memory(inner, from, time_ms),
-            in_segments: inner.hard.first.max(from) < inner.slots.base,
-        };
-        self.read_with_repair(|| self.find(recent, move |core, group| segment_time(core, group, from, time_ms))).await
-    }
-
-    async fn find(
-        &self,
-        recent: impl Fn(&GroupState) -> Recent,
-        in_segments: impl FnOnce(&Core, &Arc<Group>) -> Result<Option<u64>, ReadError> + Send + 'static,
-    ) -> Result<Option<u64>, ReadError> {
-        let recently = recent(&self.group.inner.lock());
-        if !recently.in_segments {
-            return Ok(recently.found);
-        }
-        let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-        Ok(self.run_blocking(move || in_segments(&core, &group)).await?.or(recently.found))
-    }
-}
-
 /// The result of the in-memory part of a search.
-struct Recent {
-    found: Option<u64>,
+pub(crate) struct Recent {
+    pub(crate) found: Option<u64>,
     /// Segments may hold an earlier match.
-    in_segments: bool,
+    pub(crate) in_segments: bool,
 }
 
-fn find_mark_in_memory(inner: &GroupState, mark: u64) -> Recent {
+pub(crate) fn find_mark_in_memory(inner: &GroupState, mark: u64) -> Recent {
     let located = inner.slots.end();
     let pinned = || {
         let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
@@ -76,14 +30,19 @@ fn find_mark_in_memory(inner: &GroupState, mark: u64) -> Recent {
     }
 }
 
-fn find_time_in_memory(inner: &GroupState, from: u64, time_ms: i64) -> Option<u64> {
+pub(crate) fn find_time_in_memory(inner: &GroupState, from: u64, time_ms: i64) -> Option<u64> {
     let located = inner.slots.end().max(from);
     let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
     let pinned = fresh.filter(|entry| entry.time_ms >= time_ms).map(|entry| entry.index).next();
     inner.slots.find_time(inner.hard.first.max(from), time_ms).or(pinned)
 }
 
-fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: OnDamage) -> Result<Option<u64>, ReadError> {
+pub(crate) fn segment_mark(
+    core: &Core,
+    group: &Arc<Group>,
+    mark: u64,
+    damage: OnDamage,
+) -> Result<Option<u64>, ReadError> {
     let view = segment_view(core, group)?;
     let (segments, first) = (&view.segments, view.first);
     let (mut low, mut high) = (0, segments.len());
@@ -110,7 +69,7 @@ fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: OnDamage) ->
     Ok(None)
 }
 
-fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
+pub(crate) fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
     let view = segment_view(core, group)?;
     let first = view.first.max(from);
     for (at, segment) in view.segments.iter().enumerate() {

@@ -11,6 +11,9 @@
 //! Kafka clients have [their own protocols](kafka) for membership, on the same offsets, and so have [queues](queue).
 //! A shard also holds a [coordinator of transactions](crate::transaction).
 //!
+//! All methods of [`GroupShard`] are in this file. They call `join` and `offsets` for checks, `pending` for the offsets
+//! of transactions, `snapshot` for checkpoints, and `restore` for backups.
+//!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
 //! - a commit is accepted only under the holder's current claim; under one claim the offset never decreases, and an
@@ -24,8 +27,8 @@ mod assignment;
 mod canary;
 mod command;
 mod indexed;
+mod join;
 pub mod kafka;
-mod members;
 mod membership;
 mod offsets;
 mod pending;
@@ -35,18 +38,23 @@ mod room;
 mod shard_limits;
 mod snapshot;
 mod state;
-mod topics;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
-use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Reason, Refusal, TopicId, TopicName, limits};
+use bytes::Bytes;
 
 use crate::{
+    capacity::{self, Size, Usage},
+    codec::DecodeError,
     remote::Lineage,
     transaction::{self, Coordinator},
 };
 use membership::Membership;
+use offsets::{check_committed, check_target};
 use room::{GroupIndex, IndexEntry};
+use state::{OFFSETS_BYTES_MAX, POSITION_BYTES};
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
@@ -56,7 +64,6 @@ pub use pending::{Markers, PendingCommand, Staging};
 pub use restore::{GroupKind, RestoreGroup, SavedGroup, SavedGroups, SavedOffset};
 pub use shard_limits::ShardLimits;
 pub use state::{Committed, Group, PartitionKey, Position};
-pub use topics::Topic;
 
 /// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +123,24 @@ impl Outcome {
     }
 }
 
+/// A topic as the catalog has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Topic {
+    /// Its name.
+    pub name: TopicName,
+    /// How many partitions it has.
+    pub partitions: u32,
+}
+
+/// Upper bound on a topic's encoded size, without its name.
+const TOPIC_BYTES: usize = 32;
+
+impl Topic {
+    fn bytes(&self) -> usize {
+        TOPIC_BYTES + self.name.as_str().len()
+    }
+}
+
 /// The state machine of one shard of consumer groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupShard {
@@ -146,6 +171,7 @@ impl Default for GroupShard {
     }
 }
 
+/// Commands, checkpoints and backups.
 impl GroupShard {
     /// A shard without groups.
     pub fn new() -> Self {
@@ -186,7 +212,7 @@ impl GroupShard {
             }
             Command::Pending(command) => pending::apply(self, *command),
             Command::Queue(command) => queue::apply(self, *command).map(Outcome::Queue),
-            Command::Restore(command) => self.restore(*command),
+            Command::Restore(command) => restore::apply(self, *command),
             Command::Announce(announcement) => {
                 self.lineage.announce(announcement);
                 Ok(Outcome::Announced)
@@ -208,6 +234,27 @@ impl GroupShard {
         result.unwrap_or_else(Outcome::Refused)
     }
 
+    /// Encodes the whole state.
+    pub fn encode(&self) -> Bytes {
+        snapshot::encode(self)
+    }
+
+    /// Decodes a checkpoint.
+    ///
+    /// # Errors
+    /// The bytes are invalid, have an unknown version, or violate an invariant.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        snapshot::decode(bytes)
+    }
+
+    /// The committed offsets in the topics that it `keeps`.
+    pub fn save(&self, keeps: impl Fn(TopicId) -> bool) -> SavedGroups {
+        restore::save(self, keeps)
+    }
+}
+
+/// Queries.
+impl GroupShard {
     /// Every group, by name.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = (&GroupName, &Group)> {
         self.groups.iter()
@@ -216,6 +263,32 @@ impl GroupShard {
     /// The group of that name.
     pub fn group(&self, name: &GroupName) -> Option<&Group> {
         self.groups.get(name)
+    }
+
+    /// The groups that may need their coordinator, by name: those with members, pending offsets or a canary, and Kafka
+    /// groups that have nothing.
+    pub fn active_groups(&self) -> impl Iterator<Item = (&GroupName, &Group)> {
+        self.index.active.iter().filter_map(|name| self.groups.get_key_value(name))
+    }
+
+    /// The groups without members and pending offsets, the last used one first.
+    pub fn idle_groups(&self) -> impl Iterator<Item = (&GroupName, &Group)> {
+        self.index.occupancy.idle().rev().filter_map(|(_, name)| self.groups.get_key_value(name))
+    }
+
+    /// The groups that are in use, and then at most `idle_max` that were used last.
+    pub fn recent_groups(&self, idle_max: usize) -> impl Iterator<Item = (&GroupName, &Group)> {
+        self.active_groups().filter(|(_, group)| !group.is_idle()).chain(self.idle_groups().take(idle_max))
+    }
+
+    /// The groups that have had no member since before `before_ms`, oldest first.
+    pub fn names_idle_before(&self, before_ms: i64) -> impl Iterator<Item = &GroupName> {
+        self.index.occupancy.idle_before(before_ms)
+    }
+
+    /// The command that deletes idle groups, if there are any.
+    pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
+        self.names_idle_before(before_ms).next().map(|_| Command::RemoveIdle { before_ms })
     }
 
     /// The transactions that the shard coordinates.
@@ -252,19 +325,339 @@ impl GroupShard {
     pub fn policies_revision(&self) -> u64 {
         self.policies_revision
     }
+}
 
-    /// Upper bound on the encoded size of the shard's groups and topics.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+/// Native members and their canaries.
+impl GroupShard {
+    fn join(&mut self, join: Join, version: String) -> Result<Outcome, Refusal> {
+        self.check_view(&join.seen)?;
+        join::check_arguments(&join)?;
+        let known = join::find_member(self, &join)?;
+        if self.groups.get(&join.group).and_then(Group::kafka).is_some_and(|kafka| kafka.member_count() > 0) {
+            let message = format!("group '{}' has members that use Kafka's protocol: stop them first", join.group);
+            return Err(refusal(Reason::GroupActive, message));
+        }
+        if self.groups.get(&join.group).and_then(Group::queue).is_some_and(|queue| !queue.workers().is_empty()) {
+            let message = format!("group '{}' is a queue: join it as a worker, or stop its workers first", join.group);
+            return Err(refusal(Reason::GroupActive, message));
+        }
+        join::check_fits(self, &join, &version, known)?;
+        let id = known.unwrap_or(self.next_member);
+        let Join { group: name, member: _, name: member_name, instance, topics, session_timeout_ms, seen } = join;
+        self.apply_view(&seen);
+        self.ensure_group(&name);
+        if known.is_none() {
+            self.next_member = MemberId::new(id.get() + 1);
+        }
+        // A topic's first member needs its partitions in its first assignment. Otherwise it would seem ready, and then
+        // start at a later end of the log.
+        let reads_all = |group: &Group| topics.iter().all(|topic| group.membership.subscribes(topic));
+        let defers =
+            self.groups.get(&name).is_some_and(reads_all) && self.is_large(&name, usize::from(known.is_none()));
+        let joins = self.change(&name, |group, all_topics| {
+            let before = group.members().get(&id);
+            let joins = before.map_or(0, |before| before.joins) + 1;
+            let replaced = before.is_some_and(|before| before.instance != instance);
+            if defers {
+                let keeps_side = group.canary().is_none() || before.is_none_or(|before| before.version == version);
+                group.defer_rebalance(id, |topic| {
+                    keeps_side && all_topics.get(&topic).is_some_and(|topic| topics.contains(&topic.name))
+                });
+            }
+            group.insert_member(id, Member { name: member_name, instance, topics, session_timeout_ms, joins, version });
+            if replaced {
+                group.free_all(id);
+            }
+            joins
+        });
+        if !defers {
+            self.rebalance(&name);
+        }
+        Ok(Outcome::Joined { member: id, joins: joins.unwrap_or(0) })
     }
 
-    /// The limits in force.
-    pub fn limits(&self) -> ShardLimits {
-        self.limits
+    /// Duplicate and delayed commands are harmless, because `joins` identifies the membership that ended.
+    fn remove(&mut self, name: &GroupName, member: MemberId, joins: u64, now_ms: i64) -> Result<Outcome, Refusal> {
+        let is_current = |group: &Group| group.members().get(&member).is_some_and(|known| known.joins == joins);
+        if !self.groups.get(name).is_some_and(is_current) {
+            return Ok(Outcome::Removed);
+        }
+        self.change(name, |group, _| {
+            group.remove_member(member);
+            if group.members().is_empty() {
+                group.idle_since_ms = now_ms;
+            }
+        });
+        if self.is_large(name, 0) {
+            self.change(name, |group, _| {
+                group.defer_rebalance(member, |_| false);
+                group.free_all(member);
+            });
+        } else {
+            self.rebalance(name);
+        }
+        Ok(Outcome::Removed)
     }
 
-    fn free_bytes(&self) -> usize {
-        self.limits.bytes.saturating_sub(self.bytes)
+    /// Whether a group with `added` more members is too large to rebalance for each of them.
+    fn is_large(&self, name: &GroupName, added: usize) -> bool {
+        self.groups.get(name).map_or(0, Group::member_count) + added > self.limits.members_assigned_at_once
+    }
+
+    fn release(&mut self, name: &GroupName, member: MemberId, held: &[HeldClaim]) -> Result<Outcome, Refusal> {
+        self.require_member(name, member)?;
+        self.change(name, |group, _| {
+            let is_held = |held: &&HeldClaim| group.holds(member, held);
+            let keys: Vec<PartitionKey> = held.iter().filter(is_held).map(|held| held.key).collect();
+            group.free(&keys);
+        });
+        Ok(Outcome::Released)
+    }
+
+    fn set_canary(&mut self, name: &GroupName, revision: u64, rule: Option<CanaryRule>) -> Result<Outcome, Refusal> {
+        if revision < self.policies_revision.max(1) {
+            return Err(refusal(Reason::NoLeader, format!("revision {revision} of the policies is outdated")));
+        }
+        if self.require(name)?.canary().map(|canary| &canary.rule) == rule.as_ref() {
+            return Ok(Outcome::CanaryChanged(false));
+        }
+        let canary = rule.map(|rule| Canary { rule, rollback: None });
+        self.check_capacity(canary.as_ref().map_or(0, Canary::bytes))?;
+        self.policies_revision = revision;
+        self.change(name, |group, _| group.set_canary(canary));
+        self.rebalance(name);
+        Ok(Outcome::CanaryChanged(true))
+    }
+
+    /// Does nothing if the rule has changed since the failures were counted, or if the canary is rolled back already.
+    fn roll_back_canary(&mut self, name: &GroupName, rule: &CanaryRule, why: CanaryRollback) -> Outcome {
+        let canary = self.groups.get_mut(name).and_then(|group| group.canary.as_mut());
+        let Some(canary) = canary.filter(|canary| canary.rule == *rule && canary.rollback.is_none()) else {
+            return Outcome::CanaryChanged(false);
+        };
+        canary.rollback = Some(why);
+        self.rebalance(name);
+        Outcome::CanaryChanged(true)
+    }
+
+    fn require_member(&self, name: &GroupName, member: MemberId) -> Result<&Group, Refusal> {
+        let group = self.groups.get(name).filter(|group| group.members().contains_key(&member));
+        group.ok_or_else(|| {
+            let message = format!("group '{name}' has no member {member}: its session has ended, join again");
+            refusal(Reason::UnknownMember, message)
+        })
+    }
+}
+
+/// Committed offsets.
+impl GroupShard {
+    fn commit(
+        &mut self,
+        name: &GroupName,
+        member: MemberId,
+        number: CommitNumber,
+        entries: Vec<CommitEntry>,
+    ) -> Result<Outcome, Refusal> {
+        self.require_member(name, member)?;
+        let results = entries.into_iter().map(|entry| self.commit_one(name, member, number, entry));
+        Ok(Outcome::Committed(results.collect()))
+    }
+
+    fn commit_one(
+        &mut self,
+        name: &GroupName,
+        member: MemberId,
+        number: CommitNumber,
+        entry: CommitEntry,
+    ) -> Result<(), Refusal> {
+        if let Some(grown) = self.check_commit(name, member, number, &entry)? {
+            self.check_offsets_fit(name, grown)?;
+            let CommitEntry { held, committed } = entry;
+            self.change(name, |group, _| group.set_committed(held.key, committed, (held.claim, number)));
+        }
+        Ok(())
+    }
+
+    /// The bytes that a valid commit adds; `None` if it is to be ignored.
+    fn check_commit(
+        &self,
+        name: &GroupName,
+        member: MemberId,
+        number: CommitNumber,
+        entry: &CommitEntry,
+    ) -> Result<Option<usize>, Refusal> {
+        let CommitEntry { held, committed } = entry;
+        let group = self.require(name)?;
+        let position =
+            group.partitions.get(&held.key).filter(|_| group.holds(member, held) || planted(Bug::StaleCommit));
+        let Some(position) = position else {
+            let message = format!(
+                "claim {} to partition {} of topic {} is stale: the partition was reassigned, drop its local state",
+                held.claim, held.key.partition, held.key.topic
+            );
+            return Err(refusal(Reason::StaleClaim, message));
+        };
+        // A delayed commit. Ignore it even at the same offset, because its state is older than the stored one.
+        if number.get() > 0 && position.committed_claim == held.claim && position.committed_number >= number {
+            return Ok(None);
+        }
+        check_committed(committed, limits::COMMIT_STATE_BYTES_MAX)?;
+        let before = position.committed.as_ref();
+        if let Some(before) = before.filter(|_| position.committed_claim == held.claim)
+            && committed.offset < before.offset
+        {
+            let message = format!(
+                "offset {} is below {}, which is already committed: only a reset moves a group backwards",
+                committed.offset, before.offset
+            );
+            return Err(refusal(Reason::OffsetOutOfRange, message));
+        }
+        Ok(Some(committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()))))
+    }
+
+    fn reset(
+        &mut self,
+        name: &GroupName,
+        entries: &[ResetEntry],
+        force: bool,
+        seen: &TopicView,
+    ) -> Result<Outcome, Refusal> {
+        self.check_view(seen)?;
+        let group = self.require(name)?;
+        if group.member_count() > 0 && !force {
+            return Err(active(name, group.member_count(), "stop them first, or force it"));
+        }
+        let new = entries.iter().filter(|entry| !group.partitions.contains_key(&entry.key)).count();
+        if group.partitions.len() + new > limits::GROUP_PARTITIONS_MAX {
+            let message = format!("group '{name}' may have at most {} partitions", limits::GROUP_PARTITIONS_MAX);
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+        self.check_capacity(new * POSITION_BYTES + topics)?;
+        for entry in entries {
+            check_target(&self.topics, entry, seen)?;
+        }
+        self.apply_view(seen);
+        self.change(name, |group, _| {
+            for ResetEntry { key, offset } in entries {
+                let committed = Committed { offset: *offset, state: Bytes::new(), record_time_ms: 0 };
+                group.take_pending(*key);
+                group.set_committed(*key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+            }
+            group.restart_readers(entries.iter().map(|entry| entry.key));
+        });
+        Ok(Outcome::Reset)
+    }
+}
+
+/// The shard's topic metadata: names and partition counts, copied from the catalog by the shard's leader. A view of an
+/// older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
+///
+/// Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before
+/// they are assigned. So no member skips their first records, wherever it would start without a commit. Kafka
+/// groups are left out: their clients expect `auto.offset.reset` to apply.
+impl GroupShard {
+    fn update_topics(&mut self, seen: &TopicView) -> Result<Outcome, Refusal> {
+        self.check_view(seen)?;
+        self.apply_view(seen);
+        self.remove_unused_topics();
+        Ok(Outcome::TopicsUpdated)
+    }
+
+    fn check_view(&self, seen: &TopicView) -> Result<(), Refusal> {
+        if seen.catalog_version >= self.catalog_version {
+            return Ok(());
+        }
+        let message = format!(
+            "the shard's topics are from catalog version {}, but this view is from version {}: the leader's catalog lags behind",
+            self.catalog_version, seen.catalog_version
+        );
+        Err(refusal(Reason::NoLeader, message))
+    }
+
+    /// Applies a validated view and rebalances the affected groups.
+    fn apply_view(&mut self, seen: &TopicView) {
+        self.catalog_version = seen.catalog_version;
+        let mut touched: Vec<(TopicId, TopicName)> = Vec::new();
+        // Names are unique, so an older topic with the same name was deleted.
+        let same_name: Vec<TopicId> = seen
+            .known
+            .iter()
+            .flat_map(|new| self.topics.iter().filter(|(id, old)| old.name == new.name && **id != new.id))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in seen.gone.iter().chain(&same_name) {
+            if let Some(topic) = self.topics.remove(id) {
+                self.bytes -= topic.bytes();
+                // A queue may have totals without an offset.
+                let readers =
+                    self.groups.iter().filter(|(_, it)| it.queue().is_some() || it.refers_to(*id, &topic.name));
+                let groups: Vec<GroupName> = readers.map(|(name, _)| name.clone()).collect();
+                for group in &groups {
+                    self.change(group, |group, _| group.remove_topic(*id));
+                }
+                touched.push((*id, topic.name));
+            }
+        }
+        for new in &seen.known {
+            let topic = Topic { name: new.name.clone(), partitions: new.partitions };
+            let before = self.topics.get(&new.id).map_or(new.partitions, |known| known.partitions);
+            // Without room for the offsets the old count stays, and the shard's leader proposes the new one again.
+            if before < new.partitions && !self.start_partitions(new.id, &new.name, before..new.partitions) {
+                continue;
+            }
+            if self.topics.get(&new.id) != Some(&topic) {
+                self.bytes += topic.bytes();
+                touched.push((new.id, topic.name.clone()));
+                if let Some(before) = self.topics.insert(new.id, topic) {
+                    self.bytes -= before.bytes();
+                }
+            }
+        }
+        if touched.is_empty() {
+            return;
+        }
+        let affected =
+            self.groups.iter().filter(|(_, group)| touched.iter().any(|(id, name)| group.refers_to(*id, name)));
+        let groups: Vec<GroupName> = affected.map(|(name, _)| name.clone()).collect();
+        for group in &groups {
+            self.rebalance(group);
+        }
+    }
+
+    /// Commits offset 0 in a topic's added partitions for the groups that refer to it. Returns false, and changes
+    /// nothing, if the shard has no room for that.
+    fn start_partitions(&mut self, id: TopicId, name: &TopicName, added: Range<u32>) -> bool {
+        let groups = self.groups.iter().filter(|(_, group)| group.kafka().is_none() && group.refers_to(id, name));
+        let groups: Vec<GroupName> = groups.map(|(name, _)| name.clone()).collect();
+        let fits = groups.len() * added.len() * POSITION_BYTES <= self.free_bytes();
+        if fits {
+            for group in &groups {
+                self.change(group, |group, _| group.start_partitions(id, added.clone()));
+            }
+        }
+        fits
+    }
+
+    fn remove_unused_topics(&mut self) {
+        let unused = self
+            .topics
+            .iter()
+            .filter(|(id, topic)| !self.groups.values().any(|group| group.refers_to(**id, &topic.name)));
+        let unused: Vec<TopicId> = unused.map(|(id, _)| *id).collect();
+        for id in unused {
+            if let Some(topic) = self.topics.remove(&id) {
+                self.bytes -= topic.bytes();
+            }
+        }
+    }
+}
+
+/// Creating, changing and deleting groups.
+impl GroupShard {
+    fn require(&self, name: &GroupName) -> Result<&Group, Refusal> {
+        let unknown = || refusal(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
+        self.groups.get(name).ok_or_else(unknown)
     }
 
     /// Creates a group, unless it exists.
@@ -300,9 +693,59 @@ impl GroupShard {
         self.change(name, |group, topics| group.rebalance(topics, free_bytes, limits));
     }
 
-    fn require(&self, name: &GroupName) -> Result<&Group, Refusal> {
-        let unknown = || refusal(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
-        self.groups.get(name).ok_or_else(unknown)
+    fn delete(&mut self, name: &GroupName) -> Result<Outcome, Refusal> {
+        let members = self.require(name)?.member_count();
+        if members > 0 {
+            return Err(active(name, members, "stop them first"));
+        }
+        self.remove_group(name);
+        Ok(Outcome::Deleted)
+    }
+
+    /// Deletes the groups that have had no member since before `before_ms`.
+    fn remove_idle(&mut self, before_ms: i64) -> Outcome {
+        let idle: Vec<GroupName> = self.names_idle_before(before_ms).cloned().collect();
+        for name in &idle {
+            self.remove_group(name);
+        }
+        Outcome::IdleRemoved(idle.len())
+    }
+
+    fn remove_group(&mut self, name: &GroupName) {
+        if let Some(gone) = self.groups.remove(name) {
+            self.index.remove(name, IndexEntry::of(&gone));
+            self.bytes -= gone.bytes();
+            self.changes += 1;
+            self.claim_floor = self.claim_floor.max(gone.last_claim);
+        }
+    }
+}
+
+/// Size and limits.
+impl GroupShard {
+    /// Upper bound on the encoded size of the shard's groups and topics.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The limits in force.
+    pub fn limits(&self) -> ShardLimits {
+        self.limits
+    }
+
+    /// How full the shard's tables are.
+    pub fn usage(&self, now_ms: i64) -> Vec<Usage> {
+        let limit = self.limit_without_reserve();
+        let mut all = vec![
+            Usage { table: "groups", used: self.groups.len(), limit: limit.entries },
+            Usage { table: "group_bytes", used: self.bytes, limit: limit.bytes },
+        ];
+        all.extend(self.transactions.usage(now_ms));
+        all
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.limits.bytes.saturating_sub(self.bytes)
     }
 
     fn check_capacity(&self, needed: usize) -> Result<(), Refusal> {
@@ -316,8 +759,45 @@ impl GroupShard {
         );
         Err(refusal(Reason::LimitReached, message))
     }
+
+    fn check_offsets_fit(&self, name: &GroupName, grown: usize) -> Result<(), Refusal> {
+        if grown > 0 {
+            self.check_capacity(grown)?;
+        }
+        if grown > self.require(name)?.room_for_offsets() {
+            let message = format!(
+                "the offsets of group '{name}' would exceed {OFFSETS_BYTES_MAX} bytes: keep less state beside them"
+            );
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        Ok(())
+    }
+
+    /// Checks that the group exists, or may be created.
+    fn check_room_for(&self, name: &GroupName) -> Result<(), Refusal> {
+        if self.groups.contains_key(name) {
+            return Ok(());
+        }
+        if self.groups.len() >= self.limits.groups_with_reserve() {
+            let message = format!("this shard has the maximum of {} groups: delete unused ones", self.groups.len());
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        if self.limits.has_reserves && !self.index.occupancy.admits(name.as_str(), self.limit_without_reserve()) {
+            let advice = "reuse names, delete unused groups, or lower groups.offsets_retention_ms";
+            return Err(capacity::no_room("the groups of this shard", name.as_str(), advice));
+        }
+        Ok(())
+    }
+
+    fn limit_without_reserve(&self) -> Size {
+        Size { entries: self.limits.groups, bytes: self.limits.bytes.min(limits::LARGE_SHARD_BYTES_MAX) }
+    }
 }
 
 fn refusal(reason: Reason, message: impl Into<String>) -> Refusal {
     Refusal::new(reason, message)
+}
+
+fn active(name: &GroupName, members: usize, advice: &str) -> Refusal {
+    refusal(Reason::GroupActive, format!("group '{name}' has members ({members}): {advice}"))
 }

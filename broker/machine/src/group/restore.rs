@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TopicView,
     kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
-    offsets::check_committed,
+    offsets::{check_committed, check_target},
     queue::Queue,
     refusal,
     state::{GROUP_BYTES, OFFSETS_BYTES_MAX},
@@ -91,91 +91,88 @@ pub struct RestoreGroup {
 
 fields!(RestoreGroup { group, topics, now_ms });
 
-impl GroupShard {
-    /// The committed offsets in the topics that it `keeps`.
-    pub fn save(&self, keeps: impl Fn(TopicId) -> bool) -> SavedGroups {
-        let save_offset = |(key, position): (&PartitionKey, &Position)| {
-            let committed = position.committed.clone().filter(|_| keeps(key.topic))?;
-            let text = position.metadata.as_ref().map(|metadata| metadata.text.clone()).unwrap_or_default();
-            Some((*key, SavedOffset { committed, text }))
+pub(super) fn save(shard: &GroupShard, keeps: impl Fn(TopicId) -> bool) -> SavedGroups {
+    let save_offset = |(key, position): (&PartitionKey, &Position)| {
+        let committed = position.committed.clone().filter(|_| keeps(key.topic))?;
+        let text = position.metadata.as_ref().map(|metadata| metadata.text.clone()).unwrap_or_default();
+        Some((*key, SavedOffset { committed, text }))
+    };
+    let save_group = |(name, group): (&GroupName, &Group)| {
+        let kind = match group.membership {
+            Membership::Native(_) => GroupKind::Native,
+            Membership::Kafka(_) => GroupKind::Kafka,
+            Membership::Queue(_) => GroupKind::Queue,
         };
-        let save_group = |(name, group): (&GroupName, &Group)| {
-            let kind = match group.membership {
-                Membership::Native(_) => GroupKind::Native,
-                Membership::Kafka(_) => GroupKind::Kafka,
-                Membership::Queue(_) => GroupKind::Queue,
-            };
-            let offsets = group.partitions.iter().filter_map(save_offset).collect();
-            SavedGroup { name: name.clone(), kind, last_claim: group.last_claim, offsets }
-        };
-        SavedGroups(self.groups.iter().map(save_group).filter(|group| !group.offsets.is_empty()).collect())
-    }
+        let offsets = group.partitions.iter().filter_map(save_offset).collect();
+        SavedGroup { name: name.clone(), kind, last_claim: group.last_claim, offsets }
+    };
+    SavedGroups(shard.groups.iter().map(save_group).filter(|group| !group.offsets.is_empty()).collect())
+}
 
-    pub(super) fn restore(&mut self, command: RestoreGroup) -> Result<Outcome, Refusal> {
-        let RestoreGroup { group: SavedGroup { name, kind, last_claim, offsets }, topics, now_ms } = command;
-        self.check_view(&topics)?;
-        let known = self.groups.get(&name);
-        let position = |key: &PartitionKey| known.and_then(|group| group.partitions.get(key));
-        let is_lacking = |(key, _): &(PartitionKey, _)| position(key).is_none_or(|known| known.committed.is_none());
-        let offsets: Vec<_> = offsets.into_iter().filter(is_lacking).map(|(key, it)| (key, it.position())).collect();
-        if offsets.is_empty() {
-            return Ok(Outcome::Reset);
-        }
-        let membership = match kind {
-            _ if known.is_some() => None,
-            GroupKind::Native => None,
-            GroupKind::Kafka => Some(Membership::Kafka(KafkaGroup::Classic(ClassicGroup::default()))),
-            GroupKind::Queue => Some(Membership::Queue(Queue::default())),
-        };
-        self.check_restore(&name, &offsets, &topics, membership.as_ref())?;
-        self.apply_view(&topics);
-        self.ensure_group(&name);
-        self.change(&name, |group, _| {
-            membership.into_iter().for_each(|membership| group.set_membership(membership));
-            let floor = ClaimId::new(last_claim.get().min(u64::MAX / 4) + CLAIM_GAP);
-            (group.last_claim, group.idle_since_ms) = (group.last_claim.max(floor), now_ms);
-            let keys: Vec<PartitionKey> = offsets.iter().map(|(key, _)| *key).collect();
-            for (key, Position { committed, metadata, .. }) in offsets {
-                let Some(committed) = committed else { continue };
-                group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
-                group.set_metadata(key, metadata);
-            }
-            // A member that has joined during the restore has found no offsets.
-            group.restart_readers(keys.into_iter());
-        });
-        Ok(Outcome::Reset)
+pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Outcome, Refusal> {
+    let RestoreGroup { group: SavedGroup { name, kind, last_claim, offsets }, topics, now_ms } = command;
+    shard.check_view(&topics)?;
+    let known = shard.groups.get(&name);
+    let position = |key: &PartitionKey| known.and_then(|group| group.partitions.get(key));
+    let is_lacking = |(key, _): &(PartitionKey, _)| position(key).is_none_or(|known| known.committed.is_none());
+    let offsets: Vec<_> = offsets.into_iter().filter(is_lacking).map(|(key, it)| (key, it.position())).collect();
+    if offsets.is_empty() {
+        return Ok(Outcome::Reset);
     }
+    let membership = match kind {
+        _ if known.is_some() => None,
+        GroupKind::Native => None,
+        GroupKind::Kafka => Some(Membership::Kafka(KafkaGroup::Classic(ClassicGroup::default()))),
+        GroupKind::Queue => Some(Membership::Queue(Queue::default())),
+    };
+    check_restore(shard, &name, &offsets, &topics, membership.as_ref())?;
+    shard.apply_view(&topics);
+    shard.ensure_group(&name);
+    shard.change(&name, |group, _| {
+        membership.into_iter().for_each(|membership| group.set_membership(membership));
+        let floor = ClaimId::new(last_claim.get().min(u64::MAX / 4) + CLAIM_GAP);
+        (group.last_claim, group.idle_since_ms) = (group.last_claim.max(floor), now_ms);
+        let keys: Vec<PartitionKey> = offsets.iter().map(|(key, _)| *key).collect();
+        for (key, Position { committed, metadata, .. }) in offsets {
+            let Some(committed) = committed else { continue };
+            group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+            group.set_metadata(key, metadata);
+        }
+        // A member that has joined during the restore has found no offsets.
+        group.restart_readers(keys.into_iter());
+    });
+    Ok(Outcome::Reset)
+}
 
-    fn check_restore(
-        &self,
-        name: &GroupName,
-        offsets: &[(PartitionKey, Position)],
-        seen: &TopicView,
-        new_membership: Option<&Membership>,
-    ) -> Result<(), Refusal> {
-        let membership = new_membership.or(self.groups.get(name).map(|group| &group.membership));
-        let state_bytes_max = match membership {
-            Some(Membership::Queue(_)) => limits::QUEUE_STATE_BYTES_MAX,
-            _ => limits::COMMIT_STATE_BYTES_MAX,
-        };
-        for (key, committed) in offsets.iter().filter_map(|(key, at)| Some((*key, at.committed.as_ref()?))) {
-            self.check_target(&ResetEntry { key, offset: committed.offset }, seen)?;
-            check_committed(committed, state_bytes_max)?;
-        }
-        let (group, bytes) = (self.groups.get(name), offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>());
-        let is_new = |key: &PartitionKey| group.is_none_or(|group| !group.partitions.contains_key(key));
-        let new = offsets.iter().filter(|(key, _)| is_new(key)).count();
-        if group.map_or(0, |group| group.partitions.len()) + new > limits::GROUP_PARTITIONS_MAX
-            || bytes > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets)
-            || (group.is_none() && self.groups.len() >= self.limits.groups_with_reserve())
-        {
-            let message = format!("group '{name}' has no room for more offsets, or its shard for more groups");
-            return Err(refusal(Reason::LimitReached, message));
-        }
-        let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
-        let membership_bytes = new_membership.map_or(0, Membership::bytes);
-        self.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + bytes + topics)
+fn check_restore(
+    shard: &GroupShard,
+    name: &GroupName,
+    offsets: &[(PartitionKey, Position)],
+    seen: &TopicView,
+    new_membership: Option<&Membership>,
+) -> Result<(), Refusal> {
+    let membership = new_membership.or(shard.groups.get(name).map(|group| &group.membership));
+    let state_bytes_max = match membership {
+        Some(Membership::Queue(_)) => limits::QUEUE_STATE_BYTES_MAX,
+        _ => limits::COMMIT_STATE_BYTES_MAX,
+    };
+    for (key, committed) in offsets.iter().filter_map(|(key, at)| Some((*key, at.committed.as_ref()?))) {
+        check_target(&shard.topics, &ResetEntry { key, offset: committed.offset }, seen)?;
+        check_committed(committed, state_bytes_max)?;
     }
+    let (group, bytes) = (shard.groups.get(name), offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>());
+    let is_new = |key: &PartitionKey| group.is_none_or(|group| !group.partitions.contains_key(key));
+    let new = offsets.iter().filter(|(key, _)| is_new(key)).count();
+    if group.map_or(0, |group| group.partitions.len()) + new > limits::GROUP_PARTITIONS_MAX
+        || bytes > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets)
+        || (group.is_none() && shard.groups.len() >= shard.limits.groups_with_reserve())
+    {
+        let message = format!("group '{name}' has no room for more offsets, or its shard for more groups");
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+    let membership_bytes = new_membership.map_or(0, Membership::bytes);
+    shard.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + bytes + topics)
 }
 
 impl SavedOffset {

@@ -51,218 +51,211 @@ const VERSION_WITH_QUEUES: u8 = 8;
 const VERSION_WITH_LINEAGE: u8 = 9;
 const VERSION_WITH_RESERVES: u8 = 10;
 
-impl GroupShard {
-    /// Encodes the whole state.
-    pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.bytes + 64);
-        let version = self.version();
-        let is_numbered = version >= VERSION_WITH_NUMBERS;
-        out.put_u8(version);
-        put_unsigned(&mut out, self.catalog_version);
-        put_unsigned(&mut out, self.changes);
-        put_unsigned(&mut out, self.next_member.get());
-        if version >= VERSION_WITH_FLOOR {
-            put_unsigned(&mut out, self.claim_floor.get());
+pub(super) fn encode(shard: &GroupShard) -> Bytes {
+    let mut out = BytesMut::with_capacity(shard.bytes + 64);
+    let version = lowest_version(shard);
+    let is_numbered = version >= VERSION_WITH_NUMBERS;
+    out.put_u8(version);
+    put_unsigned(&mut out, shard.catalog_version);
+    put_unsigned(&mut out, shard.changes);
+    put_unsigned(&mut out, shard.next_member.get());
+    if version >= VERSION_WITH_FLOOR {
+        put_unsigned(&mut out, shard.claim_floor.get());
+    }
+    put_unsigned(&mut out, shard.topics.len() as u64);
+    for (id, topic) in &shard.topics {
+        out.put_slice(id.as_bytes());
+        put_bytes(&mut out, topic.name.as_str().as_bytes());
+        put_unsigned(&mut out, topic.partitions.into());
+    }
+    put_unsigned(&mut out, shard.groups.len() as u64);
+    for (name, group) in &shard.groups {
+        put_bytes(&mut out, name.as_str().as_bytes());
+        put_group(&mut out, group, is_numbered);
+    }
+    if version >= VERSION_WITH_CANARIES {
+        put_canaries(shard, &mut out);
+    }
+    if version >= VERSION_WITH_KAFKA {
+        kafka::put_state(shard, &mut out);
+    }
+    if version >= VERSION_WITH_RAISED_LIMITS {
+        shard.groups.values().for_each(|group| group.is_assignment_due().put(&mut out));
+    }
+    if version >= VERSION_WITH_TRANSACTIONS {
+        (shard.limits != ShardLimits::INITIAL).put(&mut out);
+        shard.transactions.put(&mut out);
+        shard.markers.put(&mut out);
+        shard.groups.values().for_each(|group| group.pending.put(&mut out));
+    }
+    if version >= VERSION_WITH_QUEUES {
+        for group in shard.groups.values() {
+            group.queue().is_some().put(&mut out);
+            group.queue().iter().for_each(|queue| queue.put(&mut out));
         }
-        put_unsigned(&mut out, self.topics.len() as u64);
-        for (id, topic) in &self.topics {
-            out.put_slice(id.as_bytes());
-            put_bytes(&mut out, topic.name.as_str().as_bytes());
-            put_unsigned(&mut out, topic.partitions.into());
+    }
+    if version >= VERSION_WITH_LINEAGE {
+        shard.lineage.put(&mut out);
+    }
+    if version >= VERSION_WITH_RESERVES {
+        shard.transactions.evicted.put(&mut out);
+    }
+    out.freeze()
+}
+
+/// The lowest format version that can represent the state.
+fn lowest_version(shard: &GroupShard) -> u8 {
+    if shard.limits.has_reserves {
+        return VERSION_WITH_RESERVES;
+    }
+    if !shard.lineage.is_empty() {
+        return VERSION_WITH_LINEAGE;
+    }
+    if shard.groups.values().any(|group| group.queue().is_some()) {
+        return VERSION_WITH_QUEUES;
+    }
+    let has_pending = shard.groups.values().any(|group| !group.pending.is_empty());
+    if has_pending || shard.transactions != Coordinator::default() || shard.markers != Markers::default() {
+        return VERSION_WITH_TRANSACTIONS;
+    }
+    if shard.limits == ShardLimits::RAISED {
+        return VERSION_WITH_RAISED_LIMITS;
+    }
+    let mut positions = shard.groups.values().flat_map(|group| group.partitions.values());
+    match positions.any(|position| position.committed_number.get() > 0) {
+        _ if kafka::has_state(shard) => VERSION_WITH_KAFKA,
+        _ if has_canary_state(shard) => VERSION_WITH_CANARIES,
+        _ if shard.claim_floor.get() > 0 => VERSION_WITH_FLOOR,
+        true => VERSION_WITH_NUMBERS,
+        false => VERSION,
+    }
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
+    let mut reader = Reader::new(WHAT, bytes);
+    let version = reader.byte("version")?;
+    if !(VERSION..=VERSION_WITH_RESERVES).contains(&version) {
+        let (found, known) = (version.into(), VERSION_WITH_RESERVES.into());
+        return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
+    }
+    let is_numbered = version >= VERSION_WITH_NUMBERS;
+    let mut shard = GroupShard {
+        catalog_version: reader.unsigned("catalog version")?,
+        changes: reader.unsigned("changes")?,
+        next_member: MemberId::new(reader.unsigned("next member")?),
+        ..GroupShard::new()
+    };
+    if version >= VERSION_WITH_FLOOR {
+        shard.claim_floor = ClaimId::new(reader.unsigned("claim floor")?);
+    }
+    for _ in 0..reader.count("topics", 19)? {
+        let id = TopicId::from_bytes(reader.array("topic id")?);
+        let topic = Topic { name: reader.text("topic", NAME_BYTES_MAX)?, partitions: reader.narrow("partitions")? };
+        ascending(&reader, "topic id", shard.topics.last_key_value().map(|(last, _)| last), &id)?;
+        shard.bytes += topic.bytes();
+        shard.topics.insert(id, topic);
+    }
+    for _ in 0..reader.count("groups", 7)? {
+        let name = any_group(&mut reader)?;
+        ascending(&reader, "group", shard.groups.last_key_value().map(|(last, _)| last), &name)?;
+        let group = read_group(&mut reader, &name, shard.next_member, is_numbered)?;
+        shard.bytes += group.bytes();
+        shard.groups.insert(name, group);
+    }
+    if version >= VERSION_WITH_CANARIES {
+        read_canaries(&mut shard, &mut reader)?;
+    }
+    if version >= VERSION_WITH_KAFKA {
+        kafka::read_state(&mut shard, &mut reader)?;
+    }
+    if version >= VERSION_WITH_RAISED_LIMITS {
+        shard.limits = ShardLimits::RAISED;
+        shard.groups.values_mut().try_for_each(|group| read_assignment_due(&mut reader, group))?;
+    }
+    if version >= VERSION_WITH_TRANSACTIONS {
+        read_transactions(&mut shard, &mut reader)?;
+    }
+    if version >= VERSION_WITH_QUEUES {
+        read_queues(&mut shard, &mut reader)?;
+    }
+    if version >= VERSION_WITH_LINEAGE {
+        shard.lineage = Field::get(&mut reader, "lineage")?;
+    }
+    if version >= VERSION_WITH_RESERVES && shard.limits == ShardLimits::RAISED {
+        shard.limits = ShardLimits::WITH_RESERVES;
+        shard.transactions.evicted = reader.unsigned("evicted ids")?;
+    }
+    shard.groups.iter().for_each(|(name, group)| shard.index.add(name, IndexEntry::of(group)));
+    // Each state has exactly one encoding.
+    if version != lowest_version(&shard) {
+        return Err(reader.invalid("version", version));
+    }
+    reader.finish()?;
+    Ok(shard)
+}
+
+fn read_transactions(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    shard.limits = if reader.flag("raised limits")? { ShardLimits::RAISED } else { ShardLimits::INITIAL };
+    shard.transactions = Field::get(reader, "coordinator")?;
+    shard.markers = Field::get(reader, "markers")?;
+    for group in shard.groups.values_mut() {
+        shard.bytes -= group.bytes;
+        for (key, all) in <PendingOffsets as Field>::get(reader, "pending offsets")? {
+            if all.is_empty() {
+                return Err(reader.invalid("pending offsets", "a partition has none"));
+            }
+            group.put_pending(key, all);
         }
-        put_unsigned(&mut out, self.groups.len() as u64);
-        for (name, group) in &self.groups {
-            put_bytes(&mut out, name.as_str().as_bytes());
-            put_group(&mut out, group, is_numbered);
+        shard.bytes += group.bytes;
+    }
+    Ok(())
+}
+
+fn read_queues(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    for group in shard.groups.values_mut() {
+        let Some(queue) = <Option<Queue> as Field>::get(reader, "queue")? else { continue };
+        if group.kafka().is_some() || group.member_count() > 0 {
+            return Err(reader.invalid("queue", "the group has another protocol"));
         }
-        if version >= VERSION_WITH_CANARIES {
-            self.put_canaries(&mut out);
-        }
-        if version >= VERSION_WITH_KAFKA {
-            kafka::put_state(self, &mut out);
-        }
-        if version >= VERSION_WITH_RAISED_LIMITS {
-            self.groups.values().for_each(|group| group.is_assignment_due().put(&mut out));
-        }
-        if version >= VERSION_WITH_TRANSACTIONS {
-            (self.limits != ShardLimits::INITIAL).put(&mut out);
-            self.transactions.put(&mut out);
-            self.markers.put(&mut out);
-            self.groups.values().for_each(|group| group.pending.put(&mut out));
-        }
-        if version >= VERSION_WITH_QUEUES {
-            for group in self.groups.values() {
-                group.queue().is_some().put(&mut out);
-                group.queue().iter().for_each(|queue| queue.put(&mut out));
+        group.bytes += queue.bytes();
+        shard.bytes += queue.bytes();
+        group.membership = Membership::Queue(queue);
+    }
+    Ok(())
+}
+
+/// Whether a checkpoint needs [`put_canaries`]. Every canary has set the revision.
+fn has_canary_state(shard: &GroupShard) -> bool {
+    let mut members = shard.groups.values().flat_map(|group| group.members().values());
+    shard.policies_revision > 0 || members.any(|member| !member.version.is_empty())
+}
+
+fn put_canaries(shard: &GroupShard, out: &mut BytesMut) {
+    put_unsigned(out, shard.policies_revision);
+    for group in shard.groups.values() {
+        group.members().values().for_each(|member| put_bytes(out, member.version.as_bytes()));
+        group.canary.put(out);
+    }
+}
+
+fn read_canaries(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    shard.policies_revision = reader.unsigned("policies revision")?;
+    for group in shard.groups.values_mut() {
+        shard.bytes -= group.bytes;
+        if let Membership::Native(members) = &mut group.membership {
+            for id in members.keys_where(|_| true) {
+                let version = canary::version(reader)?;
+                group.bytes += version.len();
+                members.update(id, |member| member.version = version);
             }
         }
-        if version >= VERSION_WITH_LINEAGE {
-            self.lineage.put(&mut out);
-        }
-        if version >= VERSION_WITH_RESERVES {
-            self.transactions.evicted.put(&mut out);
-        }
-        out.freeze()
-    }
-
-    /// The lowest format version that can represent the state.
-    fn version(&self) -> u8 {
-        if self.limits.has_reserves {
-            return VERSION_WITH_RESERVES;
-        }
-        if !self.lineage.is_empty() {
-            return VERSION_WITH_LINEAGE;
-        }
-        if self.groups.values().any(|group| group.queue().is_some()) {
-            return VERSION_WITH_QUEUES;
-        }
-        let has_pending = self.groups.values().any(|group| !group.pending.is_empty());
-        if has_pending || self.transactions != Coordinator::default() || self.markers != Markers::default() {
-            return VERSION_WITH_TRANSACTIONS;
-        }
-        if self.limits == ShardLimits::RAISED {
-            return VERSION_WITH_RAISED_LIMITS;
-        }
-        let mut positions = self.groups.values().flat_map(|group| group.partitions.values());
-        match positions.any(|position| position.committed_number.get() > 0) {
-            _ if kafka::has_state(self) => VERSION_WITH_KAFKA,
-            _ if self.has_canary_state() => VERSION_WITH_CANARIES,
-            _ if self.claim_floor.get() > 0 => VERSION_WITH_FLOOR,
-            true => VERSION_WITH_NUMBERS,
-            false => VERSION,
+        group.set_canary(Field::get(reader, "canary")?);
+        shard.bytes += group.bytes;
+        if group.canary.is_some() && shard.policies_revision == 0 {
+            return Err(reader.invalid("policies revision", 0));
         }
     }
-
-    /// Decodes a checkpoint.
-    ///
-    /// # Errors
-    /// The bytes are invalid, have an unknown version, or violate an invariant.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(WHAT, bytes);
-        let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_RESERVES).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_RESERVES.into());
-            return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
-        }
-        let is_numbered = version >= VERSION_WITH_NUMBERS;
-        let mut shard = Self {
-            catalog_version: reader.unsigned("catalog version")?,
-            changes: reader.unsigned("changes")?,
-            next_member: MemberId::new(reader.unsigned("next member")?),
-            ..Self::new()
-        };
-        if version >= VERSION_WITH_FLOOR {
-            shard.claim_floor = ClaimId::new(reader.unsigned("claim floor")?);
-        }
-        for _ in 0..reader.count("topics", 19)? {
-            let id = TopicId::from_bytes(reader.array("topic id")?);
-            let topic = Topic { name: reader.text("topic", NAME_BYTES_MAX)?, partitions: reader.narrow("partitions")? };
-            ascending(&reader, "topic id", shard.topics.last_key_value().map(|(last, _)| last), &id)?;
-            shard.bytes += topic.bytes();
-            shard.topics.insert(id, topic);
-        }
-        for _ in 0..reader.count("groups", 7)? {
-            let name = any_group(&mut reader)?;
-            ascending(&reader, "group", shard.groups.last_key_value().map(|(last, _)| last), &name)?;
-            let group = read_group(&mut reader, &name, shard.next_member, is_numbered)?;
-            shard.bytes += group.bytes();
-            shard.groups.insert(name, group);
-        }
-        if version >= VERSION_WITH_CANARIES {
-            shard.read_canaries(&mut reader)?;
-        }
-        if version >= VERSION_WITH_KAFKA {
-            kafka::read_state(&mut shard, &mut reader)?;
-        }
-        if version >= VERSION_WITH_RAISED_LIMITS {
-            shard.limits = ShardLimits::RAISED;
-            shard.groups.values_mut().try_for_each(|group| read_assignment_due(&mut reader, group))?;
-        }
-        if version >= VERSION_WITH_TRANSACTIONS {
-            shard.read_transactions(&mut reader)?;
-        }
-        if version >= VERSION_WITH_QUEUES {
-            shard.read_queues(&mut reader)?;
-        }
-        if version >= VERSION_WITH_LINEAGE {
-            shard.lineage = Field::get(&mut reader, "lineage")?;
-        }
-        if version >= VERSION_WITH_RESERVES && shard.limits == ShardLimits::RAISED {
-            shard.limits = ShardLimits::WITH_RESERVES;
-            shard.transactions.evicted = reader.unsigned("evicted ids")?;
-        }
-        shard.groups.iter().for_each(|(name, group)| shard.index.add(name, IndexEntry::of(group)));
-        // Each state has exactly one encoding.
-        if version != shard.version() {
-            return Err(reader.invalid("version", version));
-        }
-        reader.finish()?;
-        Ok(shard)
-    }
-
-    fn read_transactions(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        self.limits = if reader.flag("raised limits")? { ShardLimits::RAISED } else { ShardLimits::INITIAL };
-        self.transactions = Field::get(reader, "coordinator")?;
-        self.markers = Field::get(reader, "markers")?;
-        for group in self.groups.values_mut() {
-            self.bytes -= group.bytes;
-            for (key, all) in <PendingOffsets as Field>::get(reader, "pending offsets")? {
-                if all.is_empty() {
-                    return Err(reader.invalid("pending offsets", "a partition has none"));
-                }
-                group.put_pending(key, all);
-            }
-            self.bytes += group.bytes;
-        }
-        Ok(())
-    }
-
-    fn read_queues(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        for group in self.groups.values_mut() {
-            let Some(queue) = <Option<Queue> as Field>::get(reader, "queue")? else { continue };
-            if group.kafka().is_some() || group.member_count() > 0 {
-                return Err(reader.invalid("queue", "the group has another protocol"));
-            }
-            group.bytes += queue.bytes();
-            self.bytes += queue.bytes();
-            group.membership = Membership::Queue(queue);
-        }
-        Ok(())
-    }
-
-    /// Whether a checkpoint needs [`Self::put_canaries`]. Every canary has set the revision.
-    fn has_canary_state(&self) -> bool {
-        let mut members = self.groups.values().flat_map(|group| group.members().values());
-        self.policies_revision > 0 || members.any(|member| !member.version.is_empty())
-    }
-
-    fn put_canaries(&self, out: &mut BytesMut) {
-        put_unsigned(out, self.policies_revision);
-        for group in self.groups.values() {
-            group.members().values().for_each(|member| put_bytes(out, member.version.as_bytes()));
-            group.canary.put(out);
-        }
-    }
-
-    fn read_canaries(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        self.policies_revision = reader.unsigned("policies revision")?;
-        for group in self.groups.values_mut() {
-            self.bytes -= group.bytes;
-            if let Membership::Native(members) = &mut group.membership {
-                for id in members.keys_where(|_| true) {
-                    let version = canary::version(reader)?;
-                    group.bytes += version.len();
-                    members.update(id, |member| member.version = version);
-                }
-            }
-            group.set_canary(Field::get(reader, "canary")?);
-            self.bytes += group.bytes;
-            if group.canary.is_some() && self.policies_revision == 0 {
-                return Err(reader.invalid("policies revision", 0));
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {

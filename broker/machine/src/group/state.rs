@@ -9,13 +9,12 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, Partitio
 use bytes::Bytes;
 
 use super::{
-    HeldClaim, Indexed, Member, Membership, PartitionsByMember, ShardLimits,
+    HeldClaim, Indexed, Member, Membership, PartitionsByMember, ShardLimits, Topic,
     assignment::{self, TopicSubscription},
     canary::{self, Canary},
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
     pending::{Pending, PendingOffsets},
     queue::Queue,
-    topics::Topic,
 };
 use crate::transaction::TransactionRef;
 
@@ -306,6 +305,20 @@ impl Group {
         (position.committed_claim, position.committed_number) = by;
         let after = position.bytes();
         self.bytes = self.bytes - before + after;
+    }
+
+    /// Makes the members read the offsets of these partitions again.
+    pub(super) fn restart_readers(&mut self, keys: impl Iterator<Item = PartitionKey>) {
+        let is_held = |key: &PartitionKey| self.partitions.get(key).is_some_and(|held| held.holder.is_some());
+        let held: Vec<PartitionKey> = keys.filter(is_held).collect();
+        self.free(&held);
+        // A Kafka member reads its offsets only when it gets a partition.
+        if let Some(mut kafka) = self.kafka().filter(|kafka| kafka.member_count() > 0).cloned() {
+            kafka.clear();
+            self.set_membership(Membership::Kafka(kafka));
+            // A reset has no time. The coordinator gives the group one.
+            self.idle_since_ms = i64::MAX;
+        }
     }
 
     pub(super) fn set_metadata(&mut self, key: PartitionKey, metadata: Option<OffsetMetadata>) {

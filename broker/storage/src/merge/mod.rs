@@ -16,10 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::OwnedRwLockReadGuard;
 
-use crate::error::RewriteError;
 use crate::group::Group;
-use crate::jobs::{Merge, RewriteRequest};
-use crate::log::GroupLog;
 use crate::segment::directory;
 use crate::segment::file::Segment;
 use crate::shared::Core;
@@ -30,45 +27,11 @@ mod policy;
 #[derive(Debug)]
 #[must_use]
 pub struct MergePause {
-    _boundaries: OwnedRwLockReadGuard<()>,
-}
-
-impl GroupLog {
-    /// Waits for a running merge, and prevents others. Call it before listing segments in order to rewrite them:
-    /// otherwise one that was merged meanwhile would look deleted. Cancel safe.
-    pub async fn pause_merges(&self) -> MergePause {
-        MergePause { _boundaries: Arc::clone(&self.group.segments.boundaries).read_owned().await }
-    }
-
-    /// Merges small segments, unless merges are paused, and returns by how many the segments fell. Another call may
-    /// merge the results. It does no I/O if nothing has changed since a call that found no work. Cancel safe.
-    ///
-    /// # Errors
-    /// The first failure, such as a full disk or a damaged segment. The other segments are merged nevertheless.
-    pub async fn merge_segments(&self) -> io::Result<usize> {
-        let newest = self.group.inner.lock().hard.segment.map_or(0, |end| end.first);
-        if self.group.segments.merged_below.load(Relaxed) == newest {
-            return Ok(0);
-        }
-        let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-        let planned = self.run_blocking(move || Ok(plan(&core, &group, newest))).await??;
-        let (mut removed, mut result) = (0, Ok(()));
-        for inputs in planned {
-            let Ok(boundaries) = Arc::clone(&self.group.segments.boundaries).try_write_owned() else { break };
-            let count = inputs.len();
-            let request = RewriteRequest::merge(Arc::clone(&self.group), Merge { inputs, _boundaries: boundaries });
-            match self.run_rewrite(request).await {
-                Ok(_) => removed += count - 1,
-                Err(RewriteError::Missing { .. } | RewriteError::Gone(_)) => {}
-                Err(error) => result = result.and(Err(io::Error::other(error))),
-            }
-        }
-        result.map(|()| removed)
-    }
+    pub(crate) _boundaries: OwnedRwLockReadGuard<()>,
 }
 
 /// The inputs of each merge that is due below the segment that starts at `newest`. Blocks.
-fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<Vec<Vec<Arc<Segment>>>> {
+pub(crate) fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<Vec<Vec<Arc<Segment>>>> {
     // Stored first, so that a concurrent change of the list resets it.
     group.segments.merged_below.store(newest, Relaxed);
     let planned = directory::list(core, group).map(|segments| {

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::oneshot;
 
-use super::RepairReport;
+use super::{RepairReport, fetch};
 use crate::error::{ReadError, RepairError};
 use crate::frame::{FrameHeader, Kind};
 use crate::group::Group;
@@ -94,7 +94,7 @@ pub(super) async fn repair_gap(
     let (mut next, mut draft, mut missing) = (gap.start, None::<Draft>, Vec::new());
     let has_space = |d: &Draft| whole || d.builder.end.bytes < log.core.options.segment_bytes;
     while next < gap.end && draft.as_ref().is_none_or(has_space) {
-        let responses = log.fetch(next..gap.end, None).await;
+        let responses = fetch(log, next..gap.end, None).await;
         let matches_entry = |response: &RepairData, index: u64, e: &Entry| {
             e.index == index && index <= response.committed && e.payload.len() <= PAYLOAD_BYTES_MAX
         };

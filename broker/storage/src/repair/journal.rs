@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{RepairReport, replaced_in};
+use super::{RepairReport, fetch, replaced_in};
 use crate::error::{ReadError, RepairError};
 use crate::frame::{FrameHeader, Kind, decode};
 use crate::group::Group;
@@ -30,7 +30,7 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
     let held = log.group.inner.lock().cached(index).cloned();
     let responses = match held {
         Some(entry) => vec![RepairData { entries: vec![entry], committed: 0 }],
-        None => log.fetch(index..index + 1, Some(slot.term)).await,
+        None => fetch(log, index..index + 1, Some(slot.term)).await,
     };
     let copies: Vec<Entry> = responses.into_iter().flat_map(|response| response.entries).collect();
     let matches_entry = |e: &&Entry| (e.index, e.term) == (index, slot.term) && e.payload.len() <= PAYLOAD_BYTES_MAX;
@@ -87,7 +87,7 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
     let later = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
     for from in std::iter::once(lost.start).chain(later) {
         let known = log.group.inner.lock().position_after(lost.end);
-        let responses = log.fetch(from..known.map_or(lost.end, |at| at.index + 1), None).await;
+        let responses = fetch(log, from..known.map_or(lost.end, |at| at.index + 1), None).await;
         if responses.is_empty() {
             break; // no replica responded
         }

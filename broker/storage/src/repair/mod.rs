@@ -28,14 +28,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use self::gap::{gap_at, repair_gap};
 use self::journal::{repair_journal_entry, repair_lost_entries};
-use self::scrub::{ScrubCursor, ScrubReport, scrub};
 use self::segment::repair_segment;
 use crate::error::{ReadError, RepairError};
 use crate::group::state::GroupState;
 use crate::journal::file::file_name;
 use crate::log::GroupLog;
-use crate::options::Threading;
-use crate::types::{Entry, Position, ReadMode, RepairData, RepairRequest};
+use crate::types::{Entry, Position, RepairData, RepairRequest};
 use crate::vfs::{read_vec, uncached};
 
 mod gap;
@@ -76,150 +74,73 @@ impl RepairReport {
     }
 }
 
-impl GroupLog {
-    /// Repairs entry `index` if it is damaged, and any other damage in its segment. Entries that remain damaged also
-    /// appear in [`GroupLog::missing`]. A group runs one repair at a time. Cancel safe: repaired entries stay repaired.
-    ///
-    /// # Errors
-    /// [`RepairError::BackingOff`] shortly after a failed attempt. Other errors if the disk or the engine fails.
-    pub async fn repair(&self, index: u64) -> Result<RepairReport, RepairError> {
-        let mut backoff = self.group.repair_backoff.lock().await;
-        if backoff.is_too_soon(index) && self.core.options.threading != Threading::Manual {
-            return Err(RepairError::BackingOff(self.id()));
+/// Runs one repair attempt. Returns the range of entries examined and the result.
+pub(crate) async fn attempt(log: &GroupLog, index: u64) -> Result<(Range<u64>, RepairReport), RepairError> {
+    let (slot, lost) = {
+        let inner = log.group.inner.lock();
+        if inner.removed || !(inner.hard.first..inner.hard.next).contains(&index) {
+            return Ok((index..index + 1, RepairReport::default()));
         }
-        let (seen, mut repaired) = match self.repair_now(index).await {
-            Ok(done) => done,
-            Err(error) => {
-                backoff.record(index..index + 1, false);
-                return Err(error);
-            }
-        };
-        if let Some(missing) = repaired.missing.first() {
-            repaired.replaced = self.first_replaced(missing.start).await;
-        }
-        if repaired.entries > 0 {
-            let (group, entries) = (self.id(), repaired.entries);
-            self.core.stats.repaired.fetch_add(entries, Relaxed);
-            tracing::info!(%group, entries, index, "repaired damaged entries");
-        }
-        self.group.inner.lock().note_missing(&seen, &repaired.missing);
-        backoff.record(seen, repaired.missing.is_empty());
-        Ok(repaired)
-    }
-
-    /// The known damaged entries that are not in segments yet.
-    pub fn damaged(&self) -> Vec<Damaged> {
-        let inner = self.group.inner.lock();
-        let known = |index: &u64| {
-            let slot = inner.slots.get(*index)?;
-            let before =
-                index.checked_sub(1).and_then(|before| inner.term_and_mark(before)).map_or(0, |(_, mark)| mark);
-            let (at, marks) = (Position { term: slot.term, index: *index }, before.min(slot.mark)..slot.mark);
-            Some(Damaged { at, marks, is_term_unknown: inner.unknown_term.contains(index) })
-        };
-        inner.damaged.iter().filter_map(known).collect()
-    }
-
-    /// The entries that the last repair attempt left damaged.
-    pub fn missing(&self) -> Vec<Range<u64>> {
-        self.group.inner.lock().missing.clone()
-    }
-
-    /// How often entries of a closed segment were replaced by another replica's copies. Such copies may contain records
-    /// that were already compacted here.
-    pub fn copied(&self) -> u64 {
-        self.group.copied.load(Relaxed)
-    }
-
-    /// The head of an entry, if it is readable without a repair.
-    pub async fn peek(&self, index: u64) -> Option<Entry> {
-        self.read_without_repair(index, index + 1, 1, ReadMode::HeadOnly).await.ok()?.pop()
-    }
-
-    /// Serves another replica's repair request from this log. Changes nothing.
-    pub async fn serve_repair(&self, request: &RepairRequest, max_bytes: usize) -> RepairData {
-        let Range { start, end } = request.indexes;
-        let committed = self.read_committed().map_or(0, |at| at.index);
-        let read = self.read_without_repair(start, end, max_bytes, ReadMode::Full).await;
-        RepairData { entries: read.unwrap_or_default(), committed }
-    }
-
-    /// Runs one repair attempt. Returns the range of entries examined and the result.
-    async fn repair_now(&self, index: u64) -> Result<(Range<u64>, RepairReport), RepairError> {
-        let (slot, lost) = {
-            let inner = self.group.inner.lock();
-            if inner.removed || !(inner.hard.first..inner.hard.next).contains(&index) {
-                return Ok((index..index + 1, RepairReport::default()));
-            }
-            ((index >= inner.slots.base).then(|| inner.slots.get(index).copied()), inner.lost_from(index))
-        };
-        match slot {
-            Some(_) if !lost.is_empty() => repair_lost_entries(self, lost).await,
-            Some(Some(slot)) => Ok((index..index + 1, repair_journal_entry(self, index, slot).await?)),
-            Some(None) => Ok((index..index + 1, RepairReport::default())), // in memory only
-            None => {
-                self.check_disk().await?;
-                match gap_at(self, index).await? {
-                    Some(gap) => repair_gap(self, gap, false).await,
-                    None => repair_segment(self, index).await,
-                }
+        ((index >= inner.slots.base).then(|| inner.slots.get(index).copied()), inner.lost_from(index))
+    };
+    match slot {
+        Some(_) if !lost.is_empty() => repair_lost_entries(log, lost).await,
+        Some(Some(slot)) => Ok((index..index + 1, repair_journal_entry(log, index, slot).await?)),
+        Some(None) => Ok((index..index + 1, RepairReport::default())), // in memory only
+        None => {
+            check_disk(log).await?;
+            match gap_at(log, index).await? {
+                Some(gap) => repair_gap(log, gap, false).await,
+                None => repair_segment(log, index).await,
             }
         }
     }
+}
 
-    /// Fails if the whole disk is unreadable, by probing a journal file. For a small segment such an outage looks
-    /// like lost blocks, and overwriting data that is only briefly unreachable could destroy the last copy. Journal
-    /// files are large enough to tell the two cases apart.
-    async fn check_disk(&self) -> Result<(), RepairError> {
-        let (core, group) = (Arc::clone(&self.core), self.id());
-        let probe = move || {
-            let Some(journal) = core.ring.oldest().and_then(|generation| core.ring.find(generation as u32)) else {
-                return Ok(());
-            };
-            let path = core.journal_dir().join(file_name(journal.slot));
-            let read = uncached::open(&*core.vfs, &path).and_then(|file| read_vec(&*file, 0, 1));
-            read.map(drop).map_err(|source| ReadError::Io { group, source })
+/// Fails if the whole disk is unreadable, by probing a journal file. For a small segment such an outage looks
+/// like lost blocks, and overwriting data that is only briefly unreachable could destroy the last copy. Journal
+/// files are large enough to tell the two cases apart.
+async fn check_disk(log: &GroupLog) -> Result<(), RepairError> {
+    let core = Arc::clone(&log.core);
+    let group = log.id();
+    let probe = move || {
+        let Some(journal) = core.ring.oldest().and_then(|generation| core.ring.find(generation as u32)) else {
+            return Ok(());
         };
-        Ok(self.run_blocking(probe).await?)
-    }
+        let path = core.journal_dir().join(file_name(journal.slot));
+        let read = uncached::open(&*core.vfs, &path).and_then(|file| read_vec(&*file, 0, 1));
+        read.map(drop).map_err(|source| ReadError::Io { group, source })
+    };
+    Ok(log.run_blocking(probe).await?)
+}
 
-    /// The first index up to `last` at which another replica reports a different committed entry. Never an index that
-    /// is committed here. The other logs may be shorter than this one, since a new leader's term may start before its
-    /// end.
-    async fn first_replaced(&self, last: u64) -> Option<u64> {
-        let first = {
-            let inner = self.group.inner.lock();
-            inner.committed().map_or(0, |at| at.index + 1).max(inner.slots.base)
-        };
-        if first > last {
-            return None;
-        }
-        let responses = self.fetch(first..last + 1, None).await;
-        let found = replaced_in(&self.group.inner.lock(), &responses);
-        // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last
-        // index is enough.
-        let unanswered = |response: &RepairData| {
-            let next = response.entries.last().map_or(first, |entry| entry.index + 1);
-            Some(response.committed.min(last)).filter(|end| next <= *end)
-        };
-        let Some(end) = responses.iter().filter_map(unanswered).max().filter(|_| found.is_none()) else { return found };
-        let responses = self.fetch(end..end + 1, None).await;
-        replaced_in(&self.group.inner.lock(), &responses)
+/// The first index up to `last` at which another replica reports a different committed entry. Never an index that
+/// is committed here. The other logs may be shorter than this one, since a new leader's term may start before its
+/// end.
+pub(crate) async fn first_replaced(log: &GroupLog, last: u64) -> Option<u64> {
+    let first = {
+        let inner = log.group.inner.lock();
+        inner.committed().map_or(0, |at| at.index + 1).max(inner.slots.base)
+    };
+    if first > last {
+        return None;
     }
+    let responses = fetch(log, first..last + 1, None).await;
+    let found = replaced_in(&log.group.inner.lock(), &responses);
+    // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last
+    // index is enough.
+    let unanswered = |response: &RepairData| {
+        let next = response.entries.last().map_or(first, |entry| entry.index + 1);
+        Some(response.committed.min(last)).filter(|end| next <= *end)
+    };
+    let Some(end) = responses.iter().filter_map(unanswered).max().filter(|_| found.is_none()) else { return found };
+    let responses = fetch(log, end..end + 1, None).await;
+    replaced_in(&log.group.inner.lock(), &responses)
+}
 
-    async fn fetch(&self, indexes: Range<u64>, term: Option<u64>) -> Vec<RepairData> {
-        let Some(source) = self.core.repair_source.get() else { return Vec::new() };
-        source.fetch(RepairRequest { group: self.id(), indexes, term }).await
-    }
-
-    /// Verifies about `bytes` of the log's segments, from `at` or from the first segment. Cancel safe.
-    ///
-    /// # Errors
-    /// A file cannot be read at all.
-    pub async fn scrub(&self, at: Option<ScrubCursor>, bytes: u64) -> Result<ScrubReport, ReadError> {
-        let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-        self.run_blocking(move || scrub(&core, &group, at, bytes)).await
-    }
+async fn fetch(log: &GroupLog, indexes: Range<u64>, term: Option<u64>) -> Vec<RepairData> {
+    let Some(source) = log.core.repair_source.get() else { return Vec::new() };
+    source.fetch(RepairRequest { group: log.id(), indexes, term }).await
 }
 
 /// The first index at which a response has a committed entry that differs from the local one.
@@ -230,4 +151,13 @@ fn replaced_in(inner: &GroupState, responses: &[RepairData]) -> Option<u64> {
         response.entries.iter().find(|e| e.index <= response.committed && is_other(e)).map(|e| e.index)
     };
     responses.iter().filter_map(first).min()
+}
+
+/// Counts and logs the `entries` that an attempt for entry `index` has repaired.
+pub(crate) fn note_repaired(log: &GroupLog, index: u64, entries: u64) {
+    if entries > 0 {
+        let group = log.id();
+        log.core.stats.repaired.fetch_add(entries, Relaxed);
+        tracing::info!(%group, entries, index, "repaired damaged entries");
+    }
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::oneshot;
 
-use super::RepairReport;
 use super::gap::repair_gap;
+use super::{RepairReport, check_disk, fetch};
 use crate::error::RepairError;
 use crate::jobs::{Job, SegmentPatch};
 use crate::log::GroupLog;
@@ -149,7 +149,7 @@ async fn fill_from_copies(
     let (mut entries, mut bytes) = (Vec::new(), 0);
     let mut next = indexes.start;
     while next < indexes.end && bytes <= HOLE_MAX {
-        let responses = log.fetch(next..indexes.end, term).await;
+        let responses = fetch(log, next..indexes.end, term).await;
         let fits = |response: &RepairData| {
             let known = |e: &Entry| term.map_or(e.index <= response.committed, |term| term == e.term);
             let run = (next..indexes.end).zip(&response.entries);
@@ -183,7 +183,7 @@ async fn fill(
 ) -> Result<bool, RepairError> {
     let Some((pos, bytes)) = damage.fill(log.id(), &segment.salt, entries) else { return Ok(false) };
     // An outage may have begun since the repair did.
-    log.check_disk().await?;
+    check_disk(log).await?;
     let (done, written) = oneshot::channel();
     let (group, segment) = (Arc::clone(&log.group), Arc::clone(segment));
     let is_end = damage.is_footer();

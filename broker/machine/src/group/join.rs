@@ -1,0 +1,125 @@
+//! Checks a native member's join: its arguments, which member it is, and whether it fits.
+//!
+//! ```text
+//!   id 0, no name            a new member, unless this instance has already joined
+//!   id 0, a name             the member with that name: the same instance, or a new one that replaces it
+//!   an id                    the same member on a new stream; removed: UNKNOWN_MEMBER, replaced: FENCED_MEMBER
+//! ```
+
+use std::collections::BTreeSet;
+
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, limits};
+
+use super::{
+    Group, GroupShard, Join, ShardLimits, refusal,
+    state::{GROUP_BYTES, POSITION_BYTES},
+};
+
+pub(super) fn check_arguments(join: &Join) -> Result<(), Refusal> {
+    let invalid = |message: String| Err(refusal(Reason::InvalidArgument, message));
+    if !join.name.is_empty()
+        && let Err(error) = join.name.parse::<GroupName>()
+    {
+        return Err(refusal(Reason::InvalidName, error.to_string()));
+    }
+    let most = limits::MEMBER_TOPICS_MAX;
+    if !(1..=most).contains(&join.topics.len()) {
+        return invalid(format!("a member must subscribe to 1 to {most} topics, not {}", join.topics.len()));
+    }
+    let most = limits::MEMBER_INSTANCE_BYTES_MAX;
+    if !(1..=most).contains(&join.instance.len()) {
+        return invalid(format!("an instance id must have 1 to {most} bytes, not {}", join.instance.len()));
+    }
+    let allowed = limits::SESSION_TIMEOUT_MS_MIN..=limits::SESSION_TIMEOUT_MS_MAX;
+    if !allowed.contains(&join.session_timeout_ms) {
+        let (least, most) = allowed.into_inner();
+        return invalid(format!("a session timeout is {least} to {most} ms, not {}", join.session_timeout_ms));
+    }
+    Ok(())
+}
+
+pub(super) fn find_member(shard: &GroupShard, join: &Join) -> Result<Option<MemberId>, Refusal> {
+    let group = shard.groups.get(&join.group);
+    let matching = group.and_then(|group| group.membership.find(&join.name, &join.instance));
+    let Some(id) = join.member else { return Ok(matching.map(|(id, _)| id)) };
+    // Another instance with this name is newer, even if this instance's session expired before it joined.
+    let successor = matching.map(|(_, member)| member).filter(|member| member.instance != join.instance);
+    let known = group.and_then(|group| group.members().get(&id)).or(successor).ok_or_else(|| {
+        let message = format!("group '{}' has no member {id}: its session has ended, join again", join.group);
+        refusal(Reason::UnknownMember, message)
+    })?;
+    if known.instance != join.instance {
+        let message = format!(
+            "another instance has joined group '{}' as '{}' and replaced this one: stop it",
+            join.group, known.name
+        );
+        return Err(refusal(Reason::FencedMember, message));
+    }
+    if known.name != join.name {
+        return Err(refusal(Reason::InvalidArgument, "a member can't change its name"));
+    }
+    Ok(Some(id))
+}
+
+pub(super) fn check_fits(
+    shard: &GroupShard,
+    join: &Join,
+    version: &str,
+    known: Option<MemberId>,
+) -> Result<(), Refusal> {
+    let group = shard.groups.get(&join.group);
+    shard.check_room_for(&join.group)?;
+    if known.is_none() && group.is_some_and(|group| group.members().len() >= shard.limits.members) {
+        let message = format!("group '{}' has the maximum of {} members", join.group, shard.limits.members);
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    let partitions = partitions_after(shard, join, group);
+    if partitions > limits::GROUP_PARTITIONS_MAX {
+        let message = format!(
+            "group '{}' would read {partitions} partitions, at most {} are allowed: read fewer topics in one group",
+            join.group,
+            limits::GROUP_PARTITIONS_MAX
+        );
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    let new = partitions.saturating_sub(group.map_or(0, |group| group.partitions.len()));
+    let bytes = |topics: &BTreeSet<TopicName>| topics.iter().map(|topic| topic.as_str().len() + 2).sum::<usize>();
+    // A reconnecting member needs no new space. Otherwise a full shard would reject all members after a failover.
+    let before = known.and_then(|id| group.and_then(|group| group.members().get(&id)));
+    let needed = match before {
+        Some(before) => {
+            let instance = join.instance.len().saturating_sub(before.instance.len());
+            let version = version.len().saturating_sub(before.version.len());
+            instance + version + bytes(&join.topics).saturating_sub(bytes(&before.topics))
+        }
+        None => {
+            let names = join.group.as_str().len() + join.name.len() + join.instance.len() + version.len();
+            GROUP_BYTES * 2 + names + bytes(&join.topics)
+        }
+    };
+    let (used, most) = (group.map_or(0, |group| group.membership.bytes()), shard.limits.membership_bytes);
+    if shard.limits != ShardLimits::INITIAL && needed > most.saturating_sub(used) {
+        let message = format!(
+            "the names and subscriptions of the members of group '{}' would exceed {most} bytes: read fewer \
+             topics in one group",
+            join.group
+        );
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    let seen: usize = join.seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+    match needed + seen + new * POSITION_BYTES {
+        0 => Ok(()),
+        needed => shard.check_capacity(needed),
+    }
+}
+
+/// The number of partitions that the group reads after this join.
+fn partitions_after(shard: &GroupShard, join: &Join, group: Option<&Group>) -> usize {
+    let is_subscribed =
+        |name: &TopicName| join.topics.contains(name) || group.is_some_and(|group| group.membership.subscribes(name));
+    let is_updated = |id| join.seen.known.iter().any(|topic| topic.id == id) || join.seen.gone.contains(&id);
+    let known = shard.topics.iter().filter(|(id, topic)| !is_updated(**id) && is_subscribed(&topic.name));
+    let known: usize = known.map(|(_, topic)| topic.partitions as usize).sum();
+    let updated = join.seen.known.iter().filter(|topic| is_subscribed(&topic.name));
+    known + updated.map(|topic| topic.partitions as usize).sum::<usize>()
+}
