@@ -81,21 +81,19 @@ class FeatureLevel(unittest.TestCase):
         self.install()
         self.assert_level(LATEST_LEVEL)
 
-    def test_volumes_of_an_unknown_level_need_a_value(self) -> None:
+    def test_volumes_of_the_old_chart_keep_its_default(self) -> None:
         self.install(chart=OLD_CHART)
         self.helm("uninstall")
-        with self.assertRaisesRegex(RuntimeError, "set featureLevel"):
-            self.install()
-        self.install(f"--set=featureLevel={OLD_LEVEL}")
+        self.install()
         self.assert_level(OLD_LEVEL)
 
     def test_null_sets_no_limit_and_leaves_none_to_keep(self) -> None:
         self.install("--set=featureLevel=null", chart=OLD_CHART)
-        with self.assertRaisesRegex(RuntimeError, "set featureLevel"):
-            self.upgrade("--reset-values")
         for flags in ([], ["--reset-then-reuse-values"], ["--reuse-values"]):
             self.assertIn("has no limit", self.upgrade(*flags))
             self.assert_level(None)
+        self.upgrade("--reset-values")
+        self.assert_level(OLD_LEVEL)
 
     def test_a_newer_image_keeps_it(self) -> None:
         self.install("--set=image.tag=0.3.0")

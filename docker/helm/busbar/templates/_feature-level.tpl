@@ -26,8 +26,8 @@
 {{- if not $set }}
 {{- $level = lookup "v1" "ConfigMap" .Release.Namespace (print $name "-feature-level") | dig "data" "level" $level }}
 {{- end }}
-{{- /* No guess is safe: a higher level can't be undone, and with a lower one no node can join. */}}
-{{- required "set featureLevel to this cluster's level (`busbar cluster status`; 8 for 0.3.0), or to null to let it rise: its pods or volumes exist, but have no level for the chart to keep" $level }}
+{{- /* Chart 0.3.0 saved no level, and its default was 8. A limit that is too low can be raised; a raise is final. */}}
+{{- $level | default "8" }}
 {{- end }}
 {{- end }}
 
