@@ -59,7 +59,12 @@ impl Clock for SystemClock {
     }
 }
 
-/// The instant `wait` from now on the runtime's timer (which a simulation may pause).
+/// The time on the runtime's timer, which a simulation may pause.
+pub fn timer_now() -> tokio::time::Instant {
+    tokio::time::Instant::now()
+}
+
+/// The instant `wait` from now on the runtime's timer.
 pub fn deadline_after(wait: Duration) -> tokio::time::Instant {
-    tokio::time::Instant::now() + wait
+    timer_now() + wait
 }

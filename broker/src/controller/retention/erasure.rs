@@ -15,7 +15,11 @@ use busbar_storage::{Eraser, Removal};
 use tokio::sync::Notify;
 
 use super::compaction::{compacted_replicas, compaction_options};
-use crate::{cluster::LocalNode, env::clock::deadline_after, partition::PartitionSet};
+use crate::{
+    cluster::LocalNode,
+    env::clock::{deadline_after, timer_now},
+    partition::PartitionSet,
+};
 
 /// The latest time of the first run, so that frequent restarts do not postpone erasure forever.
 const FIRST_RUN_AFTER: Duration = Duration::from_secs(600);
@@ -26,8 +30,10 @@ const PURGE_CHECKS: u32 = 100;
 const PURGE_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for erasing the journal, which yields to publishes.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(900);
-/// An extra run follows a pause of this many times the previous one's duration, so that no topic keeps the disk busy.
+/// Extra runs owe a pause of this many times their duration, so that no topic keeps the disk busy.
 const PAUSE_FACTOR: u32 = 3;
+/// They may put off this much of it, a minute's worth of runs, so that one topic's occasional run delays no other's.
+const PAUSE_OWED_MAX: Duration = Duration::from_secs(180);
 
 /// Erases deleted records, twice within the configured time.
 pub(crate) struct ErasureController {
@@ -45,10 +51,14 @@ impl ErasureController {
     pub(crate) async fn run(mut self) {
         let interval = self.node.config.retention.erase_within_ms.duration() / 2;
         let check_interval = self.node.config.compaction.check_interval_ms.duration();
-        let (mut full_run_at, mut pause) = (deadline_after(interval.min(FIRST_RUN_AFTER)), Duration::ZERO);
+        let mut full_run_at = deadline_after(interval.min(FIRST_RUN_AFTER));
+        let mut budget = RunBudget::default();
         loop {
-            tokio::time::sleep_until(full_run_at.min(deadline_after(check_interval.max(pause)))).await;
-            let began = deadline_after(Duration::ZERO);
+            let waiting_since = timer_now();
+            let check_at = deadline_after(check_interval.max(budget.pause()));
+            tokio::time::sleep_until(full_run_at.min(check_at)).await;
+            let began = timer_now();
+            budget.paused(began - waiting_since);
             let is_full = began >= full_run_at;
             let sets = if is_full { self.node.replicas.sets() } else { overdue_sets(&self.node).await };
             if (is_full || !sets.is_empty())
@@ -58,7 +68,7 @@ impl ErasureController {
             }
             match is_full {
                 true => full_run_at = began + interval,
-                false => pause = (deadline_after(Duration::ZERO) - began) * PAUSE_FACTOR,
+                false => budget.ran(began.elapsed()),
             }
         }
     }
@@ -86,6 +96,27 @@ impl ErasureController {
         }
         self.sealed.notify_one();
         purged.and(journal).and(torn_tails).and(segments)
+    }
+}
+
+/// Limits extra runs to a share of the time.
+#[derive(Default)]
+struct RunBudget {
+    pause_owed: Duration,
+}
+
+impl RunBudget {
+    fn ran(&mut self, time: Duration) {
+        self.pause_owed += time * PAUSE_FACTOR;
+    }
+
+    fn paused(&mut self, time: Duration) {
+        self.pause_owed = self.pause_owed.saturating_sub(time);
+    }
+
+    /// How long the next run must wait.
+    fn pause(&self) -> Duration {
+        self.pause_owed.saturating_sub(PAUSE_OWED_MAX)
     }
 }
 
@@ -143,4 +174,28 @@ async fn checkpoint_at_start(set: &PartitionSet) -> io::Result<Option<LogIndex>>
 
 fn is_purged(set: &PartitionSet, index: LogIndex) -> bool {
     set.group().log().state().purged.is_some_and(|purged| purged.index >= index.get())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The pause after each of nine runs of ten seconds, in seconds.
+    fn pauses(budget: &mut RunBudget) -> [u64; 9] {
+        std::array::from_fn(|_| {
+            budget.ran(Duration::from_secs(10));
+            let pause = budget.pause();
+            budget.paused(pause);
+            pause.as_secs()
+        })
+    }
+
+    #[test]
+    fn only_sustained_runs_pause_and_an_idle_day_saves_up_one_minute() {
+        let mut budget = RunBudget::default();
+        assert_eq!(pauses(&mut budget), [0, 0, 0, 0, 0, 0, 30, 30, 30]);
+        assert_eq!(pauses(&mut budget), [30; 9]);
+        budget.paused(Duration::from_secs(86_400));
+        assert_eq!(pauses(&mut budget), [0, 0, 0, 0, 0, 0, 30, 30, 30]);
+    }
 }
