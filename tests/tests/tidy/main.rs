@@ -21,7 +21,7 @@ const LONG_FILES: &[&str] =
 /// Functions above the limit of lines: file, name, size today.
 const LONG_FUNCTIONS: &[(&str, &str, usize)] = &[];
 /// How many statements like `let (a, b) = (x, y);` there may be. Never raise it.
-const TUPLE_ASSIGNMENTS_MAX: usize = 2297;
+const TUPLE_ASSIGNMENTS_MAX: usize = 2281;
 
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

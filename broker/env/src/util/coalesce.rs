@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, Stream, stream};
 use tokio::{sync::mpsc::Receiver, time::Instant};
 
-use crate::clock::deadline_after;
+use crate::clock::timer_now;
 
 /// A write that follows the previous one within this time indicates load.
 const BUSY_GAP: Duration = Duration::from_micros(200);
@@ -28,7 +28,7 @@ impl WriteCoalescer {
 
     /// Records that the queue was drained.
     pub fn record_drained(&mut self) {
-        self.0 = Some(deadline_after(Duration::ZERO));
+        self.0 = Some(timer_now());
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
         WriteCoalescer::default().yield_under_load().await;
         assert!(!ran.load(Ordering::Relaxed), "an idle writer does not yield");
         // A time in the future counts as recent, however slow the machine is.
-        WriteCoalescer(Some(deadline_after(Duration::from_secs(60)))).yield_under_load().await;
+        WriteCoalescer(Some(timer_now() + Duration::from_secs(60))).yield_under_load().await;
         assert!(ran.load(Ordering::Relaxed));
     }
 

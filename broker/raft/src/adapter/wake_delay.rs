@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -38,7 +38,8 @@ struct State {
 impl WakeDelay {
     /// Call it when a proposal is queued, which wakes the core.
     pub(crate) fn record_proposal(&self) {
-        let (now, mut state) = (deadline_after(Duration::ZERO), self.state.lock());
+        let now = timer_now();
+        let mut state = self.state.lock();
         let is_busy = state.proposed_at.replace(now).is_some_and(|before| now < before + BUSY_GAP);
         state.busy_until = is_busy.then(|| now + BUSY_GAP);
     }
@@ -50,7 +51,7 @@ impl WakeDelay {
     /// When the timer should check again. `None` ends it.
     fn next_deadline(&self) -> Option<Instant> {
         let mut state = self.state.lock();
-        state.busy_until.take_if(|until| *until <= deadline_after(Duration::ZERO));
+        state.busy_until.take_if(|until| *until <= timer_now());
         state.has_timer = state.busy_until.is_some();
         state.busy_until
     }

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use openraft::Instant as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ impl HeartbeatSuppression {
         let in_term = {
             let mut term_start = self.term_start.lock();
             let known = term_start.filter(|(known, _)| *known == vote);
-            let (_, started) = *term_start.insert(known.unwrap_or_else(|| (vote, deadline_after(Duration::ZERO))));
+            let (_, started) = *term_start.insert(known.unwrap_or_else(|| (vote, timer_now())));
             started.elapsed()
         };
         let acked = self.core.data_metrics().last_quorum_acked.map(|at| at.into_inner().elapsed());
@@ -93,7 +93,7 @@ impl FirstProbe {
 
     fn record(&self, without_quorum: Duration) {
         if self.age(without_quorum).is_none() {
-            *self.0.lock() = Some(deadline_after(Duration::ZERO));
+            *self.0.lock() = Some(timer_now());
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -44,7 +44,7 @@ impl LeaderLease {
     /// Revokes the lease of a leader that is only suspected. It may return, see [`LeaderLease::is_renewed`].
     pub(crate) async fn revoke_on_suspicion(&self, vote: RaftVote) {
         self.revoke(vote).await;
-        *self.suspected.lock() = Some((vote, deadline_after(Duration::ZERO)));
+        *self.suspected.lock() = Some((vote, timer_now()));
     }
 
     /// Revokes the lease that a core gives its former leader at the start, unless that leader has sent a request since.
@@ -89,7 +89,7 @@ impl LeaderLease {
 
     /// Records that the leader is being probed, because a vote request arrived while the group was asleep.
     pub(crate) fn record_probe(&self) {
-        *self.probed_at.lock() = Some(deadline_after(Duration::ZERO));
+        *self.probed_at.lock() = Some(timer_now());
     }
 
     /// Whether the last probe is so recent that the leader may not have had time to respond.

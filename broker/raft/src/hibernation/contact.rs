@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -13,7 +13,7 @@ pub(crate) struct PeerContact(Mutex<Option<Instant>>);
 impl PeerContact {
     /// Disregards all messages received so far.
     pub(super) fn invalidate(&self) {
-        *self.0.lock() = Some(deadline_after(Duration::ZERO));
+        *self.0.lock() = Some(timer_now());
     }
 
     /// Whether each peer has sent a message within `timeout`. `ages` has the age of each one's last message, or `None`

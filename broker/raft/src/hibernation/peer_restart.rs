@@ -7,7 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use busbar_proto::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use tokio::time::{Instant, timeout};
@@ -20,7 +20,8 @@ const PROBES_MAX: usize = 10;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn wake_leaders(registry: Arc<Registry>, peer: NodeId) {
-    let (started, mut led) = (deadline_after(Duration::ZERO), registry.all());
+    let started = timer_now();
+    let mut led = registry.all();
     led.retain(|(_, control)| lacks_response(control, peer, None));
     led.iter().for_each(|(_, control)| control.sleep.record_restart(peer));
     for (number, batch) in led.chunks(BATCH_GROUPS).enumerate() {

@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use busbar_proto::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
@@ -125,7 +125,7 @@ impl ReplicaSleep {
     pub(crate) async fn wake_if_leader(&self, peer: NodeId) {
         if self.core.is_leader() {
             // A leader without a quorum resumes its heartbeats: a restored peer can't campaign, and waits for them.
-            *self.peer_started_at.lock() = Some(deadline_after(Duration::ZERO));
+            *self.peer_started_at.lock() = Some(timer_now());
             // An error means that the group has stopped.
             let _ = self.core.raft().trigger().reset_backoff([peer.get()]).await;
             self.resume();

@@ -2,12 +2,9 @@
 //!
 //! Invariant: nothing starts the timers of a replica that sleeps. No scan would stop them again.
 
-use std::{
-    sync::atomic::{AtomicU8, Ordering},
-    time::Duration,
-};
+use std::sync::atomic::{AtomicU8, Ordering};
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -65,7 +62,7 @@ impl SleepState {
             return false;
         }
         // Set the time first: a task that sees `UNCONFIRMED` waits for acknowledgements after this time.
-        *woken_at = Some(deadline_after(Duration::ZERO));
+        *woken_at = Some(timer_now());
         self.state.store(UNCONFIRMED, Ordering::Release);
         true
     }

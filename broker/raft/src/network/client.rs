@@ -6,7 +6,10 @@
 
 use std::{collections::VecDeque, future::poll_fn, sync::Arc, time::Duration};
 
-use busbar_env::{clock::deadline_after, util::when_woken::WhenWoken};
+use busbar_env::{
+    clock::{deadline_after, timer_now},
+    util::when_woken::WhenWoken,
+};
 use busbar_peer::{
     self as wire,
     append_reply::{self, Status},
@@ -360,7 +363,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
 
     /// Returns what to send now. The deadline that the timer was set for may be obsolete.
     fn on_timer(&mut self) -> Result<Option<Request>, LinkError> {
-        let now = deadline_after(Duration::ZERO);
+        let now = timer_now();
         if let Some(oldest) = self.in_flight.front_mut().filter(|oldest| oldest.deadline <= now) {
             let (progress, after) = (self.link.progress(), self.link.reply_timeout());
             if oldest.progress == progress {
@@ -374,7 +377,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
 
     /// Returns what to send now.
     fn on_event(&mut self, event: Event) -> Option<Request> {
-        let now = deadline_after(Duration::ZERO);
+        let now = timer_now();
         match event {
             Event::Request(request) => self.commit.filter(request, now),
             Event::Deferred => {
@@ -422,7 +425,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             Ok(_) => return Err(unexpected()),
             Err(error) => return Err(failure(&error)),
         };
-        self.commit.set_unread(reply.unread, deadline_after(Duration::ZERO));
+        self.commit.set_unread(reply.unread, timer_now());
         let status = reply.status();
         self.followers.record(self.group, self.link.peer(), status);
         match reply.result {

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use busbar_proto::{GroupId, NodeId};
 use futures::{Stream, StreamExt as _};
 use openraft::{EntryPayload, raft::AppendEntriesRequest};
@@ -103,7 +103,7 @@ impl CopyThrottle {
             last: last.log_id.index(),
             committed: request.leader_commit.as_ref().map(|id| id.index()),
         };
-        self.state.lock().admit(replica, append, deadline_after(Duration::ZERO))
+        self.state.lock().admit(replica, append, timer_now())
     }
 }
 
@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn copies_share_the_rate_and_other_replicas_never_wait() {
-        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let throttle = throttle(100 * MIB);
+        let start = timer_now();
         let mut now = start;
         for index in 1..=5 {
             now = send(&throttle, ONE, index, now);
@@ -198,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_pause_saves_up_nothing() {
-        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let throttle = throttle(100 * MIB);
+        let start = timer_now();
         let later = send(&throttle, ONE, 1, start) + Duration::from_secs(60);
         assert_eq!(send(&throttle, ONE, 2, later), later);
         assert_eq!(send(&throttle, ONE, 3, later), later + Duration::from_secs(1));
@@ -206,7 +208,8 @@ mod tests {
 
     #[test]
     fn what_is_published_meanwhile_travels_on_top_of_the_limit() {
-        let (throttle, now) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let throttle = throttle(100 * MIB);
+        let now = timer_now();
         throttle.update(MIB, [(ONE.0, ONE.1, 103 * MIB)]);
         for index in 1..=4 {
             assert_eq!(send(&throttle, ONE, index, now), now);
@@ -216,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_has_caught_up_does_not_wait_for_other_copies() {
-        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let throttle = throttle(100 * MIB);
+        let start = timer_now();
         let now = send(&throttle, ONE, 100, send(&throttle, TWO, 1, start));
         assert_eq!(send(&throttle, ONE, 101, now), now);
         assert!(send(&throttle, ONE, 7, now) > now, "it starts again further back");

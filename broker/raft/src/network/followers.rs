@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::clock::deadline_after;
+use busbar_env::clock::timer_now;
 use busbar_peer::append_reply::Status;
 use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
@@ -33,7 +33,7 @@ impl FollowerStatuses {
         statuses.retain(|_, (_, at)| at.elapsed() < STATUS_LIFETIME);
         let before = match status {
             Status::Current => statuses.remove(&follower),
-            _ => statuses.insert(follower, (status, deadline_after(Duration::ZERO))),
+            _ => statuses.insert(follower, (status, timer_now())),
         };
         self.has_any.store(!statuses.is_empty(), Ordering::Release);
         if status == Status::Conflict && before.is_none_or(|(before, _)| before != status) {

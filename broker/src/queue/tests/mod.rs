@@ -23,7 +23,7 @@ use super::{
     settings::{DeadLetterTarget, PartitionSettings, Rules},
     workers::Workers,
 };
-use crate::{env::clock::deadline_after, partition::reader::Isolation};
+use crate::{env::clock::timer_now, partition::reader::Isolation};
 
 const LEASE: Duration = Duration::from_secs(30);
 const START_MS: i64 = 1_000_000;
@@ -72,7 +72,7 @@ impl Fixture {
             kind: WorkerKind::Native,
         };
         let committed = Committed { offset: Offset::ZERO, state: Bytes::new(), record_time_ms: 0 };
-        let clock = Clock { now: deadline_after(Duration::ZERO), unix_ms: START_MS, shared_ms: START_MS, random: 0 };
+        let clock = Clock { now: timer_now(), unix_ms: START_MS, shared_ms: START_MS, random: 0 };
         Self {
             log: keys.into_iter().map(|key| Logged { key, ..Logged::default() }).collect(),
             log_start: Offset::ZERO,

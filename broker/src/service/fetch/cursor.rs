@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
-    env::clock::deadline_after,
+    env::clock::timer_now,
     partition::{
         Replica,
         reader::{Isolation, Reader, Run, out_of_range},
@@ -195,7 +195,7 @@ impl Cursor {
     }
 
     fn is_resting(&self) -> bool {
-        self.resume_at.is_some_and(|at| at > deadline_after(Duration::ZERO))
+        self.resume_at.is_some_and(|at| at > timer_now())
     }
 
     /// Reads about `bytes`, but at least one batch. After a cancellation, seek again.

@@ -12,7 +12,11 @@ use busbar_proto::{
 };
 use tokio::time::Instant;
 
-use crate::{cluster::LocalNode, env::clock::deadline_after, service::RequestContext};
+use crate::{
+    cluster::LocalNode,
+    env::clock::{deadline_after, timer_now},
+    service::RequestContext,
+};
 
 /// How often a delay checks that its policy is still in force.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -94,7 +98,7 @@ impl Delay {
     }
 
     fn is_over(&self) -> bool {
-        self.until <= deadline_after(Duration::ZERO) || !is_in_force(&self.node, &self.policy)
+        self.until <= timer_now() || !is_in_force(&self.node, &self.policy)
     }
 }
 

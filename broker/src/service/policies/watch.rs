@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{clients::Registration, visibility};
 use crate::{
     cluster::{LocalNode, quorum},
-    env::clock::deadline_after,
+    env::clock::{deadline_after, timer_now},
     service::{
         RequestContext,
         authorization::{Authorizer, visible_names::VisibleNames},
@@ -49,7 +49,7 @@ impl PolicyWatch {
         context: RequestContext,
         registration: Registration,
     ) -> Self {
-        let next_check = deadline_after(Duration::ZERO);
+        let next_check = timer_now();
         Self { node, authorizer, context, registration, checked: None, sent: None, next_check, had_contact: true }
     }
 

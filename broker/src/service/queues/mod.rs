@@ -28,7 +28,7 @@ mod leader;
 mod letter_target;
 mod unsent;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
@@ -43,7 +43,7 @@ use super::authorization::Authorizer;
 pub use crate::queue::{Action, LeasedRecord, Settled, Settlement, WorkerKind, settings};
 use crate::{
     cluster::LocalNode,
-    env::clock::deadline_after,
+    env::clock::timer_now,
     queue::settings::{Rules, Settings},
     telemetry::LogRateLimiter,
 };
@@ -75,7 +75,7 @@ fn has_level_10(node: &LocalNode) -> bool {
 
 fn clock(node: &LocalNode) -> Clock {
     let unix_ms = node.clock.unix_ms();
-    Clock { now: deadline_after(Duration::ZERO), unix_ms, shared_ms: unix_ms, random: rand::random() }
+    Clock { now: timer_now(), unix_ms, shared_ms: unix_ms, random: rand::random() }
 }
 
 /// Closes a partition that the next request may open again.

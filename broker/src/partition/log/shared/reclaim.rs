@@ -13,7 +13,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
-    time::Duration,
 };
 
 use busbar_machine::partition::{Section, SetHead, SetMachine};
@@ -23,7 +22,7 @@ use parking_lot::Mutex;
 
 use self::usage::{LogStarts, SegmentUsage};
 use crate::{
-    env::clock::deadline_after,
+    env::clock::timer_now,
     raft::{Group, adapter::convert},
 };
 
@@ -227,7 +226,7 @@ impl Reclaimer {
         let mut usage = SegmentUsage::new(segment.last_index, self.rejected(segment));
         let (mut at, end) = (LogIndex::new(segment.first_index), LogIndex::new(segment.last_index).next());
         while at < end {
-            let began = deadline_after(Duration::ZERO);
+            let began = timer_now();
             let (entries, next) = match self.group.read_records_to(at, end, READ_BYTES).await {
                 Err(ReadError::Purged { first }) => (Vec::new(), LogIndex::new(first)),
                 read => read?,
@@ -238,7 +237,7 @@ impl Reclaimer {
                 }
             }
             at = next.max(at.next());
-            tokio::time::sleep(deadline_after(Duration::ZERO) - began).await;
+            tokio::time::sleep(timer_now() - began).await;
         }
         Ok(usage)
     }
