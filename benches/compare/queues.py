@@ -1,4 +1,4 @@
-"""Measures a queue on one partition; docs/reference/BENCH.md has the method."""
+"""Measures a queue on one partition."""
 
 import argparse
 import contextlib

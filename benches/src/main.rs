@@ -39,7 +39,7 @@ const THREADS: usize = 2;
     version,
     args_conflicts_with_subcommands = true,
     after_help = "Exit codes: 0 done; 1 failed, or a record was lost, duplicated \
-    or out of order; 2 usage.\nOptions and figures are described in docs/reference/BENCH.md"
+    or out of order; 2 usage.\nFigures are described in docs/reference/BENCH.md"
 )]
 struct Cli {
     #[command(subcommand)]

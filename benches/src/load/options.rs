@@ -33,7 +33,7 @@ const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
     name = "busbar-bench",
     version,
     after_help = "Exit codes: 0 done; 1 failed, or a record was lost, duplicated \
-    or out of order; 2 usage.\nOptions and figures are described in docs/reference/BENCH.md"
+    or out of order; 2 usage.\nFigures are described in docs/reference/BENCH.md"
 )]
 pub(crate) struct Options {
     /// Bootstrap brokers, comma-separated

@@ -25,7 +25,7 @@ use crate::load::{
 #[derive(Clone, Debug, Args)]
 #[command(
     after_help = "Exit codes: 0 done; 1 a cell failed, or a record was lost, duplicated or out of order; 2 usage.\n\
-                        Options and figures are described in docs/reference/BENCH.md"
+                        Figures are described in docs/reference/BENCH.md"
 )]
 pub(crate) struct Options {
     /// Bootstrap brokers, comma-separated [default: those of --dir, or 127.0.0.1:7400 to 7402]

@@ -1,5 +1,5 @@
 //! Measures the size of a compacted log, if only whole batches are removed, by update distribution and batch
-//! size. `docs/internals/decisions/0040` has the table; `--nocapture` prints it.
+//! size. `--nocapture` prints the table.
 
 use std::collections::BTreeSet;
 
