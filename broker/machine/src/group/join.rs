@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, limits};
 
 use super::{
-    Group, GroupShard, Join, ShardLimits, refusal,
+    Group, GroupShard, Join, ShardLimits, TOPIC_BYTES, refusal,
     state::{GROUP_BYTES, POSITION_BYTES},
 };
 
@@ -106,7 +106,7 @@ pub(super) fn check_fits(
         );
         return Err(refusal(Reason::LimitReached, message));
     }
-    let seen: usize = join.seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+    let seen: usize = join.seen.known.iter().map(|topic| topic.name.as_str().len() + TOPIC_BYTES).sum();
     match needed + seen + new * POSITION_BYTES {
         0 => Ok(()),
         needed => shard.check_capacity(needed),

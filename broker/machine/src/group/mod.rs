@@ -532,7 +532,7 @@ impl GroupShard {
             let message = format!("group '{name}' may have at most {} partitions", limits::GROUP_PARTITIONS_MAX);
             return Err(refusal(Reason::LimitReached, message));
         }
-        let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+        let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + TOPIC_BYTES).sum();
         self.check_capacity(new * POSITION_BYTES + topics)?;
         for entry in entries {
             check_target(&self.topics, entry, seen)?;

@@ -8,7 +8,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, Reason, Refusal, TopicId, l
 use bytes::Bytes;
 
 use super::{
-    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TopicView,
+    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES, TopicView,
     kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
     offsets::{check_committed, check_target},
     queue::Queue,
@@ -170,7 +170,7 @@ fn check_restore(
         let message = format!("group '{name}' has no room for more offsets, or its shard for more groups");
         return Err(refusal(Reason::LimitReached, message));
     }
-    let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+    let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + TOPIC_BYTES).sum();
     let membership_bytes = new_membership.map_or(0, Membership::bytes);
     shard.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + bytes + topics)
 }
