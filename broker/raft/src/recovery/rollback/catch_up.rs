@@ -80,7 +80,7 @@ impl CatchUp {
         let last = request.start.and_then(|start| start.leader_last).map(position);
         let last = last.max(named.as_ref().map(convert::position));
         let mut state = self.rollback.state.lock();
-        state.first_leader_at.get_or_insert_with(|| timer_now());
+        state.first_leader_at.get_or_insert_with(timer_now);
         let known = state.leaders.entry(self.group).or_insert(LogEnd { term: leader.term, last });
         *known = LogEnd { term: known.term.max(leader.term), last: known.last.max(last) };
         false
