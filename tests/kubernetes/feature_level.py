@@ -99,3 +99,18 @@ class FeatureLevel(unittest.TestCase):
         self.install("--set=image.tag=0.3.0")
         self.upgrade("--set=image.tag=0.4.0")
         self.assert_level(OLD_LEVEL)
+
+    def test_a_rolled_back_raise_does_not_return(self) -> None:
+        self.install(chart=OLD_CHART)
+        self.upgrade("--set=featureLevel=10")
+        self.helm("rollback")
+        self.kubectl("delete", "statefulset/busbar", "--cascade=orphan")
+        self.upgrade("--set=storage.size=40Gi")
+        self.assert_level(OLD_LEVEL)
+
+    def test_a_level_beyond_the_image_is_reported(self) -> None:
+        self.install()
+        with self.assertRaisesRegex(RuntimeError, "can't run above feature level 8"):
+            self.upgrade("--set=image.tag=0.3.0")
+        self.assertIn("WARNING: featureLevel is 10", self.upgrade("--set=image.tag=0.3.0,featureLevel=10"))
+        self.assertIn("WARNING: featureLevel is above", self.upgrade("--set=featureLevel=99"))

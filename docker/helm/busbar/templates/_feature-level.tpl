@@ -16,14 +16,13 @@
 {{- $name := include "busbar.name" . }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if or $set (include "busbar.hasClaims" .) }}
-{{- $config := dig "spec" "template" "metadata" "annotations" "busbar/node.toml" "" $set }}
-{{- if not $config }}
 {{- /* Chart 0.3.0 has node.toml in a ConfigMap. */}}
-{{- $config = lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "node.toml" "" }}
-{{- end }}
+{{- $old := lookup "v1" "ConfigMap" .Release.Namespace $name }}
+{{- $config := dig "spec" "template" "metadata" "annotations" "busbar/node.toml" (dig "data" "node.toml" "" $old) $set }}
 {{- $level := regexFind "(?m)^feature_level_max = [0-9]+" $config | regexFind "[0-9]+" }}
-{{- /* The StatefulSet comes first, because a rollback to chart 0.3.0 does not reset the saved level. */}}
-{{- if not $set }}
+{{- /* The saved level comes last, because a rollback to chart 0.3.0 does not reset it. */}}
+{{- $isOldChart := dig "metadata" "labels" "helm.sh/chart" "" $old | hasSuffix "-0.3.0" }}
+{{- if not (or $set $isOldChart) }}
 {{- $level = lookup "v1" "ConfigMap" .Release.Namespace (print $name "-feature-level") | dig "data" "level" $level }}
 {{- end }}
 {{- /* Chart 0.3.0 saved no level, and its default was 8. A limit that is too low can be raised; a raise is final. */}}
