@@ -21,6 +21,13 @@ trap 'rm -rf "$stage"' EXIT
 mkdir -p "$stage/root/usr/bin" "$stage/data"
 cp "$binary" "$stage/root/usr/bin/busbar"
 install -D -m 644 -t "$stage/root/etc/busbar" "$here/laptop.toml"
+install -D -m 644 -t "$stage/root/usr/share/doc/busbar" "$here"/../LICENSE-*
+# With BUSBAR_BINARY, an image can be built without Rust.
+if command -v cargo >/dev/null; then
+    "$here/../broker/cli/dist/notices.sh" >"$stage/root/usr/share/doc/busbar/THIRD-PARTY-NOTICES"
+else
+    echo "image: no THIRD-PARTY-NOTICES, because cargo is not installed" >&2
+fi
 strip --strip-debug "$stage/root/usr/bin/busbar" 2>/dev/null || true
 
 # For a static binary, ldd fails and prints no path.

@@ -14,6 +14,7 @@ mkdir -p "$out" "$stage/$name"
 
 strip -o "$stage/$name/busbar" "$CARGO_TARGET_DIR/shipped/busbar"
 install -m 644 "$here/busbar.service" "$here/node.toml" LICENSE-APACHE LICENSE-MIT "$stage/$name"
+"$here/notices.sh" >"$stage/$name/THIRD-PARTY-NOTICES"
 "$here/manual.sh" "$stage/$name"
 tar -C "$stage" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
 echo "$out/$name.tar.gz"
@@ -29,7 +30,7 @@ install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
 install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
 "$here/manual.sh" "$root/usr/share/doc/busbar"
 install -D -m 644 -t "$root/usr/share/doc/busbar/examples" docker/alerts.yml docker/grafana/dashboard.json
-cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/busbar/copyright"
+cat LICENSE-MIT LICENSE-APACHE "$stage/$name/THIRD-PARTY-NOTICES" >"$root/usr/share/doc/busbar/copyright"
 size=$(du -sk "$root" | cut -f 1)
 install -D -m 755 -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
 echo /etc/busbar/node.toml >"$root/DEBIAN/conffiles"

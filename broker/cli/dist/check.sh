@@ -12,11 +12,13 @@ cd "$work"
 echo "== the tarball"
 mkdir tarball
 tar -C tarball --strip-components 1 -xzf "$CARGO_TARGET_DIR"/dist/*.tar.gz
+grep -q /rocksdb/LICENSE tarball/THIRD-PARTY-NOTICES
 tarball/busbar check-config --config tarball/node.toml >/dev/null
 tarball/busbar demo
 
 echo "== the Debian package"
 dpkg-deb --extract "$CARGO_TARGET_DIR"/dist/*.deb deb
+grep -q /rocksdb/LICENSE deb/usr/share/doc/busbar/copyright
 deb/usr/bin/busbar demo
 
 echo "== the packaged crates"
