@@ -102,9 +102,10 @@ class Chart(unittest.TestCase):
         self.assertIn(f"feature_level_max = {pods.LATEST_LEVEL}\n", node_toml(first_pod(render({})[NODES], {})))
 
     def test_a_new_cluster_is_held_at_the_level_of_its_image(self) -> None:
-        objects = render({"image": {"tag": "v0.3.0-arm64"}})
-        self.assertIn("feature_level_max = 8\n", node_toml(first_pod(objects[NODES], {})))
-        self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": "8"})
+        for tag, level in (("v0.3.0-arm64", "8"), ("0.4.0", "11")):
+            objects = render({"image": {"tag": tag}})
+            self.assertIn(f"feature_level_max = {level}\n", node_toml(first_pod(objects[NODES], {})))
+            self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": level})
 
     def test_defaults(self) -> None:
         objects = render({})

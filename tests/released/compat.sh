@@ -108,3 +108,4 @@ mkdir -p "$work"
 check 0.1.0 31ea918 1
 check 0.2.0 e319f32 4
 check 0.3.0 3b50ba1 8
+check 0.4.0 f0934d8 11

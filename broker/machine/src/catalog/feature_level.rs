@@ -39,11 +39,13 @@ pub enum FeatureLevel {
     V10 = 10,
     /// Healing, defaults for new topics, tables that free their room, and long transactional ids.
     V11 = 11,
+    /// All formats that release 0.5.0 adds.
+    V12 = 12,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V11;
+    pub const LATEST: Self = Self::V12;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -105,6 +107,7 @@ impl TryFrom<u32> for FeatureLevel {
             9 => Ok(Self::V9),
             10 => Ok(Self::V10),
             11 => Ok(Self::V11),
+            12 => Ok(Self::V12),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

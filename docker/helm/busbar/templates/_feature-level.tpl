@@ -1,11 +1,15 @@
-{{- define "busbar.latestLevel" }}11{{ end }}
+{{- define "busbar.latestLevel" }}12{{ end }}
+
+{{/* The highest level that the image supports. A tag that names no earlier release counts as the latest. */}}
+{{- define "busbar.imageLevel" -}}
+{{ get (dict "3" "8" "4" "11") (include "busbar.minorVersion" .) | default (include "busbar.latestLevel" .) }}
+{{- end }}
 
 {{/* The value of `cluster.feature_level_max`, or empty for no limit. Templates use this, not .Values.featureLevel. */}}
 {{- define "busbar.featureLevel" -}}
 {{- if eq (toString .Values.featureLevel) "keep" }}
 {{- /* A limit above the image's own level would let the next image raise it. */}}
-{{- $new := eq (include "busbar.minorVersion" .) "3" | ternary "8" (include "busbar.latestLevel" .) }}
-{{- include "busbar.installedLevel" . | default $new }}
+{{- include "busbar.installedLevel" . | default (include "busbar.imageLevel" .) }}
 {{- else if .Values.featureLevel }}
 {{- int .Values.featureLevel }}
 {{- end }}

@@ -18,8 +18,10 @@
 {{- if and (.settings | default dict).file (not (include "busbar.isAtLeast04" $)) }}
 {{- fail "settings.file needs an image of 0.4.0 or later: check image.tag and featureLevel" }}
 {{- end }}
-{{- if and (eq (include "busbar.minorVersion" $) "3") (eq (toString .featureLevel) "keep") (gt (include "busbar.featureLevel" $ | atoi) 8) }}
-{{- fail "an image of 0.3 can't run above feature level 8: check image.tag, or set featureLevel to 8 if `busbar cluster status` still shows that" }}
+{{- $minor := include "busbar.minorVersion" $ }}
+{{- $imageLevel := include "busbar.imageLevel" $ | atoi }}
+{{- if and $minor (eq (toString .featureLevel) "keep") (gt (include "busbar.featureLevel" $ | atoi) $imageLevel) }}
+{{- fail (printf "an image of 0.%s can't run above feature level %d: check image.tag, or set featureLevel to %d if `busbar cluster status` still shows that" $minor $imageLevel $imageLevel) }}
 {{- end }}
 {{- if and .monitoring.serviceMonitor (eq .security.mode "enforced") (not .monitoring.tokenSecret) }}
 {{- fail "set monitoring.tokenSecret: an enforced node serves its metrics only with credentials" }}
