@@ -3,14 +3,10 @@
 //! All of the client (batching, checksums, streams, sockets) runs on that thread, and the fake cluster on others. The
 //! benchmark prints figures and asserts nothing.
 
-use std::{
-    hint::black_box,
-    time::{Duration, Instant},
-};
+use std::{hint::black_box, time::Duration};
 
 use busbar_client::{Client, Consumer, Producer, Record, StartAt};
 use bytes::Bytes;
-use criterion::{Criterion, Throughput};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
@@ -20,8 +16,9 @@ use tokio::runtime::{Builder, Runtime};
 mod fake;
 
 const RECORD_BYTES: usize = 100;
-/// The records that a consumer has buffered before the measurement starts.
-const HELD: u64 = 400_000;
+/// The records of a round. A consumer has buffered all of them before its measurement starts.
+const RECORDS: u64 = 400_000;
+const ROUNDS: usize = 11;
 
 /// A client on this thread and a cluster on other threads.
 struct Stage {
@@ -89,51 +86,39 @@ fn cpu(work: impl FnOnce()) -> Duration {
     now() - started
 }
 
-fn send(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("send");
-    group.throughput(Throughput::Elements(1));
-    group.bench_function("100 B, keyless, acknowledged", |bencher| {
-        let stage = Stage::new();
-        bencher.iter_custom(|records| {
-            // Clear the log, which would grow without bound. That does not affect the measurement.
-            stage.cluster.edit(0, |partition| partition.log = fake::Log::default());
-            let fresh = stage.producer();
-            stage.publish(&fresh, 1);
-            cpu(|| stage.publish(black_box(&fresh), records))
-        });
-    });
-    group.finish();
+fn send() -> Duration {
+    let stage = Stage::new();
+    let producer = stage.producer();
+    // The first record waits for the connection.
+    stage.publish(&producer, 1);
+
+    cpu(|| stage.publish(black_box(&producer), RECORDS))
 }
 
-fn hand_out(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("next");
-    group.throughput(Throughput::Elements(1));
-    group.bench_function("100 B, from memory", |bencher| {
-        let stage = Stage::new();
-        stage.publish(&stage.producer(), HELD);
-        bencher.iter_custom(|records| {
-            let (mut left, mut took) = (records, Duration::ZERO);
-            while left > 0 {
-                let mut consumer = stage.consumer();
-                let part = left.min(HELD);
-                let started = Instant::now();
-                for _ in 0..part {
-                    let record = consumer.try_next().expect("no error");
-                    black_box(record.expect("it was received"));
-                }
-                took += started.elapsed();
-                left -= part;
-            }
-            took
-        });
-    });
-    group.finish();
+fn next_from_memory() -> Duration {
+    let stage = Stage::new();
+    stage.publish(&stage.producer(), RECORDS);
+    let mut consumer = stage.consumer();
+
+    cpu(|| {
+        for _ in 0..RECORDS {
+            let record = consumer.try_next().expect("no error");
+            black_box(record.expect("it was received"));
+        }
+    })
+}
+
+/// Prints the median and the range of the CPU time for a record.
+fn report(what: &str, round: fn() -> Duration) {
+    let mut nanos = [(); ROUNDS].map(|()| round().as_nanos() as f64 / RECORDS as f64);
+    nanos.sort_by(f64::total_cmp);
+
+    let [fastest, .., slowest] = nanos;
+    let median = nanos[ROUNDS / 2];
+    println!("{what:<36} {median:>8.1} ns/record ({fastest:.1} to {slowest:.1})");
 }
 
 fn main() {
-    let criterion = Criterion::default().sample_size(10).measurement_time(Duration::from_secs(10));
-    let mut criterion = criterion.configure_from_args();
-    send(&mut criterion);
-    hand_out(&mut criterion);
-    criterion.final_summary();
+    report("send: 100 B, keyless, acknowledged", send);
+    report("next: 100 B, from memory", next_from_memory);
 }

@@ -16,7 +16,7 @@ if ! cargo fuzz --version >/dev/null 2>&1; then
 fi
 
 # No sanitizer: there is no unsafe code, so the project's stable compiler is enough.
-cargo fuzz build --fuzz-dir . --sanitizer none
+cargo fuzz build --fuzz-dir . --sanitizer none --features libfuzzer
 programs="$CARGO_TARGET_DIR/$(rustc --print host-tuple)/release"
 export seconds programs
 

@@ -2,7 +2,7 @@
 //! duplicated or reordered, and every failure is reported accurately.
 //!
 //! Time is paused: it advances only when every task waits, so a busy machine changes no result and a wait costs nothing.
-//! A loop that never sleeps stops the clock. Only tests of real sockets and of real databases run on real time.
+//! A loop that never sleeps stops the clock. Only tests of real sockets run on real time.
 
 mod broker_outage;
 #[cfg(feature = "testing")]
@@ -27,11 +27,9 @@ mod growth;
 mod lingers;
 mod named_producers;
 mod outbox;
-mod outbox_examples;
 mod outbox_restore;
 mod parked;
 mod policies;
-mod postgres;
 mod producer;
 mod producer_policies;
 mod queue_outage;

@@ -1,8 +1,11 @@
-//! `busbar-features` names every outside dependency of the workspace, with every feature that a crate asks for.
+//! `busbar-features` names every outside dependency of `make test`, with every feature that a crate asks for.
 
 use std::{collections::BTreeSet, process::Command};
 
 use serde_json::Value;
+
+/// The packages that the Makefile's `CORE` excludes. The demo and `make test` must not get their dependencies.
+const EXCLUDED: [&str; 2] = ["busbar-models", "busbar-outbox-examples"];
 
 /// A package's outside dependencies as `name`, and their features as `name/feature`.
 fn requested(package: &Value) -> BTreeSet<String> {
@@ -22,7 +25,8 @@ fn every_selection_of_crates_has_one_feature_set() {
     let output = Command::new(env!("CARGO")).args(["metadata", "--no-deps", "--format-version", "1"]).output().unwrap();
     let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo prints the metadata");
     let packages = metadata["packages"].as_array().expect("a list").iter();
-    let (own, others): (Vec<_>, Vec<_>) = packages.partition(|package| package["name"] == "busbar-features");
+    let core = packages.filter(|package| !EXCLUDED.iter().any(|name| package["name"] == *name));
+    let (own, others): (Vec<_>, Vec<_>) = core.partition(|package| package["name"] == "busbar-features");
     let (named, needed) = (requested(own[0]), others.into_iter().flat_map(requested).collect());
     let differences: Vec<_> = named.symmetric_difference(&needed).collect();
     assert!(differences.is_empty(), "add or remove in tests/features/Cargo.toml: {differences:?}");

@@ -5,7 +5,7 @@
 //! ```text
 //! busbar dev up &
 //! busbar topic create orders --partitions 4
-//! cargo run --release -p busbar-client --example outbox_postgres -- "host=localhost user=shop dbname=shop"
+//! cargo run --release -p busbar-outbox-examples --example outbox_postgres -- "host=localhost user=shop dbname=shop"
 //! busbar sub orders -o json
 //! ```
 

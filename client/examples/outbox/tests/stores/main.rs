@@ -1,10 +1,15 @@
 //! Tests of the examples' stores against real databases: the order of rows, restarts and restores.
 
+// The client's fake cluster, of which only a part is used here.
+#[allow(dead_code, unused_imports)]
+#[path = "../../../../tests/client/fake.rs"]
+mod fake;
+mod postgres;
 #[allow(dead_code, reason = "its main function")]
-#[path = "../../examples/outbox_postgres.rs"]
+#[path = "../../outbox_postgres.rs"]
 mod postgres_example;
 #[allow(dead_code, reason = "its main function")]
-#[path = "../../examples/outbox_sqlite.rs"]
+#[path = "../../outbox_sqlite.rs"]
 mod sqlite_example;
 
 use std::time::Duration;
@@ -13,15 +18,26 @@ use busbar_client::{Client, OutboxStore, Relay, RelayError};
 use rusqlite::Connection;
 
 use self::{
+    fake::{Cluster, numbers},
+    postgres::Postgres,
     postgres_example::{Database, PostgresOutbox, place_order, waiting},
     sqlite_example::SqliteOutbox,
 };
-use crate::{
-    condition,
-    fake::{Cluster, numbers},
-    in_real_time,
-    postgres::Postgres,
-};
+
+/// Leaves room for a machine that stalls.
+const WAIT_LIMIT: Duration = Duration::from_secs(300);
+
+/// Awaits a future, and panics with `what` if it hangs.
+async fn in_real_time<T>(what: &str, doing: impl Future<Output = T>) -> T {
+    let outcome = tokio::time::timeout(WAIT_LIMIT, doing).await;
+    outcome.unwrap_or_else(|_| panic!("{what}: not done within {WAIT_LIMIT:?}"))
+}
+
+async fn condition(mut holds: impl FnMut() -> bool) {
+    while !holds() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
 
 fn connect(postgres: &Postgres) -> Database {
     Database::new(&postgres.address()).expect("a valid address")

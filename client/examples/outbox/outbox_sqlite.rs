@@ -4,7 +4,7 @@
 //! ```text
 //! busbar dev up &
 //! busbar topic create orders --partitions 4
-//! cargo run --release -p busbar-client --example outbox_sqlite -- shop.db     # kill it, start it again
+//! cargo run --release -p busbar-outbox-examples --example outbox_sqlite -- shop.db     # kill it, start it again
 //! busbar sub orders -o json
 //! ```
 
