@@ -18,18 +18,27 @@ LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
-# All builds of the `dev` profile have one feature set, so that each reuses the others. jemalloc is not in it.
 WORKSPACE := --workspace --no-default-features
-PACKAGES := $(if $(P),--package $(P) --package busbar-features --no-default-features,$(WORKSPACE))
-# Outside the scenarios, only the client's tests of the outbox need an outside program.
-CHECK_PROGRAMS := $(if $(filter busbar-client,$(P)),postgres)
+# These two packages bring 70 dependencies that nothing else needs, so only `test-all` builds them.
+EXTRAS := busbar-models busbar-outbox-examples
+# The demo and the tests have one feature set, so that each reuses the other's build. jemalloc is not in it.
+CORE := $(WORKSPACE) $(addprefix --exclude ,$(EXTRAS))
+# The named packages, with the feature set of CORE.
+packages = $(addprefix --package ,$(1) busbar-features) --no-default-features
+# Only a lint compiles the fuzz targets here.
+LINTED := $(if $(P),$(call packages,$(P)),$(WORKSPACE) --features busbar-fuzz/libfuzzer)
+# Outside the scenarios, only the tests of the outbox examples need an outside program.
+CHECK_PROGRAMS := $(if $(filter busbar-outbox-examples,$(P)),postgres)
 # Naming an example gives the dependencies the features of the tests.
-BUILD_DEMO := $(CARGO) build --locked $(WORKSPACE) --bin busbar --example shop
-# The tests that need a missing program are reported as skipped.
-NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
+BUILD_DEMO := $(CARGO) build --locked $(CORE) --bin busbar --example shop
+NEXTEST := $(CARGO) nextest run --locked
+# Filtersets of nextest: the tests that `test` leaves to `test-all`, and the tests that need a missing program.
+DEFERRED := ($$(.ci/deps deferred-filter))
+MISSING := ($$(.ci/deps missing-filter))
 
 .DEFAULT_GOAL := help
-.PHONY: help deps tools busbar build programs demo shop unit check test lint doc doc-all test-build test-run fix compat
+.PHONY: help deps tools busbar build programs demo shop unit check test test-all lint doc doc-all fix compat
+.PHONY: test-build test-run test-extras test-deferred
 .PHONY: docs cross shipped dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
@@ -69,22 +78,25 @@ shop: ## an example: one policy acts on services in Rust, Python and Node.js (ne
 	@$(ENV); broker/cli/examples/shop/run.sh "$$CARGO_TARGET_DIR/debug/busbar" "$$CARGO_TARGET_DIR/debug/examples/shop"
 
 # It leaves out the examples, benchmarks and slow test programs, so that they are not compiled either.
-unit: ## the quick tests alone: no lints, no outside programs, and it reuses the demo's build
+unit: ## the quick tests of the libraries and the command, without real nodes
 	@.ci/deps with nextest
-	$(CARGO) nextest run --locked $(WORKSPACE) --profile quick --lib --bin busbar $(addprefix --test ,client machine proto)
+	$(NEXTEST) $(CORE) --profile quick --lib --bin busbar $(addprefix --test ,client machine proto)
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
 	@.ci/deps with nextest $(CHECK_PROGRAMS)
-	$(NEXTEST) $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
+	$(NEXTEST) $(if $(P),$(call packages,$(P)) --profile crate,$(CORE) --profile quick) -E "not $(MISSING)" --no-tests=pass
 	@.ci/deps missing $(LINTERS) $(CHECK_PROGRAMS)
 
-test: ## lints, documentation, and every test but the long ones of `soak`
-	@.ci/timed "$(MAKE)" tools lint doc programs test-build test-run; code=$$?; .ci/deps missing && exit $$code
+test: ## the tests that need only Rust, some with real nodes; reuses the demo's build
+	@.ci/timed "$(MAKE)" test-build test-run
+
+test-all: ## `test`, then lints, documentation, and every other test but the long ones of `soak`
+	@.ci/timed "$(MAKE)" test tools lint doc test-extras programs test-deferred; code=$$?; .ci/deps missing && exit $$code
 
 lint: ## format and lints; never writes to the tree
 	@.ci/deps with $(LINTERS)
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
-	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
+	$(CARGO) clippy --locked $(LINTED) --all-targets -- -D warnings
 	$(ENV); ! .ci/deps has python || { \
 		$(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES) && \
 		(cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .) && \
@@ -114,16 +126,25 @@ docs: ## the manual as a searchable site, in site/book of the target directory (
 	@$(ENV); python3 -B .ci/site/build.py "$$CARGO_TARGET_DIR/site"
 
 test-build:
-	$(CARGO) nextest run --locked $(WORKSPACE) --no-run
+	@.ci/deps with nextest
+	$(BUILD_DEMO)
+	$(NEXTEST) $(CORE) --no-run
 
+# These scenarios run the demo's busbar.
 test-run:
+	$(ENV); TEST_BUSBAR="$$CARGO_TARGET_DIR/debug/busbar" cargo nextest run --locked $(CORE) -E "not $(DEFERRED)"
+	$(CARGO) test --locked $(CORE) --doc
+
+test-extras:
+	$(NEXTEST) $(call packages,$(EXTRAS)) -E "not $(MISSING) - package(busbar-features)"
+
+test-deferred:
 	.ci/deps-test
-	$(NEXTEST) $(WORKSPACE)
-	$(CARGO) test --locked $(WORKSPACE) --doc
+	$(NEXTEST) $(CORE) -E "$(DEFERRED) - $(MISSING)"
 
 fix: ## format and apply clippy's suggestions
 	@.ci/deps with python node go
-	$(CARGO) clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy $(LINTED) --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 	$(ENV); ! .ci/deps has python || $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	! .ci/deps has node || tests/console/lint.sh --fix
