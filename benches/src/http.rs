@@ -78,7 +78,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         cluster.stop().await?;
         rates
     })?;
-    let (&Options { connections, record_bytes, .. }, ratio) = (options, http_per_second / client_per_second);
+    let &Options { connections, record_bytes, .. } = options;
+    let ratio = http_per_second / client_per_second;
     let report = Report { connections, record_bytes, client_per_second, http_per_second, ratio };
     crate::show(&match options.output {
         Output::Json => serde_json::to_string(&report)? + "\n",
@@ -94,10 +95,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// The records per second of the client, and over HTTP.
 async fn measure(cluster: &LocalCluster, options: &Options) -> anyhow::Result<[f64; 2]> {
     let client = Client::builder().servers(cluster.servers()).without_environment().build().await?;
-    let (partitions, replicas) = (options.partitions, options.nodes.min(3).into());
+    let partitions = options.partitions;
+    let replicas = options.nodes.min(3).into();
     client.admin().create_topic(TOPIC, TopicOptions { partitions, replicas, ..TopicOptions::default() }).await?;
-    let (producer, value) = (client.producer(TOPIC).build().await?, Bytes::from(vec![b'x'; options.record_bytes]));
-    let (mut measured, mut published) = ([(0, Duration::ZERO); 2], 0);
+    let producer = client.producer(TOPIC).build().await?;
+    let value = Bytes::from(vec![b'x'; options.record_bytes]);
+    let mut measured = [(0, Duration::ZERO); 2];
+    let mut published = 0;
     for round in 0..=options.rounds {
         for (is_http, (count, took)) in [false, true].into_iter().zip(&mut measured) {
             let mut workers = Vec::new();
@@ -113,7 +117,8 @@ async fn measure(cluster: &LocalCluster, options: &Options) -> anyhow::Result<[f
             let sum = counts.into_iter().sum::<anyhow::Result<u64>>()?;
             published += sum;
             if round > 0 {
-                (*count, *took) = (*count + sum, *took + started.elapsed());
+                *count += sum;
+                *took += started.elapsed();
             }
         }
     }
@@ -134,7 +139,8 @@ impl Worker {
 
     /// Returns the number of acknowledged records.
     async fn run(mut self, end: Instant) -> anyhow::Result<u64> {
-        let (mut count, mut response) = (0, String::new());
+        let mut count = 0;
+        let mut response = String::new();
         while Instant::now() < end {
             match &mut self {
                 Self::Client(producer, value) => drop(producer.send(Record::new(value.clone())).await?.await?),

@@ -94,7 +94,8 @@ async fn run_phases(
     options: &Options,
     print: &mut (dyn FnMut(&str) + Send),
 ) -> anyhow::Result<Report> {
-    let (limit, admin) = (options.limit, Client::connect(cluster.servers()).await?);
+    let limit = options.limit;
+    let admin = Client::connect(cluster.servers()).await?;
     let shop = admin.admin().users().create("shop").await?.token;
     let bank = admin.admin().users().create("bank").await?.token;
     admin.admin().create_topic("orders", TopicOptions { partitions: NODES.into(), ..TopicOptions::default() }).await?;
@@ -130,7 +131,8 @@ async fn start_floods(
     clients: u32,
     ignore_policy: bool,
 ) -> anyhow::Result<JoinSet<anyhow::Result<Infallible>>> {
-    let (mut floods, id) = (JoinSet::new(), wire::topic_id(admin, "orders").await?);
+    let mut floods = JoinSet::new();
+    let id = wire::topic_id(admin, "orders").await?;
     let partitions = admin.admin().describe_topic("orders").await?.partitions;
     for state in partitions.iter().cycle().take(clients as usize) {
         if ignore_policy {
@@ -149,7 +151,8 @@ async fn start_floods(
 async fn measure(admin: &Client, other: &Producer, duration: Duration) -> anyhow::Result<(f64, f64)> {
     latencies(other, WARM_UP).await?;
     let stored = || topic::stored(admin, "orders");
-    let (before, start) = (stored().await?, Instant::now());
+    let before = stored().await?;
+    let start = Instant::now();
     let mut latencies = latencies(other, duration).await?;
     let limited = (stored().await? - before).saturating_sub(latencies.len() as u64);
     let rate = limited as f64 / start.elapsed().as_secs_f64();
@@ -160,10 +163,12 @@ async fn measure(admin: &Client, other: &Producer, duration: Duration) -> anyhow
 
 /// Publishes at a constant rate, and returns the time that each record took.
 async fn latencies(producer: &Producer, duration: Duration) -> anyhow::Result<Vec<Duration>> {
-    let (mut ticks, mut records) = (tokio::time::interval(OTHER_INTERVAL), JoinSet::new());
+    let mut ticks = tokio::time::interval(OTHER_INTERVAL);
+    let mut records = JoinSet::new();
     for _ in 0..duration.as_millis() / OTHER_INTERVAL.as_millis() {
         ticks.tick().await;
-        let (start, delivery) = (Instant::now(), producer.send(flood::VALUE).await?);
+        let start = Instant::now();
+        let delivery = producer.send(flood::VALUE).await?;
         records.spawn(async move { delivery.await.map(|_| start.elapsed()) });
     }
     Ok(records.join_all().await.into_iter().collect::<Result<_, _>>()?)

@@ -50,7 +50,8 @@ struct Report {
 impl Report {
     fn text(&self) -> String {
         let Self { records, bytes, seconds, lag_before, lag_after } = self;
-        let (rate, megabytes) = (*records as f64 / seconds, *bytes as f64 / seconds / 1e6);
+        let rate = *records as f64 / seconds;
+        let megabytes = *bytes as f64 / seconds / 1e6;
         format!(
             "read {records} records in {seconds:.1} s: {rate:.0} records/s, {megabytes:.1} MB/s; \
              lag {lag_before} records before, {lag_after} after\n"

@@ -164,7 +164,8 @@ impl DataDir {
             Err(error) => return Err(error),
         };
         let Some(identity) = self.identity()?.filter(|_| !has_log) else { return Ok(()) };
-        let (path, node) = (self.log(), identity.node);
+        let path = self.log();
+        let node = identity.node;
         let message = format!(
             "{} holds no log, but the data directory belongs to node {node}: check that its disk is mounted. If the \
              log is lost, {}",
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn a_new_directory_and_its_ancestors_survive_a_power_loss() {
-        let (files, path) = (SimVfs::new(), Path::new("/srv/busbar/data"));
+        let files = SimVfs::new();
+        let path = Path::new("/srv/busbar/data");
         files.record();
         let identity = DirIdentity::new("c".into(), "i".into(), NodeId::new(3));
         DataDir::open(Arc::new(files.clone()), path).unwrap().claim(&identity).unwrap();
@@ -312,7 +314,8 @@ mod tests {
 
     #[test]
     fn the_join_ticket_is_stable_until_the_node_has_an_id() {
-        let (files, path) = (SimVfs::new(), Path::new("/data"));
+        let files = SimVfs::new();
+        let path = Path::new("/data");
         files.record();
         let ticket = DataDir::open(Arc::new(files.clone()), path).unwrap().ticket().unwrap();
         let found = files.crashed_at(files.trace_len(), Loss::All);

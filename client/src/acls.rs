@@ -120,7 +120,8 @@ impl Acls {
         effect: Option<AclEffect>,
     ) -> Result<Vec<ops::AclRule>, ClientError> {
         let mut request = ops::RemoveAclRulesRequest::default();
-        (request.principal, request.permissions) = (principal.to_owned(), to_wire(permissions));
+        request.principal = principal.to_owned();
+        request.permissions = to_wire(permissions);
         request.set_effect(effect.unwrap_or_default());
         self.send_removal(&request).await
     }
@@ -156,8 +157,8 @@ impl Acls {
         permission: Permission,
     ) -> Result<ops::CheckAccessResponse, ClientError> {
         let mut request = ops::CheckAccessRequest::default();
-        (request.principal, request.permission) =
-            (principal.unwrap_or_default().to_owned(), Some(permission.into_wire()));
+        request.principal = principal.unwrap_or_default().to_owned();
+        request.permission = Some(permission.into_wire());
         self.call(self.read("check a permission"), &request).await
     }
 
@@ -168,7 +169,8 @@ impl Acls {
         permissions: Vec<ops::AclPermission>,
     ) -> Result<Vec<ops::AclRule>, ClientError> {
         let mut request = ops::AddAclRulesRequest::default();
-        (request.principal, request.permissions) = (principal.to_owned(), permissions);
+        request.principal = principal.to_owned();
+        request.permissions = permissions;
         request.set_effect(effect);
         Ok(self.call(change("add ACL rules"), &request).await?.rules)
     }

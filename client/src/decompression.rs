@@ -144,7 +144,8 @@ mod tests {
     async fn open(compression: Compression, bytes: usize) -> Result<Bytes, Refusal> {
         let mut builder = BatchBuilder::new(BatchOptions { compression, max_bytes: usize::MAX });
         builder.push(0, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
-        let (batch, mut opener) = (builder.build(ProducerState::NONE), BatchOpener::default());
+        let batch = builder.build(ProducerState::NONE);
+        let mut opener = BatchOpener::default();
         loop {
             if let Some(mut records) = opener.open(BatchHeader::parse(&batch).unwrap(), batch.clone(), Instant::now()) {
                 return Ok(records.next().unwrap().unwrap().value.unwrap());
@@ -158,7 +159,8 @@ mod tests {
     async fn a_batch_that_grows_large_counts_until_its_last_record_is_dropped() {
         let budget = DecompressionBudget::new(3 << 20);
         let large = || budget.scope(open(Compression::Zstd, 2 << 20));
-        let (first, _second) = (large().await.unwrap(), large().await.unwrap());
+        let first = large().await.unwrap();
+        let _second = large().await.unwrap();
         assert_eq!(large().await.unwrap_err().reason, Reason::Overloaded);
         for (compression, bytes) in [(Compression::Zstd, 1000), (Compression::None, 2 << 20)] {
             assert_eq!(budget.scope(open(compression, bytes)).await.unwrap().len(), bytes);

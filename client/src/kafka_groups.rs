@@ -38,7 +38,8 @@ pub(crate) fn describe(
         };
         let ask = |address: Address| async move { cluster.call_at(call, &address, send).await };
         let mut calls: FuturesUnordered<_> = cluster.members().into_iter().map(ask).collect();
-        let (mut groups, mut failure) = (None::<DescribeKafkaGroupsResponse>, None);
+        let mut groups = None::<DescribeKafkaGroupsResponse>;
+        let mut failure = None;
         while let Some(outcome) = calls.next().await {
             match outcome {
                 Ok(response) if group.is_some() => return Ok(response),

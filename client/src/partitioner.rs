@@ -106,7 +106,8 @@ fn choose(partitions: u32, random: u64, cost: impl Fn(PartitionId) -> Option<u64
     // Two halves of one random number: the second choice is any partition but the first.
     let first = (random as u32) % partitions;
     let step = if partitions > 1 { 1 + ((random >> 32) as u32) % (partitions - 1) } else { 0 };
-    let (first, second) = (PartitionId::new(first), PartitionId::new((first + step) % partitions));
+    let second = PartitionId::new((first + step) % partitions);
+    let first = PartitionId::new(first);
     match (cost(first), cost(second)) {
         (Some(of_first), Some(of_second)) if of_second < of_first => second,
         (Some(_), _) => first,

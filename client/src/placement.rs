@@ -62,7 +62,8 @@ impl Placement {
         raft_groups: u32,
     ) -> Result<v1::Topic, ClientError> {
         let mut request = ops::CreateTopicRequest::default();
-        (request.topic, request.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
+        request.topic = Some(options.to_request(name.into()));
+        request.raft_groups = raft_groups;
         let call = change("create a topic with a number of Raft groups");
         let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
         self.call(call, &request).await?.topic.ok_or_else(lacking)
@@ -135,7 +136,8 @@ impl Placement {
         partition: u32,
     ) -> Result<ops::CancelMoveResponse, ClientError> {
         let mut request = ops::CancelMoveRequest::default();
-        (request.topic, request.partition) = (topic.into(), partition);
+        request.topic = topic.into();
+        request.partition = partition;
         self.call(change("cancel the move"), &request).await
     }
 

@@ -106,7 +106,9 @@ impl Policies {
     /// [`ErrorCode::NotFound`]; the errors of [`Self::apply`].
     pub async fn rollback(&self, name: impl Into<String>, to: Option<u64>) -> Result<ops::PolicyChanges, ClientError> {
         let mut request = ops::RollbackPolicyRequest::default();
-        (request.name, request.to_version, request.options) = (name.into(), to, Some(self.options));
+        request.name = name.into();
+        request.to_version = to;
+        request.options = Some(self.options);
         self.change("roll the policy back", &request).await
     }
 
@@ -116,7 +118,8 @@ impl Policies {
     /// [`ErrorCode::NotFound`].
     pub async fn delete(&self, name: impl Into<String>) -> Result<ops::PolicyChanges, ClientError> {
         let mut request = ops::DeletePolicyRequest::default();
-        (request.name, request.options) = (name.into(), Some(self.options));
+        request.name = name.into();
+        request.options = Some(self.options);
         self.change("delete the policy", &request).await
     }
 

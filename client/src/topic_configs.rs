@@ -44,7 +44,8 @@ impl TopicConfigs {
     ) -> Result<v1::Topic, ClientError> {
         let mut request = ops::CreateConfiguredTopicRequest::default();
         let create = request.create.get_or_insert_default();
-        (create.topic, create.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
+        create.topic = Some(options.to_request(name.into()));
+        create.raft_groups = raft_groups;
         request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
         self.call(change("create a topic with configs"), &request).await?.topic.ok_or_else(lacking)
     }
@@ -110,7 +111,8 @@ impl TopicConfigs {
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<Vec<ops::TopicConfigEntry>, ClientError> {
         let mut request = ops::AlterTopicConfigsRequest::default();
-        (request.name, request.changes) = (topic.into(), changes.into_iter().map(to_wire).collect());
+        request.name = topic.into();
+        request.changes = changes.into_iter().map(to_wire).collect();
         Ok(self.call(change("change topic configs"), &request).await?.configs)
     }
 
@@ -127,6 +129,7 @@ fn lacking() -> ClientError {
 
 fn to_wire((name, value): (String, Option<String>)) -> ops::TopicConfigChange {
     let mut wire = ops::TopicConfigChange::default();
-    (wire.name, wire.value) = (name, value);
+    wire.name = name;
+    wire.value = value;
     wire
 }

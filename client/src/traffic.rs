@@ -47,8 +47,10 @@ pub(crate) async fn gather(cluster: &Cluster, request: &GetTrafficRequest) -> Re
     let ask = |address: Address| async move { (ask(cluster, &address, request).await, address) };
     let mut asked: BTreeSet<Address> = cluster.members().into_iter().collect();
     let mut calls: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
-    let (mut pending, mut reachable) = (asked.clone(), BTreeSet::new());
-    let (mut nodes, mut failure) = (Vec::<GetTrafficResponse>::new(), None::<ClientError>);
+    let mut pending = asked.clone();
+    let mut reachable = BTreeSet::new();
+    let mut nodes = Vec::<GetTrafficResponse>::new();
+    let mut failure = None::<ClientError>;
     let mut deadline = cluster.env.now() + cluster.request_timeout;
     loop {
         let is_awaited = nodes.is_empty() || !pending.is_disjoint(&reachable);
@@ -74,7 +76,8 @@ pub(crate) async fn gather(cluster: &Cluster, request: &GetTrafficRequest) -> Re
         }
     }
     if nodes.is_empty() {
-        let (addresses, source) = (asked.into_iter().collect(), TransportError::timed_out(cluster.request_timeout));
+        let addresses = asked.into_iter().collect();
+        let source = TransportError::timed_out(cluster.request_timeout);
         return Err(failure.unwrap_or(ClientError::Unreachable { addresses, source }));
     }
     nodes.sort_by_key(|response| response.node);

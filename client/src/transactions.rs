@@ -93,9 +93,12 @@ impl Transactions {
         Box::pin(async move {
             let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
             let mut request = ops::GetStableOffsetsRequest::default();
-            (request.topic_id, request.partition, request.offset) = (topic_id.clone(), partition, offset);
+            request.topic_id = topic_id.clone();
+            request.partition = partition;
+            request.offset = offset;
             let fallback = v1::OffsetsRequest { topic_id, partition, at_time_ms: None };
-            let (request, fallback) = (&request, &fallback);
+            let request = &request;
+            let fallback = &fallback;
             let send = |channel: Channel| async move {
                 match request.send(channel.clone()).await {
                     Err(status) if status.code() == Code::Unimplemented => {}
@@ -104,7 +107,8 @@ impl Transactions {
                 // A cluster with an older broker has no transactions.
                 let v1::OffsetsResponse { log_start, high_watermark, .. } = fallback.send(channel).await?.into_inner();
                 let mut response = ops::GetStableOffsetsResponse::default();
-                (response.log_start, response.high_watermark) = (log_start, high_watermark);
+                response.log_start = log_start;
+                response.high_watermark = high_watermark;
                 response.last_stable_offset = high_watermark;
                 Ok(Response::new(response))
             };
@@ -157,7 +161,8 @@ impl Transactions {
     async fn ask_leader(&self, leader: NodeId, topic_id: Bytes, partitions: Vec<u32>) -> Vec<(u32, u64)> {
         let Some(address) = self.cluster.address_of(leader) else { return Vec::new() };
         let mut request = ops::ListStableOffsetsRequest::default();
-        (request.topic_id, request.partitions) = (topic_id, partitions);
+        request.topic_id = topic_id;
+        request.partitions = partitions;
         let request = &request;
         let send = |channel: Channel| async move {
             match request.send(channel.only(leader)).await {

@@ -57,7 +57,8 @@ impl<U: Message + Default> Decoder for CompactingDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let (bytes, to_error) = (buffer.remaining(), |error: prost::DecodeError| Status::internal(error.to_string()));
+        let bytes = buffer.remaining();
+        let to_error = |error: prost::DecodeError| Status::internal(error.to_string());
         // tonic gathers a message in one chunk.
         elements::check(self.0, buffer.chunk())?;
         let item = U::decode(buffer).map_err(to_error)?;

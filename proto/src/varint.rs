@@ -191,7 +191,8 @@ mod tests {
 
         #[test]
         fn unsigned_round_trip(value: u64, shift in 0..64) {
-            let (value, mut bytes) = (value >> shift, Vec::new());
+            let value = value >> shift;
+            let mut bytes = Vec::new();
             put_unsigned(&mut bytes, value);
             prop_assert_eq!(bytes.len(), unsigned_bytes(value));
             prop_assert_eq!(get_unsigned(&bytes), Ok((value, bytes.len())));

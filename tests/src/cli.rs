@@ -159,7 +159,8 @@ impl Busbar {
     /// The command can't start.
     pub fn start(&self, arguments: &[&str]) -> anyhow::Result<Running> {
         let mut child = self.command(arguments).stdin(Stdio::piped()).spawn()?;
-        let (stdin, stderr) = (child.stdin.take(), child.stderr.take().context("no stderr")?);
+        let stdin = child.stdin.take();
+        let stderr = child.stderr.take().context("no stderr")?;
         Ok(Running { child, stdin, stderr: BufReader::new(stderr), stderr_so_far: String::new() })
     }
 

@@ -42,7 +42,8 @@ impl DevCluster {
     /// # Errors
     /// As [`run`].
     pub async fn up(&self, flags: &[&str]) -> anyhow::Result<CommandOutput> {
-        let (port, owner) = (self.port.to_string(), std::process::id().to_string());
+        let port = self.port.to_string();
+        let owner = std::process::id().to_string();
         self.dev(&[&["up", "--detach", "--base-port", &port, "--owner", &owner], flags].concat()).await
     }
 

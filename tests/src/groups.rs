@@ -112,14 +112,16 @@ impl Member {
             Event::Ended(error) => bail!("{}: {}", error.reason, error.message),
             other => bail!("unexpected response to a join: {other:?}"),
         };
-        let (heartbeat_sender, every) = (requests.clone(), Duration::from_millis(joined.heartbeat_interval_ms));
+        let heartbeat_sender = requests.clone();
+        let every = Duration::from_millis(joined.heartbeat_interval_ms);
         let heartbeats = tokio::spawn(async move {
             let heartbeat = || v1::MemberRequest { action: Some(Action::Heartbeat(Heartbeat {})) };
             while heartbeat_sender.send(heartbeat()).await.is_ok() {
                 tokio::time::sleep(every).await;
             }
         });
-        let (address, assignment) = (address.to_owned(), Assignment::default());
+        let address = address.to_owned();
+        let assignment = Assignment::default();
         Ok(Self { joined, assignment, join, address, requests, events, heartbeats })
     }
 

@@ -142,7 +142,8 @@ pub async fn never_finish(address: &str, path: &str, messages: usize, bytes: usi
                 let granted = poll_fn(|cx| body.poll_capacity(cx)).await.context("the stream ended")??;
                 let chunk = granted.min(left);
                 body.send_data(Bytes::from(vec![0; chunk]), false)?;
-                (left, sent) = (left - chunk, sent + chunk);
+                left -= chunk;
+                sent += chunk;
             }
             streams.push((response, body));
         }

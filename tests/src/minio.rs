@@ -46,7 +46,8 @@ impl Minio {
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_tls() -> anyhow::Result<Self> {
-        let (dir, issued) = (tempfile::tempdir()?, rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?);
+        let dir = tempfile::tempdir()?;
+        let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
         let certs = dir.path().join("certs");
         fs::create_dir(&certs)?;
         fs::write(certs.join("public.crt"), issued.cert.pem())?;

@@ -59,7 +59,8 @@ pub fn flip_bits(node: &ServerNode, seed: u64, count: usize) -> anyhow::Result<u
     })?;
     files.sort();
     let all: u64 = files.iter().map(|(_, len)| len).sum();
-    let (mut rng, mut flipped) = (StdRng::seed_from_u64(seed), 0);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut flipped = 0;
     for _ in 0..TRIES * count {
         if flipped == count || all == 0 {
             break;
@@ -142,7 +143,8 @@ fn records(bytes: &[u8]) -> impl Iterator<Item = (u64, u64)> {
     let start = first.trim_end_matches('0').len();
     let prefix = first.as_bytes()[..start].to_vec();
     // The standard library's search is optimised even in a debug build; a loop here would take many seconds.
-    let (first_byte, mut rest) = (prefix[0], bytes);
+    let first_byte = prefix[0];
+    let mut rest = bytes;
     let candidates = std::iter::from_fn(move || {
         rest.skip_until(first_byte).ok()?;
         (rest.len() >= NAME_BYTES).then(|| bytes.len() - rest.len() - 1)

@@ -182,7 +182,9 @@ impl Credentials {
         let host = ServerName::try_from(address.rsplit_once(':').context("no port")?.0.to_owned())?;
         let address = address.to_owned();
         let connector = tower::service_fn(move |_| {
-            let (tls, host, address) = (tls.clone(), host.clone(), address.clone());
+            let tls = tls.clone();
+            let host = host.clone();
+            let address = address.clone();
             async move { tls.connect(host, TcpStream::connect(address).await?).await.map(TokioIo::new) }
         });
         Ok(endpoint.connect_with_connector(connector).await?)

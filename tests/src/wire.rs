@@ -54,7 +54,8 @@ pub fn batch_of_events(source: &str, ids: &[u64]) -> Bytes {
 
 /// A valid batch from an idempotent producer.
 pub fn batch_from(producer: i64, sequence: i32, values: &[&str]) -> Bytes {
-    let (id, epoch) = (ProducerId::new(producer), ProducerEpoch::new(0));
+    let id = ProducerId::new(producer);
+    let epoch = ProducerEpoch::new(0);
     batch_of(ProducerState { id, epoch, sequence: Sequence::new(sequence) }, values)
 }
 

@@ -76,7 +76,8 @@ impl Load {
     /// There is no such topic.
     pub async fn start(client: &Client, topic: &str, options: LoadOptions) -> anyhow::Result<Self> {
         let (stop, stopped) = watch::channel(());
-        let (mut acknowledged, mut publishers) = (Vec::new(), Vec::new());
+        let mut acknowledged = Vec::new();
+        let mut publishers = Vec::new();
         for number in 0..options.producers {
             let compression = if number % 2 == 1 { options.compression } else { Compression::None };
             let producer = client.producer(topic).compression(compression).build().await?;

@@ -118,7 +118,8 @@ impl<A: Future<Output = SendResult> + Unpin> Future for Pending<A> {
     type Output = (u64, Nanos, SendResult);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let (sequence, scheduled) = (self.sequence, self.scheduled);
+        let sequence = self.sequence;
+        let scheduled = self.scheduled;
         Pin::new(&mut self.ack).poll(context).map(|result| (sequence, scheduled, result))
     }
 }

@@ -284,7 +284,8 @@ impl Report {
         row("ack", latencies(self.ack_ms));
         row("end to end", latencies(self.end_to_end_ms));
         if self.verified {
-            let (at_end, after) = (grouped(self.backlog_at_end), grouped(self.backlog));
+            let at_end = grouped(self.backlog_at_end);
+            let after = grouped(self.backlog);
             row("backlog", format!("{at_end} at the end, {after} after {:.1} s of drain", self.drain_seconds));
             row(
                 "checks",

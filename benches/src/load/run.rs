@@ -142,7 +142,8 @@ impl<P: Producer> Run<P> {
         for index in 0..setup.producers {
             producers.push(Arc::new(target.producer().await.with_context(|| format!("open producer {index}"))?));
         }
-        let (id, size) = (RunId::random(), options.size as usize);
+        let id = RunId::random();
+        let size = options.size as usize;
         let filler = Filler::new(id.0, size);
         let keys = options.keyed.then(|| Arc::new(Keys::new()));
 
@@ -165,7 +166,8 @@ impl<P: Producer> Run<P> {
             producers,
         };
         for (index, consumer) in (0..).zip(consumers) {
-            let (ledger, stop) = (Arc::clone(&run.ledger), run.stop_consumers.clone());
+            let ledger = Arc::clone(&run.ledger);
+            let stop = run.stop_consumers.clone();
             let job = ConsumerJob { index, consumer, timeline, clock, run: id, size, ledger, stop };
             run.workers.spawn(async move { consume(job).await.map(WorkerResult::Consumer) });
         }
@@ -216,7 +218,8 @@ impl<P: Producer> Run<P> {
 
     /// What happened since the last line.
     fn tick(&mut self) -> Tick {
-        let (now, tally) = (Instant::now(), self.ledger.tally());
+        let now = Instant::now();
+        let tally = self.ledger.tally();
         let (then, before) = std::mem::replace(&mut self.printed, (now, tally));
         let mut latencies = Latencies::new();
         self.meters.iter().for_each(|meter| meter.take_interval(&mut latencies));
@@ -284,8 +287,11 @@ impl<P: Producer> Run<P> {
 
     fn report(&self, totals: Totals) -> Report {
         let Totals { cpu, backlog_at_end, drained, end_to_end } = totals;
-        let (mut ack, mut failures) = (Latencies::new(), Failures::default());
-        let (mut acknowledged, mut unsent, mut cancelled) = (0, 0, 0);
+        let mut ack = Latencies::new();
+        let mut failures = Failures::default();
+        let mut acknowledged = 0;
+        let mut unsent = 0;
+        let mut cancelled = 0;
         for meter in &self.meters {
             let readings = meter.readings();
             ack.merge(&readings.measured);

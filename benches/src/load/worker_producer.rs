@@ -98,7 +98,8 @@ fn round_robin(sequence: u64, producer: u32, partitions: NonZeroU32) -> u32 {
 
 impl<P> ProducerJob<P> {
     fn sinks(&self) -> Sinks {
-        let (ledger, meter) = (Arc::clone(&self.ledger), Arc::clone(&self.meter));
+        let ledger = Arc::clone(&self.ledger);
+        let meter = Arc::clone(&self.meter);
         Sinks { producer: self.index, clock: self.clock, ledger, meter }
     }
 

@@ -107,7 +107,8 @@ fn disk_of(dir: &Path) -> Option<Disk> {
     use std::os::linux::fs::MetadataExt as _;
     // A data directory that does not exist yet will be on its parent's disk.
     let device = dir.ancestors().find_map(|dir| fs::metadata(dir).ok())?.st_dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     let entry = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     // Flushes are counted for the whole disk only.
     let disk = if entry.join("partition").exists() { entry.parent()?.to_path_buf() } else { entry };

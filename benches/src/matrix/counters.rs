@@ -150,10 +150,8 @@ mod tests {
 
     #[test]
     fn differences_never_run_backwards() {
-        let (less, more) = (
-            DiskCounters { writes: 1, written_bytes: 512, flushes: Some(1) },
-            DiskCounters { writes: 4, written_bytes: 1_024, flushes: Some(3) },
-        );
+        let less = DiskCounters { writes: 1, written_bytes: 512, flushes: Some(1) };
+        let more = DiskCounters { writes: 4, written_bytes: 1_024, flushes: Some(3) };
         assert_eq!(more.since(less), DiskCounters { writes: 3, written_bytes: 512, flushes: Some(2) });
         assert_eq!(less.since(more), DiskCounters { writes: 0, written_bytes: 0, flushes: Some(0) });
         assert_eq!(more.and(DiskCounters { flushes: None, ..less }).flushes, None);

@@ -79,7 +79,8 @@ impl Process {
     }
 
     fn switches_since(&self, earlier: &Self) -> Option<u64> {
-        let (now, then) = (self.context_switches.as_ref()?, earlier.context_switches.as_ref()?);
+        let now = self.context_switches.as_ref()?;
+        let then = earlier.context_switches.as_ref()?;
         // A new thread started at 0.
         let of = |(thread, count): (&OsString, &u64)| count.saturating_sub(then.get(thread).copied().unwrap_or(0));
         Some(now.iter().map(of).sum())
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn this_process_can_be_watched() {
-        let (brokers, clock) = (this_process(), Clock::start());
+        let brokers = this_process();
+        let clock = Clock::start();
         let before = Reading::take(&brokers, &clock).expect("it runs");
         (0u64..20_000_000).for_each(|n| {
             std::hint::black_box(n);

@@ -70,7 +70,8 @@ pub(super) fn partitions(count: u32) -> String {
 /// Every combination once: durabilities in the order given, then sizes and partitions from small to large, so that
 /// cells that are compared with each other are near in time.
 pub(super) fn cells(durabilities: &[Durability], sizes: &[Size], partitions: &[u32]) -> Vec<Cell> {
-    let (mut sizes, mut partitions) = (sizes.to_vec(), partitions.to_vec());
+    let mut sizes = sizes.to_vec();
+    let mut partitions = partitions.to_vec();
     sizes.sort_unstable();
     sizes.dedup();
     partitions.sort_unstable();

@@ -148,7 +148,9 @@ impl Matrix<'_> {
     /// One run of one cell.
     async fn cell(&mut self, cell: Cell, round: u32, print: &mut (dyn FnMut(&str) + Send)) -> Round {
         let Cell { durability, size, partitions } = cell;
-        let (id, size, durability) = (self.id.0, size.bytes(), name(durability));
+        let id = self.id.0;
+        let size = size.bytes();
+        let durability = name(durability);
         let topic = format!("matrix-{id:016x}-{durability}-{size}-{partitions}-{round}");
         let load = self.options.load(cell, &self.servers, topic);
         let mut watch = Watch::new(self.brokers.as_ref());
@@ -171,7 +173,8 @@ impl Matrix<'_> {
     /// Writes the results so far.
     fn store(&self, rows: &[Row]) -> anyhow::Result<()> {
         let Self { options, brokers, peaks_per_cell, baseline, .. } = self;
-        let (brokers, peaks_per_cell) = (brokers.as_ref(), *peaks_per_cell);
+        let brokers = brokers.as_ref();
+        let peaks_per_cell = *peaks_per_cell;
         let results = Results { options, brokers, peaks_per_cell, baseline: *baseline, rows };
         let plots = plot::all(rows)?;
         let files: Vec<String> = plots.iter().map(|plot| plot.file.clone()).collect();

@@ -72,7 +72,8 @@ fn draw(title: &str, of: &str, lines: &[Line]) -> anyhow::Result<String> {
 }
 
 fn drawn_into(svg: &mut String, title: &str, of: &str, lines: &[Line]) -> Result<(), Box<dyn std::error::Error>> {
-    let (across, along) = (range(lines, |point| point.0), range(lines, |point| point.1));
+    let across = range(lines, |point| point.0);
+    let along = range(lines, |point| point.1);
     // Leave space for the legend.
     let across = across.start..across.end + (across.end - across.start) * 0.16;
     let area = SVGBackend::with_string(svg, (WIDTH, HEIGHT)).into_drawing_area();
@@ -114,7 +115,8 @@ fn drawn_into(svg: &mut String, title: &str, of: &str, lines: &[Line]) -> Result
 /// The range of the values, with a margin on both sides.
 fn range(lines: &[Line], of: fn(&(f64, f64)) -> f64) -> std::ops::Range<f64> {
     let values = || lines.iter().flat_map(|(_, points)| points).map(of);
-    let (least, greatest) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
+    let least = values().fold(f64::INFINITY, f64::min);
+    let greatest = values().fold(f64::NEG_INFINITY, f64::max);
     let margin = ((greatest - least) * 0.06).max(0.15);
     least - margin..greatest + margin
 }

@@ -114,7 +114,8 @@ impl Results<'_> {
         let _ = writeln!(out, "|---|---:|---:|{}---|", "---:|".repeat(Figure::ALL.len()));
         for row in self.rows {
             let figures = Figure::ALL.map(|figure| row.figures.text(figure)).join(" | ");
-            let (cell, verdict) = (row.cell, escaped(&row.verdict));
+            let cell = row.cell;
+            let verdict = escaped(&row.verdict);
             let partitions = grouped(cell.partitions.into());
             let _ =
                 writeln!(out, "| {} | {} | {partitions} | {figures} | {verdict} |", name(cell.durability), cell.size);

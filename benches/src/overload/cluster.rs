@@ -26,7 +26,8 @@ struct Node {
 impl LocalCluster {
     /// Starts `nodes` nodes and waits until they have formed a cluster.
     pub(crate) async fn start(nodes: u16, base_port: u16) -> anyhow::Result<Self> {
-        let (nodes, port) = (format!("--nodes={nodes}"), format!("--base-port={base_port}"));
+        let nodes = format!("--nodes={nodes}");
+        let port = format!("--base-port={base_port}");
         let owner = format!("--owner={}", std::process::id());
         let ready = dev(&["up", "--detach", "--ephemeral", "--output=json", &nodes, &port, &owner]).await?;
         serde_json::from_slice(&ready).context("parse the output of `busbar dev up`")

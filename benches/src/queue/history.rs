@@ -53,8 +53,10 @@ pub(super) async fn run(clients: &[Client], options: &Options) -> anyhow::Result
 async fn pull(worker: usize, client: &Client, options: &Options) -> anyhow::Result<()> {
     let queue = client.queue(options.group.as_str());
     loop {
-        let (asked, mut one) = (now(), PullOptions::default());
-        (one.max_records, one.wait) = (1, Duration::from_secs(1));
+        let asked = now();
+        let mut one = PullOptions::default();
+        one.max_records = 1;
+        one.wait = Duration::from_secs(1);
         let records = match queue.pull(&[options.topic.as_str()], one).await {
             Ok(records) => records,
             Err(error) => {
@@ -105,7 +107,8 @@ async fn process(
     record: &ConsumedRecord,
     attempt: u32,
 ) -> anyhow::Result<Delivery> {
-    let (received, value) = (now(), String::from_utf8_lossy(record.value()).into_owned());
+    let received = now();
+    let value = String::from_utf8_lossy(record.value()).into_owned();
     let (millis, order) = value.split_once(' ').context("a record without instructions")?;
     sleep(Duration::from_millis(millis.parse()?)).await;
     let action = match order {
@@ -113,7 +116,8 @@ async fn process(
         "retry" if attempt == 1 => Action::Nack,
         _ => Action::Ack,
     };
-    let (offset, finished) = (record.offset(), now());
+    let offset = record.offset();
+    let finished = now();
     let delivery =
         Delivery { protocol, worker, offset, asked, received, finished, action, confirmed: None, refused: false };
     delivery.print()?;

@@ -88,7 +88,8 @@ async fn measure(clients: &[Client], options: &Options) -> anyhow::Result<Report
     let done = AtomicU64::new(0);
     let watch = async {
         sleep(options.warmup).await;
-        let (began, before) = (Instant::now(), done.load(Relaxed));
+        let began = Instant::now();
+        let before = done.load(Relaxed);
         sleep(options.duration).await;
         (done.load(Relaxed) - before) as f64 / began.elapsed().as_secs_f64()
     };

@@ -63,7 +63,8 @@ impl Directory {
         work: impl FnOnce(&Files) -> Result<T, BucketError> + Send + 'static,
     ) -> Request<'_, T> {
         async move {
-            let (permit, files) = (self.threads.clone().acquire_owned().await, self.files.clone());
+            let permit = self.threads.clone().acquire_owned().await;
+            let files = self.files.clone();
             let (sender, result) = oneshot::channel();
             let thread = std::thread::Builder::new().name("bucket".to_owned()).spawn(move || {
                 let _ = sender.send(work(&files));
@@ -98,7 +99,8 @@ impl Bucket for Directory {
     }
 
     fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
-        let (dir, after) = (dir.to_owned(), after.map(str::to_owned));
+        let dir = dir.to_owned();
+        let after = after.map(str::to_owned);
         self.run(move |files| {
             files.list(&dir, |dir| listing::with_lengths(dir, files.listings.page(dir, after.as_deref())?))
         })
@@ -183,7 +185,8 @@ impl Files {
         let mut writer = BufWriter::with_capacity(32 << 10, staged.as_file());
         chunks.iter().try_for_each(|chunk| writer.write_all(chunk))?;
         writer.into_inner()?.sync_all()?;
-        let (mut staged, parents) = (staged.into_temp_path(), self.parents(path).collect::<Vec<_>>());
+        let mut staged = staged.into_temp_path();
+        let parents = self.parents(path).collect::<Vec<_>>();
         // Never `create_dir_all`: it would make a root that has gone.
         let rename =
             || parents.iter().rev().try_for_each(|dir| create_dir(dir)).and_then(|()| fs::rename(&staged, path));

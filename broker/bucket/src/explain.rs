@@ -122,7 +122,8 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn explain_login(&self, failure: &Failure) -> String {
-        let (detail, variables) = (failure.detail(), variables(self.provider));
+        let detail = failure.detail();
+        let variables = variables(self.provider);
         format!("found no credentials ({detail}): set {variables}, or give the machine or pod a role")
     }
 

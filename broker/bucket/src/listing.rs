@@ -62,7 +62,8 @@ impl Listings {
 fn scan(dir: &Path, after: Option<&str>, count: usize) -> io::Result<VecDeque<String>> {
     let after = after.unwrap_or_default();
     // Descending. Directories end with a `/`, so they sort as their files do.
-    let (mut pending, mut found) = (vec![String::new()], VecDeque::new());
+    let mut pending = vec![String::new()];
+    let mut found = VecDeque::new();
     while let Some(path) = pending.pop().filter(|_| found.len() < count) {
         if !path.is_empty() && !path.ends_with('/') {
             found.push_back(path);
@@ -126,7 +127,8 @@ mod tests {
 
     #[test]
     fn pages_ascend_and_the_last_one_is_fresh() {
-        let (root, listings) = (tempfile::tempdir().unwrap(), Listings::default());
+        let root = tempfile::tempdir().unwrap();
+        let listings = Listings::default();
         fs::create_dir(root.path().join("a")).unwrap();
         let mut expected: Vec<_> = (0..3500).map(|n| format!("a/{n}")).chain(["a-b".into(), "a0".into()]).collect();
         expected.iter().for_each(|name| fs::write(root.path().join(name), "").unwrap());

@@ -56,7 +56,8 @@ impl Service {
 
     async fn finish_download(&self, response: GetResult) -> Result<Bytes, BucketError> {
         let length = (response.range.end - response.range.start) as usize;
-        let (mut body, mut bytes) = (response.into_stream(), Vec::with_capacity(length));
+        let mut body = response.into_stream();
+        let mut bytes = Vec::with_capacity(length);
         let wrong_length = || BucketError::Unavailable("the response does not have the length that it states".into());
         while let Some(chunk) = body.try_next().await.map_err(|error| self.unavailable(&error))? {
             if chunk.len() > length - bytes.len() {
@@ -77,7 +78,8 @@ fn relative(path: &Path, dir: &Path) -> Option<String> {
 impl Bucket for Service {
     fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
         async move {
-            let (path, payload) = (self.path(path)?, chunks.into_iter().collect());
+            let path = self.path(path)?;
+            let payload = chunks.into_iter().collect();
             let stored = self.store().await?.put_opts(&path, payload, PutOptions::default()).await;
             stored.map(drop).map_err(|error| self.unavailable(&error))
         }
@@ -106,7 +108,8 @@ impl Bucket for Service {
 
     fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
         async move {
-            let (store, dir) = (self.store().await?, self.path(dir)?);
+            let store = self.store().await?;
+            let dir = self.path(dir)?;
             let objects = match after {
                 None => store.list(Some(&dir)),
                 Some(after) => {

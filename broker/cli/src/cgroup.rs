@@ -13,7 +13,8 @@ pub(crate) fn memory_limit() -> Option<u64> {
 }
 
 fn limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let (cgroups, mounts) = (read(Path::new("/proc/self/cgroup"))?, read(Path::new("/proc/self/mountinfo"))?);
+    let cgroups = read(Path::new("/proc/self/cgroup"))?;
+    let mounts = read(Path::new("/proc/self/mountinfo"))?;
     let mut limits: Vec<u64> = Vec::new();
     for mount in mounts.lines().filter_map(Mount::parse) {
         let Some(own) = mount.own_directory(&cgroups) else { continue };

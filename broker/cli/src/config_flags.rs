@@ -82,7 +82,8 @@ pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
 
 /// Logs the memory that the node plans with, where that figure is from, and the budgets.
 pub(crate) fn log_memory(config: &Config, source: MemorySource) {
-    let (memory, budgets) = (memory_text(config), format!("{}, {}", config.describe_memory_keys(), config.budgets()));
+    let memory = memory_text(config);
+    let budgets = format!("{}, {}", config.describe_memory_keys(), config.budgets());
     match source {
         MemorySource::SmallCgroup(_) => tracing::warn!(memory, source = source.to_string(), budgets, "memory budgets"),
         _ => tracing::info!(memory, source = source.to_string(), budgets, "memory budgets"),

@@ -96,7 +96,8 @@ impl Exec {
 }
 
 async fn wait_for_exit(mut child: Child, input: &Bytes) -> anyhow::Result<Exited> {
-    let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
     let writing = async {
         if let Some(mut stdin) = stdin {
             // A command may exit without reading all its input.
@@ -182,7 +183,8 @@ mod tests {
     fn variables_are_encoded_and_bounded() {
         let long = Bytes::from(vec![b'x'; VARIABLE_BYTES_MAX + 1]);
         let fits = Bytes::from(vec![b'x'; VARIABLE_BYTES_MAX - 1]);
-        let (text, zero) = (Bytes::from_static(b"x\xff"), Bytes::from_static(b"x\0"));
+        let text = Bytes::from_static(b"x\xff");
+        let zero = Bytes::from_static(b"x\0");
         let values = [("A", &text), ("B", &zero), ("C", &long), ("D", &fits)];
         let variables = within_bounds(values.into_iter().map(|(name, value)| (name.to_owned(), value)));
         let names: Vec<_> = variables.iter().map(|(name, value)| (name.to_str(), value.len())).collect();

@@ -140,7 +140,8 @@ impl Credentials for Caller {
 
 impl Dialer for Caller {
     fn dial(&self, address: &str) -> Dialing {
-        let (caller, address) = (self.0.clone(), address.to_owned());
+        let caller = self.0.clone();
+        let address = address.to_owned();
         Box::pin(async move { Ok(Box::new(caller.dial(&address).await?) as Box<dyn Connection>) })
     }
 }

@@ -72,7 +72,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 async fn require_ready(args: &Args, servers: &str, credentials: &Credentials) -> anyhow::Result<ExitCode> {
     let servers = servers.split(',').map(str::trim).filter(|server| !server.is_empty());
     let mut responses: FuturesUnordered<_> = servers.map(|server| ask(args, server, credentials)).collect();
-    let (mut unready, mut failure) = (None, anyhow::anyhow!("--server names no node"));
+    let mut unready = None;
+    let mut failure = anyhow::anyhow!("--server names no node");
     while let Some(response) = responses.next().await {
         match response {
             Ok(readiness) if readiness.ready => {

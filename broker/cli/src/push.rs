@@ -130,7 +130,8 @@ fn content_mode(text: &str) -> Result<ContentMode, String> {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let (time, range) = (units::duration(text)?, Duration::from_millis(10)..=Duration::from_secs(24 * 3600));
+    let time = units::duration(text)?;
+    let range = Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
     if range.contains(&time) { Ok(time) } else { Err("write 10ms to 24h".to_owned()) }
 }
 

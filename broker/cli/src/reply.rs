@@ -177,7 +177,9 @@ mod tests {
     #[test]
     fn a_denial_is_fatal() {
         for code in [ErrorCode::PermissionDenied, ErrorCode::ExpiredCredentials] {
-            let (topic, position, refusal) = ("t".to_owned(), "0".to_owned(), code.refusal("refused"));
+            let topic = "t".to_owned();
+            let position = "0".to_owned();
+            let refusal = code.refusal("refused");
             let error = busbar_client::ConsumeError::Refused { topic, partition: 0, position, refusal };
             assert!(is_fatal(&ResponderError::Consume(error)), "{code:?}");
         }

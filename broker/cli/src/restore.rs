@@ -142,8 +142,11 @@ async fn start(admin: &Admin, args: &Args) -> Result<ops::StartRestoreResponse, 
 }
 
 async fn wait(admin: &Admin, topics: &[&ops::RestoredTopic]) -> anyhow::Result<()> {
-    let (bar, ids) = (Progress::items("restoring", 1), topics.iter().map(|it| &it.topic_id).collect::<BTreeSet<_>>());
-    let (mut shown, mut total, mut heard_at) = (BTreeSet::new(), 0, tokio::time::Instant::now());
+    let bar = Progress::items("restoring", 1);
+    let ids = topics.iter().map(|it| &it.topic_id).collect::<BTreeSet<_>>();
+    let mut shown = BTreeSet::new();
+    let mut total = 0;
+    let mut heard_at = tokio::time::Instant::now();
     loop {
         let staleness = Staleness::default();
         match staleness.track(admin.restores().list()).await {
@@ -154,7 +157,8 @@ async fn wait(admin: &Admin, topics: &[&ops::RestoredTopic]) -> anyhow::Result<(
                     break;
                 }
                 let left = running.iter().map(|it| u64::from(it.raft_groups_left + it.shards_left)).sum();
-                (total, heard_at) = (u64::max(total, left), tokio::time::Instant::now());
+                total = u64::max(total, left);
+                heard_at = tokio::time::Instant::now();
                 bar.set(total - left, total);
                 for ops::RunningRestore { topic, failure, .. } in running {
                     if !failure.is_empty() && shown.insert((topic.clone(), failure.clone())) {
@@ -229,15 +233,18 @@ impl Report {
         let mut table = Table::new(["topic", "partition", "start", "end", "newest record", "manifest"]);
         for (topic, it) in self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it))) {
             let [partition, start, end] = [it.partition.into(), it.start_offset, it.end_offset].map(|n| n.to_string());
-            let (newest, manifest) = (age_text(it.newest_record_age_ms), age_text(it.manifest_age_ms));
+            let newest = age_text(it.newest_record_age_ms);
+            let manifest = age_text(it.manifest_age_ms);
             table.row([topic.name.clone(), partition, start, end, newest, manifest]);
         }
         if self.topics.iter().any(|topic| !topic.partitions.is_empty()) {
             lines.extend(table.to_string().lines().map(str::to_owned));
         }
-        let (groups, clamped) = (self.groups.len() as u64, self.groups.iter().filter(|it| it.clamped_partitions > 0));
+        let groups = self.groups.len() as u64;
+        let clamped = self.groups.iter().filter(|it| it.clamped_partitions > 0);
         let policies = if self.policies == 1 { "1 policy".to_owned() } else { format!("{} policies", self.policies) };
-        let (users, rules) = (count(self.users, "user"), count(self.acl_rules, "ACL rule"));
+        let users = count(self.users, "user");
+        let rules = count(self.acl_rules, "ACL rule");
         let configs = count(self.configs, "quota or group config");
         lines
             .push(format!("added: the offsets of {}, {policies}, {users}, {rules}, {configs}", count(groups, "group")));

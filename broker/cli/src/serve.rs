@@ -179,7 +179,8 @@ async fn announce(node: &Node, http: Option<&HttpServer>) -> std::io::Result<()>
 fn check_data_not_left_behind(default: &Path, configured: &Path) -> anyhow::Result<()> {
     let holds_node = |dir: &Path| dir.join("node.json").exists();
     if holds_node(default) && !holds_node(configured) {
-        let (default, configured) = (default.display(), configured.display());
+        let default = default.display();
+        let configured = configured.display();
         bail!(
             "node.data_dir is {configured}, which holds no node, but the default directory {default} does: set \
              node.data_dir to {default} to keep using it. To start another node instead, set \

@@ -36,7 +36,8 @@ pub(crate) struct Target {
 impl ServerArgs {
     pub(crate) fn target(&self) -> Result<Target, UsageError> {
         let Target { servers, credentials: saved } = self.cluster()?;
-        let (flags, variables) = (self.credentials.clone(), Credentials::from_environment());
+        let flags = self.credentials.clone();
+        let variables = Credentials::from_environment();
         let credentials =
             if self.context.is_some() { flags.or(saved).or(variables) } else { flags.or(variables).or(saved) };
         Ok(Target { servers, credentials })

@@ -44,13 +44,15 @@ fn percent(text: &str) -> Result<Percent, String> {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let (source, target) = (args.source.as_str(), args.target.as_str());
+    let source = args.source.as_str();
+    let target = args.target.as_str();
     let failed = || format!("can't copy {source} to {target}");
     let client = args.server.connect().await?;
     let builder = client.shadow(source, target).percent(args.percent);
     let builder = builder.start_at_end(args.from == "latest").stop_at_end(args.until.is_some());
     let follower = builder.build().await.with_context(failed)?;
-    let (mut stop, mut give_up) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
+    let mut stop = ShutdownSignals::listen()?;
+    let mut give_up = ShutdownSignals::listen()?;
     output::diagnose(format_args!("copying {} % of {source} to {target}", args.percent));
     let abandoned = async {
         give_up.next().await;

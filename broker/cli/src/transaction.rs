@@ -94,7 +94,8 @@ fn table(transactions: &[TransactionSummary]) -> String {
     let time = |ms: u64| duration_text(Duration::from_millis(ms));
     let mut table = Table::new(["id", "state", "age", "timeout", "producer", "epoch"]);
     for it in transactions {
-        let (age, epoch) = (it.age_ms.map_or_else(|| "-".to_owned(), time), it.producer_epoch.to_string());
+        let age = it.age_ms.map_or_else(|| "-".to_owned(), time);
+        let epoch = it.producer_epoch.to_string();
         table.row([it.id.clone(), it.state.to_owned(), age, time(it.timeout_ms), it.producer_id.clone(), epoch]);
     }
     table.to_string()

@@ -47,7 +47,8 @@ impl NodeClock {
         tasks: &Tasks,
     ) -> Arc<dyn Clock> {
         let (saved, steps) = decode(&store.get(KEY).ok().flatten().unwrap_or_default());
-        let (started, mut filter) = (system.now(), TimeFilter::new(system.unix_ms(), saved, step_delay_ms));
+        let started = system.now();
+        let mut filter = TimeFilter::new(system.unix_ms(), saved, step_delay_ms);
         filter.restore_steps(&steps);
         let clock = Arc::new(Self { system, started, offset: filter.offset().into(), filter: Mutex::new(filter) });
         tasks.spawn("check clock", clock.clone().check());
@@ -68,7 +69,8 @@ impl NodeClock {
     async fn check(self: Arc<Self>) {
         let mut logged = Status::Trusted;
         loop {
-            let (uptime, system_ms) = (self.uptime_ms(), self.system.unix_ms());
+            let uptime = self.uptime_ms();
+            let system_ms = self.system.unix_ms();
             if self.uptime_ms() - uptime <= READ_MS_MAX {
                 self.update(|filter| filter.observe(uptime, system_ms));
             }
@@ -82,13 +84,15 @@ impl NodeClock {
     }
 
     fn value_to_save(&self) -> Vec<u8> {
-        let (filter, uptime) = (self.filter.lock(), self.uptime_ms());
+        let filter = self.filter.lock();
+        let uptime = self.uptime_ms();
         encode(filter.time_to_save(uptime), &filter.steps_to_save(uptime))
     }
 
     async fn save(self: Arc<Self>, store: Arc<dyn StateStore>, tasks: Tasks) {
         loop {
-            let (store, value) = (store.clone(), self.value_to_save());
+            let store = store.clone();
+            let value = self.value_to_save();
             // An older time only makes the next start more careful.
             if let Ok(Err(error)) = tasks.spawn_blocking(move || store.put(KEY, &value)).await {
                 tracing::debug!(%error, "can't save the time");
@@ -134,7 +138,8 @@ impl Clock for NodeClock {
 
     fn unix_ms(&self) -> i64 {
         // Compared on each call, so that not one record is stamped with a step that no check has seen yet.
-        let (system_ms, node_ms) = (self.system.unix_ms(), self.uptime_ms().saturating_add(self.offset.load(Relaxed)));
+        let system_ms = self.system.unix_ms();
+        let node_ms = self.uptime_ms().saturating_add(self.offset.load(Relaxed));
         if system_ms.abs_diff(node_ms) <= TOLERANCE_MS { system_ms } else { node_ms }
     }
 

@@ -112,9 +112,11 @@ impl TimeFilter {
         if agree(system, self.local) || agree(system, self.offset) {
             self.local = system;
         } else if is_correction {
-            (self.local, self.unconfirmed_since) = (system, Some(uptime));
+            self.local = system;
+            self.unconfirmed_since = Some(uptime);
         } else if uptime - began >= self.delay_ms {
-            (self.local, self.unconfirmed_since) = (system, None);
+            self.local = system;
+            self.unconfirmed_since = None;
         } else {
             self.pending = Some(Step { offset: system, at: began });
         }

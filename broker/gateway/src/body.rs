@@ -86,7 +86,8 @@ impl BodyBudget {
     }
 
     async fn collect(&self, mut body: Body, limit: usize) -> Result<(Bytes, Reservation), Problem> {
-        let (mut bytes, mut reservation) = (Vec::new(), self.reservation());
+        let mut bytes = Vec::new();
+        let mut reservation = self.reservation();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Problem::invalid(format_args!("the body can't be read: {error}")))?;
             let Some(data) = frame.data_ref() else { continue };

@@ -27,7 +27,8 @@ pub(crate) fn protect(response: &mut HeaderMap) {
 }
 
 pub(crate) fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[String]) -> Result<(), Refusal> {
-    let (site, origin) = (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN));
+    let site = headers.get(SEC_FETCH_SITE);
+    let origin = headers.get(header::ORIGIN);
     // To a plain HTTP address, a page's GET to its own origin has neither header.
     // The page can replace `User-Agent` and `Accept-Language`, but it can't remove the latter.
     // Node.js sends that too, and `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A page can set neither.

@@ -56,7 +56,8 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
     }
 
     fn cell(&self, key: &K) -> Result<Arc<OnceCell<Arc<V>>>, Refusal> {
-        let (mut slots, now) = (self.slots.lock(), Instant::now());
+        let mut slots = self.slots.lock();
+        let now = Instant::now();
         if let Some(slot) = slots.get_mut(key) {
             slot.used_at = now;
             return Ok(slot.cell.clone());
@@ -136,7 +137,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_timeouts_of_waiting_requests_do_not_add_up() {
-        let (cache, started) = (Cache::<u8, u8>::new("values", 8), Instant::now());
+        let cache = Cache::<u8, u8>::new("values", 8);
+        let started = Instant::now();
         let fail = || async {
             tokio::time::sleep(Duration::from_secs(15)).await;
             Err(Problem::new(Reason::NoLeader, ""))

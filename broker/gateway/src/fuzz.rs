@@ -21,10 +21,12 @@ use crate::{
 pub fn request(bytes: &[u8]) -> usize {
     let end = bytes.windows(2).position(|pair| pair == b"\n\n");
     let (head, body) = end.map_or((bytes, &[][..]), |end| (&bytes[..end], &bytes[end + 2..]));
-    let (mut headers, mut unchecked) = (HeaderMap::new(), Record::new(body.to_vec()));
+    let mut headers = HeaderMap::new();
+    let mut unchecked = Record::new(body.to_vec());
     for line in head.split(|&byte| byte == b'\n') {
         let mut parts = line.splitn(2, |&byte| byte == b':');
-        let (name, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let name = parts.next().unwrap_or_default();
+        let value = parts.next().unwrap_or_default();
         if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
             headers.append(name, value);
         }

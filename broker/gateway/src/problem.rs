@@ -106,7 +106,8 @@ impl Problem {
     /// Overrides what the reason implies.
     #[must_use]
     pub(crate) fn with_outcome(mut self, is_retryable: bool, has_no_side_effects: bool) -> Self {
-        (self.0.is_retryable, self.0.has_no_side_effects) = (is_retryable, has_no_side_effects);
+        self.0.is_retryable = is_retryable;
+        self.0.has_no_side_effects = has_no_side_effects;
         self
     }
 
@@ -266,7 +267,8 @@ impl From<DeliveryError> for Problem {
 
 impl From<DeadLetterError> for Problem {
     fn from(error: DeadLetterError) -> Self {
-        let (detail, is_retryable) = (error.to_string(), error.is_retryable());
+        let detail = error.to_string();
+        let is_retryable = error.is_retryable();
         let cause: Self = match error {
             DeadLetterError::Client(error) => return error.into(),
             DeadLetterError::Consume(error) => return error.into(),

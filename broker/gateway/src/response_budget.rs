@@ -137,7 +137,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_count_until_their_last_part_is_dropped_and_waiters_take_turns() {
-        let (budget, patience) = (ResponseBudget::new(10), Duration::from_secs(1));
+        let budget = ResponseBudget::new(10);
+        let patience = Duration::from_secs(1);
         let unwritten = budget.reserve(50, patience).await.unwrap().attach("abc".into()).slice(2..);
         assert_eq!(budget.reserve(1, patience).await.err().map(|it| it.reason), Some(Reason::Overloaded));
         let (first, second, ()) =

@@ -150,7 +150,8 @@ impl Reader {
         let count = self.varint()?;
         self.count_elements(count, 0)?;
         for _ in 0..count {
-            let (tag, length) = (self.varint()?, self.varint()?);
+            let tag = self.varint()?;
+            let length = self.varint()?;
             let field = self.slice(length)?;
             let after = std::mem::replace(&mut self.rest, field);
             read(tag, self)?;

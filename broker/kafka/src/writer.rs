@@ -85,7 +85,8 @@ impl Writer {
 
     pub(crate) fn finish(self) -> Chunks {
         let own = self.own.freeze();
-        let (mut chunks, mut start) = (Chunks::new(), 0);
+        let mut chunks = Chunks::new();
+        let mut start = 0;
         for (end, chunk) in self.shared {
             chunks.extend([own.slice(start..end), chunk]);
             start = end;

@@ -125,7 +125,8 @@ impl Guard {
     /// Serves clients once the local catalog lists this node, so that they get neither empty metadata nor its old
     /// address.
     async fn open(&self, peer_wait: Duration) {
-        let (catalog, peers_had_time) = (&self.local.catalog, tokio::time::sleep(peer_wait));
+        let catalog = &self.local.catalog;
+        let peers_had_time = tokio::time::sleep(peer_wait);
         catalog.wait_until(REGISTRATION_WAIT, |catalog| is_registered(&self.local, catalog)).await;
         if catalog.read(|catalog| self.is_empty(catalog)) {
             peers_had_time.await;
@@ -157,7 +158,8 @@ impl Guard {
 
     /// `None` if the conflict is over, or while the catalog is replayed: every cluster looks empty then.
     async fn standing(&self, conflict: &Conflict) -> Option<Standing> {
-        let (group, cluster_id) = (self.local.catalog.group(), self.local.identity.cluster_id());
+        let group = self.local.catalog.group();
+        let cluster_id = self.local.identity.cluster_id();
         if let Some(cluster_id) = &cluster_id
             && (*cluster_id == conflict.cluster_id || !group.wait_recovered(REPLAY_WAIT).await.ok()?)
         {
@@ -182,7 +184,8 @@ impl Guard {
     }
 
     fn explain(&self, conflict: &Conflict, standing: Standing) -> String {
-        let (node, name) = (self.local.id(), &self.local.config.cluster.name);
+        let node = self.local.id();
+        let name = &self.local.config.cluster.name;
         let at = conflict.peer_address.as_ref().map(|address| format!(" at {address:.261}")).unwrap_or_default();
         let records = match standing.is_empty {
             true => "",
@@ -214,7 +217,8 @@ mod tests {
         let from = [conflict(Some("b:1"), true), conflict(Some("b:1"), false), conflict(None, false)];
         let no_id = Standing { is_new: true, is_empty: true, ..Standing::default() };
         let healthy = Standing { has_cluster_id: true, ..Standing::default() };
-        let (new, empty) = (Standing { is_new: true, ..healthy }, Standing { is_empty: true, ..healthy });
+        let new = Standing { is_new: true, ..healthy };
+        let empty = Standing { is_empty: true, ..healthy };
         // Whether it stops for a cluster with a quorum, for a node without one, and for a node of release 0.1.0.
         for (what, standing, want) in [
             ("about to bootstrap alone", Standing { is_alone: true, ..no_id }, [true, true, true]),

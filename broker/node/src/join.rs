@@ -94,7 +94,8 @@ async fn join(
     rpc: &RpcClient,
     ticket: u64,
 ) -> Result<Membership, StartError> {
-    let (addresses, mut message) = (config.cluster.contacts().collect::<Vec<_>>(), String::new());
+    let addresses = config.cluster.contacts().collect::<Vec<_>>();
+    let mut message = String::new();
     for _ in 0..5 {
         match join_at(&addresses, config, advertised, rpc, ticket).await {
             Ok(membership) => return Ok(membership),

@@ -72,7 +72,8 @@ impl Node {
 
     async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
         let Env { clock, disk, net, buckets, blocking } = env;
-        let ((routes, relay), tasks) = (wiring::peer_network(&net, &tls), Tasks::with_blocking(blocking));
+        let (routes, relay) = wiring::peer_network(&net, &tls);
+        let tasks = Tasks::with_blocking(blocking);
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
         dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
@@ -93,7 +94,8 @@ impl Node {
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &contacts, &rpc));
         let links = wiring::start_links(&config, &identity, &addresses, &routes, &tasks);
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
-        let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
+        let registry = Arc::new(Registry::default());
+        let hooks = Arc::new(PeerHandler::new(engine.clone()));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
         let peers =
             PeerServer::new(identity.clone(), registry.clone(), watch.clone(), tasks.clone(), hooks.clone(), relay);
@@ -105,7 +107,8 @@ impl Node {
         wiring::restore_catalog(&stored, others, &rpc).await?;
         initialize_stored(&stored, membership.initial_voters.as_ref())?;
         let options = wiring::catalog_options(&config, membership.node, &stored, &links, &registry, &tasks);
-        let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
+        let group = Group::start(options, Catalog::new()).await?;
+        let initial_voters = membership.initial_voters;
         let local = LocalNode::new(Components {
             queues: QueueTable::new(config.groups.queue_memory_bytes.get()),
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),

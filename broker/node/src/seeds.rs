@@ -59,7 +59,8 @@ impl Search<'_> {
         listener: Box<dyn Listener>,
         (tls, clock, tasks): (&Arc<Tls>, &Arc<dyn Clock>, &Tasks),
     ) -> (Membership, Box<dyn Listener>) {
-        let (own, log) = (self.description(), LogRateLimiter::default());
+        let own = self.description();
+        let log = LogRateLimiter::default();
         let server = EmptyNodeServer::start(listener, own.clone(), tls.clone(), clock.clone(), tasks);
         let mut empty_before = None;
         let membership = loop {
@@ -132,7 +133,8 @@ pub(super) fn member_description(config: &Config, origin: &Origin) -> DescribeSe
 
 /// Judges the `responses` to the node that `own` describes, which is at `address`.
 fn judge(own: &DescribeSeedResponse, address: &str, responses: &[Response]) -> Verdict {
-    let (mut members, mut obstacle) = (Vec::new(), None);
+    let mut members = Vec::new();
+    let mut obstacle = None;
     let mut empty = vec![Founder { ticket: own.ticket, peer_address: address.to_owned() }];
     for (at, response) in responses {
         match response {

@@ -63,7 +63,8 @@ pub(super) struct ClientListeners {
 }
 
 pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Result<Listeners, StartError> {
-    let (listen, mut clients) = (&config.listen, ClientListeners::default());
+    let listen = &config.listen;
+    let mut clients = ClientListeners::default();
     // Adds a port if its address is set, and returns the advertised one.
     let bind = |ports: &mut Vec<ClientPort>,
                 what: &str,
@@ -88,7 +89,8 @@ pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Resul
         let grpc = bind(grpc_ports, "clients", name, it.address.as_ref(), &it.advertise)?;
         let kafka = bind(kafka_ports, "Kafka clients", name, it.kafka_address.as_ref(), &it.advertise_kafka)?;
         tracing::info!(name, address = grpc, kafka_address = kafka, "advertising a named listener");
-        let (address, kafka_address) = (grpc.unwrap_or_default(), kafka.unwrap_or_default());
+        let address = grpc.unwrap_or_default();
+        let kafka_address = kafka.unwrap_or_default();
         named.push(NamedListener { name: it.name.clone(), address, kafka_address });
     }
     Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer, kafka, named }, since: clock.now() })
@@ -185,7 +187,8 @@ pub(super) fn repair_source(
     seed_addresses: &[String],
     rpc: &Arc<RpcClient>,
 ) -> Arc<PeerRepairSource> {
-    let (identity, addresses) = (identity.clone(), addresses.clone());
+    let identity = identity.clone();
+    let addresses = addresses.clone();
     Arc::new(PeerRepairSource { identity, addresses, seed_addresses: seed_addresses.to_vec(), rpc: rpc.clone() })
 }
 
@@ -288,7 +291,9 @@ pub(super) fn watch_peers(
     });
     tasks.spawn("node heartbeats", links.clone().send_heartbeats(raft.heartbeat_ms.duration(), clock.clone()));
     tasks.spawn("failover", failover.run());
-    let (peers, outbound, time) = (liveness.clone(), links.clone(), clock.clone());
+    let peers = liveness.clone();
+    let outbound = links.clone();
+    let time = clock.clone();
     // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.
     let is_down = move |peer| peers.is_suspect(peer, time.now()) && !outbound.is_up(peer);
     tasks.spawn("timers", switch_timers(registry.clone(), is_down));

@@ -260,7 +260,8 @@ impl Endpoint {
 
 impl Reply {
     fn of(response: &Response<Incoming>) -> Self {
-        let (status, outcome) = (response.status(), Outcome::of_status(response.status().as_u16()));
+        let status = response.status();
+        let outcome = Outcome::of_status(response.status().as_u16());
         let reason = match status.canonical_reason() {
             _ if outcome == Outcome::Accepted => String::new(),
             Some(_) => format!("HTTP {status}"),

@@ -186,8 +186,11 @@ mod tests {
 
     /// Ten seconds against workers that take 20 ms. Returns their use in percent, and the longest latency.
     fn run(limiter: &mut Limiter, now: &mut Instant, workers: usize, sheds: bool) -> (usize, Duration) {
-        let (mut free_at, mut running) = (vec![*now; workers], Vec::<(Instant, Permit, Outcome)>::new());
-        let (end, mut accepted, mut longest) = (*now + MS * 10_000, 0, Duration::ZERO);
+        let mut free_at = vec![*now; workers];
+        let mut running = Vec::<(Instant, Permit, Outcome)>::new();
+        let end = *now + MS * 10_000;
+        let mut accepted = 0;
+        let mut longest = Duration::ZERO;
         while *now < end || !running.is_empty() {
             *now += MS;
             for (_, permit, outcome) in running.extract_if(.., |(at, ..)| *at <= *now) {
@@ -196,7 +199,8 @@ mod tests {
                 longest = longest.max(*now - permit.sent_at);
             }
             while *now < end && limiter.wait(running.len(), *now) == Some(Duration::ZERO) {
-                let (permit, worker) = (limiter.start(MS * 1000, *now), free_at.iter_mut().min().unwrap());
+                let permit = limiter.start(MS * 1000, *now);
+                let worker = free_at.iter_mut().min().unwrap();
                 if sheds && *worker > *now {
                     running.push((*now + MS, permit, Outcome::Overloaded));
                 } else {
@@ -211,7 +215,8 @@ mod tests {
     #[test]
     fn goodput_follows_the_capacity_and_no_request_times_out() {
         for (workers, sheds) in [2, 8, 50].into_iter().flat_map(|workers| [(workers, true), (workers, false)]) {
-            let (mut limiter, mut now) = (Limiter::new(256), Instant::now());
+            let mut limiter = Limiter::new(256);
+            let mut now = Instant::now();
             for workers in [workers, workers / 2, workers] {
                 let (percent, longest) = run(&mut limiter, &mut now, workers, sheds);
                 assert!(percent >= 90 && longest < MS * 1000, "{workers} workers, {sheds}: {percent} %, {longest:?}");
@@ -264,7 +269,9 @@ mod tests {
 
     #[test]
     fn pauses_start_short_and_end_in_an_outage() {
-        let (mut limiter, mut now, mut pauses) = (Limiter::new(1), Instant::now(), Vec::new());
+        let mut limiter = Limiter::new(1);
+        let mut now = Instant::now();
+        let mut pauses = Vec::new();
         while !limiter.is_exhausted() {
             let permit = limiter.start(MS, now);
             limiter.finish(permit, Outcome::Overloaded, now);

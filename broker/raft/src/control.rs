@@ -87,7 +87,8 @@ impl RaftControl {
 
     /// Installs a checkpoint from the leader of `vote`. Returns this replica's vote afterwards.
     pub(crate) async fn install_checkpoint(&self, vote: RaftVote, checkpoint: Checkpoint) -> Result<RaftVote, String> {
-        let (raft, at) = (self.core.raft(), checkpoint.at);
+        let raft = self.core.raft();
+        let at = checkpoint.at;
         if self.catch_up.phase() == Phase::Surveying {
             return Err("this replica does not know yet what it has lost in a restore".to_owned());
         }

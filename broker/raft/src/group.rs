@@ -170,8 +170,10 @@ fn start_core(
         let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
         let read_retry = ReadRetry::disabled();
         let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
-        let (checkpoints, exited) = (machine.checkpoints(), machine.exited());
-        let (executor, flush_gate) = (Executor::default(), log_store.flush_gate.clone());
+        let checkpoints = machine.checkpoints();
+        let exited = machine.exited();
+        let executor = Executor::default();
+        let flush_gate = log_store.flush_gate.clone();
         let mut network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
         network.flush_gate = flush_gate.clone();
         network.ends = log_store.ends.clone();
@@ -188,7 +190,8 @@ fn start_core(
                 log.allow_retire_to(applied);
             }
         }
-        let (core, conflicts) = (CoreHandle::new(raft.clone(), executor, exited), registry.conflicts().clone());
+        let core = CoreHandle::new(raft.clone(), executor, exited);
+        let conflicts = registry.conflicts().clone();
         let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts, is_horizon };
         let control = Arc::new(RaftControl::new(parts));
         registry.insert(id, control.clone());

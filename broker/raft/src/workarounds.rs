@@ -58,7 +58,8 @@ pub(super) async fn wait_for_metrics(raft: &RaftHandle) -> Result<(), String> {
 /// openraft's voters refuse all candidates while the lease lasts, and only a leader transfer ends a lease early. So
 /// this fakes a transfer to a node other than this one, which has no other local effect.
 pub(super) async fn revoke_lease(core: &CoreHandle, vote: RaftVote) {
-    let (id, leader) = (core.id(), *vote.leader_id().node_id());
+    let id = core.id();
+    let leader = *vote.leader_id().node_id();
     let target = if leader == id { id.wrapping_add(1) } else { leader };
     let _ = core.raft().handle_transfer_leader(TransferLeaderRequest::new(vote, target, None)).await;
 }

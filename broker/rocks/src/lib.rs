@@ -203,7 +203,8 @@ impl StateStore for RocksState {
     }
 
     fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
-        let (mut keys, mut ranges) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut ranges = Vec::new();
         for range in deletes {
             match self.few_keys(range)? {
                 Some(few) => keys.extend(few),

@@ -189,8 +189,10 @@ mod tests {
     #[test]
     fn blocking_waits_grow_and_take_a_third_of_the_time() {
         let started = SystemClock.now();
-        let (mut next_wait, mut waits) = (WaitBackoff::new(started), Vec::new());
-        let (mut now, end) = (started, started + Duration::from_secs(60));
+        let mut next_wait = WaitBackoff::new(started);
+        let mut waits = Vec::new();
+        let mut now = started;
+        let end = started + Duration::from_secs(60);
         while now < end {
             match next_wait.at(now) {
                 Some(this) => {
@@ -210,7 +212,8 @@ mod tests {
     #[tokio::test]
     async fn a_slow_partition_blocks_a_shared_stream_only_briefly() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let (budget, applied) = (ByteBudget::new(100, clock.clone()), watch::Sender::new(AppliedState::default()));
+        let budget = ByteBudget::new(100, clock.clone());
+        let applied = watch::Sender::new(AppliedState::default());
         let held = budget.take(100, true, || applied.subscribe()).await.expect("the budget is free");
         // The partition makes steady progress, but frees no budget.
         let progress = async {

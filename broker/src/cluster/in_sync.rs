@@ -53,7 +53,9 @@ impl Followers {
 
 /// The replicas that are in sync, in the order of their ids, in a group that this node leads and that has these `lags`.
 pub(crate) fn replicas(local: &LocalNode, group: &GroupHandle, lags: &[Lag]) -> Vec<u64> {
-    let (term, progress, now) = (group.leadership().term, group.progress(), local.clock.now());
+    let term = group.leadership().term;
+    let progress = group.progress();
+    let now = local.clock.now();
     // A new leader does not know the commit index until it has committed an entry.
     let committed = progress.committed.filter(|at| at.term == term).or(progress.last).map(|at| at.index);
     let mut in_sync = vec![local.id().get()];
@@ -132,7 +134,8 @@ mod tests {
             (95, 20_001, 20_001, Some(0), true, "responds again"),
             (96, 20_001, 20_001, None, false, "was restored from a copy"),
         ] {
-            let (matched, since_response) = (Some(LogIndex::new(matched)), silent_seconds.map(Duration::from_secs));
+            let matched = Some(LogIndex::new(matched));
+            let since_response = silent_seconds.map(Duration::from_secs);
             let lag = Lag { node: NodeId::new(2), matched, entries: 0, since_response };
             let is_in_sync = follower.check(&lag, Some(LogIndex::new(committed)), start + Duration::from_secs(second));
             assert_eq!(is_in_sync, wanted, "a follower that {what}");

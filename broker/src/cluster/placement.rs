@@ -75,7 +75,8 @@ pub(crate) async fn plan_rebalance(
 /// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first
 /// topics of a new cluster are like later ones.
 pub(crate) async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
-    let ((voters, learners), now) = (local.catalog.group().members(), local.clock.now());
+    let (voters, learners) = local.catalog.group().members();
+    let now = local.clock.now();
     let holds_level = |node: &NodeId| {
         local.leaders.is_silent(*node, now) || local.leaders.supported_level(*node, now).is_some_and(|max| max < level)
     };
@@ -100,7 +101,8 @@ pub(crate) async fn wait_for_racks(local: &LocalNode) {
 }
 
 fn are_racks_pending(local: &LocalNode) -> bool {
-    let (nodes, now) = (unreported_racks(local), local.clock.now());
+    let nodes = unreported_racks(local);
+    let now = local.clock.now();
     let is_silent = |node: &NodeId| local.leaders.is_silent(*node, now);
     if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
         return !nodes.iter().all(is_silent);

@@ -26,7 +26,8 @@ impl Refresh {
 
     /// Waits at most `limit` for a refresh that starts after this call. Returns whether it succeeded. Cancel safe.
     pub(crate) async fn wait(&self, limit: Duration) -> bool {
-        let (started, mut finished) = (self.started.load(SeqCst), self.finished.subscribe());
+        let started = self.started.load(SeqCst);
+        let mut finished = self.finished.subscribe();
         self.request();
         let next = tokio::time::timeout(limit, finished.wait_for(|(number, _)| *number > started)).await;
         next.is_ok_and(|next| next.is_ok_and(|next| next.1))
@@ -63,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_a_refresh_that_started_after_them() {
-        let (refresh, zero) = (Refresh::default(), Instant::now());
+        let refresh = Refresh::default();
+        let zero = Instant::now();
         let work = || async {
             sleep(SECOND).await;
             true

@@ -62,8 +62,9 @@ impl Cluster {
 impl Raft {
     /// The timers of each Raft group.
     pub fn group_timing(&self) -> RaftTiming {
-        let (heartbeat_ms, election_min_ms, election_max_ms) =
-            (self.heartbeat_ms.get(), self.election_min_ms.get(), self.election_max_ms.get());
+        let heartbeat_ms = self.heartbeat_ms.get();
+        let election_min_ms = self.election_min_ms.get();
+        let election_max_ms = self.election_max_ms.get();
         RaftTiming { heartbeat_ms, election_min_ms, election_max_ms }.of_groups()
     }
 }

@@ -90,7 +90,8 @@ fn both_names_of_a_key_in_one_source_are_an_error() {
 #[test]
 fn a_later_source_overrides_under_either_name() {
     let interval = |config: Result<Config, _>| config.unwrap().scrub.every_ms.get();
-    let (file, env) = ("[scrub]\nevery_ms = 1", [("BUSBAR_SCRUB__INTERVAL_MS", "2")]);
+    let file = "[scrub]\nevery_ms = 1";
+    let env = [("BUSBAR_SCRUB__INTERVAL_MS", "2")];
     assert_eq!(interval(load(file, &env, &[])), 2);
     assert_eq!(interval(load(file, &env, &[("scrub.every_ms", "3")])), 3);
     assert_eq!(interval(load("", &[], &[("scrub.interval_ms", "4"), ("scrub.interval_ms", "5")])), 5);
@@ -335,7 +336,8 @@ fn the_manual_lists_every_key() {
     let show = |value: Option<toml::Value>| value.map_or_else(|| "-".to_owned(), |value| format!("`{value}`"));
     let row = |key: &Key| {
         let aliases: String = key.aliases.iter().map(|alias| format!(" Alias: `{alias}`.")).collect();
-        let (default, minimum) = (show((key.default)()), show((key.minimum)()));
+        let default = show((key.default)());
+        let minimum = show((key.minimum)());
         format!("| `{}` | {default} | {minimum} | {}{aliases} |\n", key.path, key.description_line())
     };
     let rows: String = Config::KEYS.iter().map(row).collect();

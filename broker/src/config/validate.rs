@@ -92,7 +92,8 @@ impl Config {
     }
 
     fn validate_seeds(&self, errors: &mut Vec<ConfigError>) {
-        let (cluster, mut seen) = (&self.cluster, HashSet::new());
+        let cluster = &self.cluster;
+        let mut seen = HashSet::new();
         if cluster.replace_dead_node && cluster.contacts().next().is_none() {
             let rule = "needs cluster.seeds or cluster.join: only a node that joins can replace another";
             errors.push(ConfigError::new("cluster.replace_dead_node", rule));
@@ -181,7 +182,8 @@ impl Config {
     }
 
     fn validate_kafka(&self, errors: &mut Vec<ConfigError>) {
-        let (shortest, longest) = (self.kafka.session_timeout_min_ms, self.kafka.session_timeout_max_ms);
+        let shortest = self.kafka.session_timeout_min_ms;
+        let longest = self.kafka.session_timeout_max_ms;
         if shortest > longest {
             let rule = format!("{shortest} is more than kafka.session_timeout_max_ms ({longest})");
             errors.push(ConfigError::new("kafka.session_timeout_min_ms", rule));
@@ -207,7 +209,8 @@ impl Config {
     }
 
     fn validate_groups(&self, errors: &mut Vec<ConfigError>) {
-        let (shards, timeout) = (self.groups.shards, self.groups.session_timeout_ms);
+        let shards = self.groups.shards;
+        let timeout = self.groups.session_timeout_ms;
         if shards > limits::GROUP_SHARDS_MAX {
             let rule = format!("{shards} is too many: the maximum is {}", limits::GROUP_SHARDS_MAX);
             errors.push(ConfigError::new("groups.shards", rule));
@@ -219,7 +222,8 @@ impl Config {
     }
 
     fn validate_sizes(&self, errors: &mut Vec<ConfigError>) {
-        let (node, partition) = (self.limits.node_in_flight_bytes, self.limits.partition_in_flight_bytes);
+        let node = self.limits.node_in_flight_bytes;
+        let partition = self.limits.partition_in_flight_bytes;
         if partition > node {
             let rule = format!("{partition} is more than limits.node_in_flight_bytes ({node})");
             errors.push(ConfigError::new("limits.partition_in_flight_bytes", rule));

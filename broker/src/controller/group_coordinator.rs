@@ -156,7 +156,8 @@ impl GroupCoordinator {
 
     /// Starts the deadlines of new members and rebalances.
     fn watch_members(&self, shard: &Shard) {
-        let (now, kafka) = (self.node.clock.now(), &self.node.config.kafka);
+        let now = self.node.clock.now();
+        let kafka = &self.node.config.kafka;
         shard.watch_members(now);
         let configs = self.entity_configs();
         let timeouts = |group: &GroupName| Timeouts {
@@ -317,11 +318,13 @@ fn note_lost_canary(shard: &Shard, name: &GroupName, id: MemberId, now: Instant)
 fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Command> {
     let mut rules: BTreeMap<_, _> =
         canary::rules(policies).map(|(rule, section)| (section.group.as_str(), rule)).collect();
-    let (revision, machine) = (policies.revision(), shard.read());
+    let revision = policies.revision();
+    let machine = shard.read();
     if revision < machine.policies_revision() || (rules.is_empty() && machine.policies_revision() == 0) {
         return Vec::new();
     }
-    let (mut states, mut changes) = (shard.canaries().lock(), Vec::new());
+    let mut states = shard.canaries().lock();
+    let mut changes = Vec::new();
     states.retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
     let ruled = rules.keys().filter_map(|name| GroupName::from_free_text(name).ok());
     let running = machine.active_groups().filter(|(_, group)| group.canary().is_some()).map(|(name, _)| name.clone());

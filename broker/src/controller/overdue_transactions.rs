@@ -62,7 +62,8 @@ fn open_transactions(node: &LocalNode) -> Vec<Open> {
     for set in node.replicas.sets().iter().filter(|set| set.group().leadership().is_self) {
         let machine = set.group().machine().read();
         for (slot, state) in machine.partitions() {
-            let (partition, outcome) = (slot.unwrap_or(set.partitions()[0]), Outcome::Abort);
+            let partition = slot.unwrap_or(set.partitions()[0]);
+            let outcome = Outcome::Abort;
             for it in state.open_transactions() {
                 let abort = Marker { transaction: it.transaction, producer: it.producer, epoch: it.epoch, outcome };
                 found.push(Open { set: set.clone(), partition, abort });

@@ -104,7 +104,8 @@ impl CanaryState {
 pub(crate) fn rules(policies: &PolicySet) -> impl Iterator<Item = (CanaryRule, &policy::Canary)> {
     policies.policies().iter().filter_map(|active| {
         let section = active.policy.canary.as_ref()?;
-        let (policy, policy_version) = (active.id.name.to_string(), active.id.version);
+        let policy = active.id.name.to_string();
+        let policy_version = active.id.version;
         Some((
             CanaryRule { policy, policy_version, version: section.version.clone(), percent: section.percent },
             section,
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_pause_lasts_until_the_stable_members_have_had_their_time() {
-        let (start, mut state) = (SystemClock.now(), CanaryState::default());
+        let start = SystemClock.now();
+        let mut state = CanaryState::default();
         state.request_pause(start);
         let steps = [
             (4, true, false),
@@ -178,8 +180,8 @@ mod tests {
             let mut section = json!({"group": "g", "version": "v2", "percent": 10});
             section["rollback_above_failure_percent"] = json!(percent);
             section["rollback_after_stall"] = json!(after);
-            let (section, lease) =
-                (serde_json::from_value::<policy::Canary>(section).unwrap(), Duration::from_secs(lease));
+            let section = serde_json::from_value::<policy::Canary>(section).unwrap();
+            let lease = Duration::from_secs(lease);
             let report = |seconds| Report { stalled: Duration::from_secs(seconds), lease, ..Report::default() };
             assert_eq!((0..100).find(|&seconds| report(seconds).is_stalled(&section)), want);
         }

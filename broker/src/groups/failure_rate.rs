@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_rate_counts_with_a_minimum_sample_and_forgets_old_deliveries() {
-        let (limit, mut rate) = (Percent::try_from(5.0).unwrap(), FailureRate::default());
+        let limit = Percent::try_from(5.0).unwrap();
+        let mut rate = FailureRate::default();
         let mut record = |policy_version, deliveries, failures| {
             let rule = CanaryRule { policy: "p".into(), policy_version, version: "v2".into(), percent: limit };
             rate.record(&rule, Outcomes { deliveries, failures }).exceed(limit)

@@ -93,9 +93,11 @@ mod tests {
 
     #[test]
     fn silence_expires_a_session_and_a_heartbeat_extends_it() {
-        let (start, second) = (SystemClock.now(), Duration::from_secs(1));
+        let start = SystemClock.now();
+        let second = Duration::from_secs(1);
         let group: GroupName = "g".parse().unwrap();
-        let (one, two) = (MemberId::new(1), MemberId::new(2));
+        let one = MemberId::new(1);
+        let two = MemberId::new(2);
         let mut sessions = Sessions::default();
         let both = [(group.clone(), one, 1, second * 10), (group.clone(), two, 1, second * 5)];
         sessions.set_members(start, both.clone());

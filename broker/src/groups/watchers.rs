@@ -126,8 +126,9 @@ mod tests {
 
     #[test]
     fn a_member_is_woken_only_by_a_change_of_its_own() {
-        let (mut shard, mut watchers, name) =
-            (GroupShard::new(), Watchers::default(), "g".parse::<GroupName>().unwrap());
+        let mut shard = GroupShard::new();
+        let mut watchers = Watchers::default();
+        let name = "g".parse::<GroupName>().unwrap();
         join(&mut shard, &name, "a");
         let watch = watchers.subscribe_member(name.clone(), MemberId::new(1), 1);
         // The second member takes a partition, the third gets none, and then the first opens another stream.
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_change_wakes_only_the_watchers_of_its_group() {
-        let (mut shard, mut watchers) = (GroupShard::new(), Watchers::default());
+        let mut shard = GroupShard::new();
+        let mut watchers = Watchers::default();
         let names: [GroupName; 2] = ["a", "b"].map(|name| name.parse().unwrap());
         let mut receivers = names.each_ref().map(|name| watchers.subscribe(name));
         for (changed, woken) in [(&names[..], [true, true]), (&names[1..], [false, true]), (&names[..0], [false; 2])] {

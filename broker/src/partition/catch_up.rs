@@ -62,7 +62,8 @@ pub(crate) struct CatchUpThrottle {
 
 impl CatchUpThrottle {
     pub(crate) fn new(tolerance: Duration, first: Sample) -> Self {
-        let (tolerance_us, free_at) = (tolerance.as_micros() as f64, first.at);
+        let tolerance_us = tolerance.as_micros() as f64;
+        let free_at = first.at;
         Self { tolerance_us, last: first, read_bytes: 0, usual_us: [0.0; 2], was_slow: false, limit: None, free_at }
     }
 

@@ -61,7 +61,8 @@ impl Replica {
         Ok(machine.producer(producer).map(|known| {
             let last = known.last();
             let behind = last.record_count.saturating_sub(1);
-            let (sequence, offset) = (last.base_sequence.advance(behind), last.base_offset.advance(behind.into()));
+            let sequence = last.base_sequence.advance(behind);
+            let offset = last.base_offset.advance(behind.into());
             LastStored { epoch: known.epoch(), sequence, offset }
         }))
     }

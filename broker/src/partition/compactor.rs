@@ -204,7 +204,8 @@ impl Compactor {
     }
 
     fn frees_tombstones(&self, options: &CompactionOptions, now_ms: i64) -> bool {
-        let (state, set) = (self.current_state(), self.group.machine().read());
+        let state = self.current_state();
+        let set = self.group.machine().read();
         state.scanned.iter().any(|(slot, Scanned { findings, .. })| {
             let horizon = set.partition(*slot).tombstone_horizon();
             let frees = findings.is_pending() || findings.is_covered_by(horizon);
@@ -228,9 +229,11 @@ impl Compactor {
         if let Some(time_ms) = options.protected_after_ms {
             range.end_at_time(time_ms).await;
         }
-        let (horizons, copied) = (self.horizons(), self.group.log().copied());
+        let horizons = self.horizons();
+        let copied = self.group.log().copied();
         let mut stats = CompactionStats::default();
-        let (mut scanned, mut transactions) = (BTreeMap::new(), Transactions::new(logs));
+        let mut scanned = BTreeMap::new();
+        let mut transactions = Transactions::new(logs);
         self.activity.lock().runs += 1;
         let mut damaged = false;
         let mut from = range.indexes.start;
@@ -268,7 +271,9 @@ impl Compactor {
         let mut state = self.current_state();
         let reports = scanned.iter().filter_map(|(slot, it)| Some((*slot, it.findings.report(it.end)?)));
         state.report = reports.filter(|_| !damaged).collect();
-        (state.scanned_below, state.rules, state.scanned) = (range.indexes.end, options.rules(), scanned);
+        state.scanned_below = range.indexes.end;
+        state.rules = options.rules();
+        state.scanned = scanned;
         state.held_back = transactions.held_back;
         Ok(stats)
     }

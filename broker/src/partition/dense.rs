@@ -55,10 +55,12 @@ pub(super) async fn convert(
     from: Offset,
     support: BatchSupport,
 ) -> Result<(Vec<Run>, Option<Offset>), Refusal> {
-    let (mut dense_runs, mut bytes_left) = (Vec::new(), DENSE_BYTES_MAX);
+    let mut dense_runs = Vec::new();
+    let mut bytes_left = DENSE_BYTES_MAX;
     for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
         let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
-        let (first_offset, next_offset) = (header.base_offset, header.next_offset());
+        let first_offset = header.base_offset;
+        let next_offset = header.next_offset();
         if support.reads(&header, &batch) {
             dense_runs.push(Run { first_offset, next_offset, batches: batch });
             continue;

@@ -27,7 +27,8 @@ pub(crate) async fn start_by_record_time(
         Some(offset) => replica.offset_at(before_ms).await?.min(offset).max(log_start),
         None => log_start,
     };
-    let (mut reader, mut read_bytes) = (replica.reader(start)?, 1);
+    let mut reader = replica.reader(start)?;
+    let mut read_bytes = 1;
     'reads: while start < end && has_time() {
         for run in reader.next(read_bytes).await? {
             for found in batch::split(run.batches) {
@@ -49,7 +50,8 @@ pub(crate) async fn start_by_record_time(
                 start = start.max(header.next_offset());
             }
         }
-        (start, read_bytes) = (reader.next_offset(), READ_BYTES);
+        start = reader.next_offset();
+        read_bytes = READ_BYTES;
         if start < end {
             reader.readable().await?;
         }

@@ -50,7 +50,8 @@ pub(super) fn check_key_digest(header: &BatchHeader, keys: &Bytes) -> Result<(),
     if keys.is_empty() {
         return Ok(());
     }
-    let (key_count, record_count) = (KeyDigest::decode(keys).map_or(0, |digest| digest.len()), header.record_count);
+    let key_count = KeyDigest::decode(keys).map_or(0, |digest| digest.len());
+    let record_count = header.record_count;
     if key_count == record_count as usize {
         return Ok(());
     }

@@ -61,7 +61,10 @@ impl BatchOpener {
             let failed = |error| Refusal::new(Reason::Internal, format!("a batch could not be opened: {error}"));
             match attempt.await.map_err(failed)? {
                 Ok(opened) => return Ok(opened),
-                Err(unused) => (read, limit) = (unused, limits::RECORDS_BYTES_MAX),
+                Err(unused) => {
+                    read = unused;
+                    limit = limits::RECORDS_BYTES_MAX;
+                }
             }
         }
     }

@@ -52,10 +52,14 @@ pub struct Reader {
 
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
-        let (watch, guard) = (replica.log().watch(), replica.group().register_reader());
-        let (cursor, support) = (Cursor::at(from), BatchSupport { thinned: true, large: true });
-        let (isolation, outcomes) = (Isolation::Uncommitted, Outcomes::default());
-        let (filter, remote) = (None, RemoteReader::default());
+        let watch = replica.log().watch();
+        let guard = replica.group().register_reader();
+        let cursor = Cursor::at(from);
+        let support = BatchSupport { thinned: true, large: true };
+        let isolation = Isolation::Uncommitted;
+        let outcomes = Outcomes::default();
+        let filter = None;
+        let remote = RemoteReader::default();
         Self { replica, cursor, filter, support, isolation, outcomes, remote, history_bytes: 0, watch, _guard: guard }
     }
 
@@ -138,7 +142,8 @@ impl Reader {
         if runs.iter().any(|run| self.support.needs_conversion(run)) {
             let (dense, rest) =
                 Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset(), self.support)).await?;
-            (runs, next) = (dense, rest.map_or(next, Cursor::at));
+            runs = dense;
+            next = rest.map_or(next, Cursor::at);
         }
         self.cursor = next;
         Ok(runs)
@@ -161,7 +166,9 @@ impl Reader {
     }
 
     async fn read_remote(&mut self, max_bytes: usize) -> Result<(Vec<Run>, Cursor), Refusal> {
-        let (replica, offset, filter) = (&self.replica, self.cursor.offset(), self.filter.as_ref());
+        let replica = &self.replica;
+        let offset = self.cursor.offset();
+        let filter = self.filter.as_ref();
         if !replica.is_remote(offset) {
             return Err(replica.out_of_range(offset));
         }

@@ -141,7 +141,8 @@ impl Replica {
     /// Waits at most `timeout` for the high watermark to reach `offset`. A follower can be slightly behind the replica
     /// that a consumer last read from. Cancel safe.
     pub async fn wait_for_offset(&self, offset: Offset, timeout: Duration) {
-        let (mut applied, _guard) = (self.group().machine().watch(), self.group().register_reader());
+        let mut applied = self.group().machine().watch();
+        let _guard = self.group().register_reader();
         let reached = async { while self.bounds().1 < offset && applied.changed().await.is_ok() {} };
         // On a timeout or a stop, the caller's next request reports the error.
         let _ = tokio::time::timeout(timeout, reached).await;

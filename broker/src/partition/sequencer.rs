@@ -163,7 +163,8 @@ impl SequencerTask {
         // A dequeued publish that did not fit into the last entry.
         let mut overflow: Option<Request> = None;
         // While the partition is stalled, new publishes are refused.
-        let (mut stall_detector, mut is_stalled) = (StallDetector::new(), false);
+        let mut stall_detector = StallDetector::new();
+        let mut is_stalled = false;
         loop {
             self.update_role(&mut role, &leadership, &in_flight);
             self.group.log().expect_readers(!matches!(role, Role::Following));
@@ -247,14 +248,17 @@ impl SequencerTask {
             first.refuse(not_leader(leadership.current()));
             return None;
         };
-        let (term, now_ms) = (*term, self.clock.unix_ms());
+        let term = *term;
+        let now_ms = self.clock.unix_ms();
         if sequencers.is_empty() {
             *mark = self.group.mark(); // a restore has appended without the sequencer
         }
         // Without a time limit: a client may wait for the leader before as long as it likes.
         let is_new_leader = term.get() > 1;
         let new_sequencer = |slot: Slot| self.group.machine().read().sequencer(slot, self.set_size, term);
-        let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
+        let mut entry = OpenEntry::default();
+        let mut next = Some(first);
+        let mut overflow = None;
         while let Some(request) = next.take() {
             if entry.body_bytes > 0 && entry.body_bytes + request.bytes() > limits::ENTRY_BYTES_TARGET {
                 overflow = Some(request);

@@ -126,7 +126,8 @@ impl PartitionSet {
     pub fn start(options: SetOptions) -> Arc<Self> {
         let SetOptions { topic, partitions, group, config, store, disk, clock, claims, tasks, .. } = options;
         let SetOptions { node_budget, budget_bytes, config_changed, inflight, metrics, opener, .. } = options;
-        let (group, set_size) = (Arc::new(group), set_size(&partitions));
+        let group = Arc::new(group);
+        let set_size = set_size(&partitions);
         let (queue, requests) = channel(QUEUE_PUBLISHES);
         let sequencer =
             SequencerTask { group: group.clone(), set_size, clock: clock.clone(), claims, inflight, metrics, requests };
@@ -302,7 +303,8 @@ impl PartitionSet {
             Err(refusal) => return respond(Err(refusal)),
         };
         self.add_traffic(header.batch_length as usize);
-        let (needs_keys, needs_times) = (compacts && keys.is_empty(), time_config.bounds_timestamps());
+        let needs_keys = compacts && keys.is_empty();
+        let needs_times = time_config.bounds_timestamps();
         if scan.is_none() && (needs_keys || needs_times || inspect::lacks_max_timestamp(&header)) {
             // Boxed, so that the future of every other publish stays small.
             match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys, needs_times)).await {
@@ -354,7 +356,8 @@ impl PartitionSet {
         self.group.require_one_history()?;
         self.settings.read().require_restored()?;
         for chunk in markers.chunks(REQUEST_MARKERS_MAX) {
-            let (mut request, mut responses) = (Vec::new(), Vec::new());
+            let mut request = Vec::new();
+            let mut responses = Vec::new();
             for &(partition, marker) in chunk {
                 if self.partitions.binary_search(&partition).is_err() {
                     let message = format!("partition {partition} is not in Raft group {}", self.group_id());
@@ -382,7 +385,8 @@ impl PartitionSet {
         config: &TimeConfig,
     ) -> Result<(), Refusal> {
         times.check(config, self.clock.unix_ms()).or_else(|refusal| {
-            let (machine, batch) = (self.group.machine().read(), BatchSummary::of(header, Offset::ZERO));
+            let machine = self.group.machine().read();
+            let batch = BatchSummary::of(header, Offset::ZERO);
             let producer = machine.partition(slot).producer(header.producer_id);
             if producer.is_some_and(|producer| producer.has_stored(&batch)) { Ok(()) } else { Err(refusal) }
         })

@@ -104,7 +104,8 @@ impl World {
         let options = LogOptions { threading: Threading::Manual, tail_cache_bytes, ..small };
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
-        let (tasks, state) = (Tasks::new(), Arc::new(MemoryState::default()));
+        let tasks = Tasks::new();
+        let state = Arc::new(MemoryState::default());
         let replica = Self::open(&engine, &state, &tasks, config, partitions).await;
         let world = Self { files, engine, state, tasks, replica };
         world.driven(world.replica.group().initialize([NODE])).await.unwrap();
@@ -120,7 +121,8 @@ impl World {
         partitions: u32,
     ) -> Arc<Replica> {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
-        let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
+        let addresses = Arc::new(AddressBook::default());
+        let deadline = Duration::from_secs(1);
         let options = GroupOptions {
             id: GroupId::new(7),
             node: NODE,
@@ -175,7 +177,8 @@ impl World {
         while !leadership.current().is_self {
             assert!(leadership.changed().await);
         }
-        let (mut applied, term) = (group.machine().watch(), leadership.current().term);
+        let mut applied = group.machine().watch();
+        let term = leadership.current().term;
         assert!(applied.wait_for(|state| state.at.term == term).await.is_ok());
     }
 
@@ -202,7 +205,8 @@ impl World {
 
     async fn publish_to(replica: &Replica, batch: Bytes) -> oneshot::Receiver<PublishResult> {
         let (respond, response) = oneshot::channel();
-        let (digest, keys) = (Bytes::new(), Bytes::new());
+        let digest = Bytes::new();
+        let keys = Bytes::new();
         let request = PublishBatch {
             scan: None,
             batch: batch.into(),
@@ -229,7 +233,8 @@ impl World {
 
     /// Like [`Self::propose_rejected`], with the offset that the batch claims.
     async fn propose_rejected_at(&self, offset: Offset, batch: Bytes) -> u64 {
-        let (group, set_size) = (self.replica.group(), self.replica.set().partitions().len() as u32);
+        let group = self.replica.group();
+        let set_size = self.replica.set().partitions().len() as u32;
         let header = batch::verify(&batch, batch.len()).unwrap();
         let batches = vec![BatchSummary::of(&header, offset)];
         let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches };
@@ -237,7 +242,8 @@ impl World {
         batch::stamp(&mut batch, offset, 0);
         let entry =
             entry::assemble(set_size, vec![(self.replica.slot(), head)], |_, out| out.extend_from_slice(&batch));
-        let (mark, time_ms) = (group.mark().max(offset.get()) + 1, header.max_timestamp_ms);
+        let mark = group.mark().max(offset.get()) + 1;
+        let time_ms = header.max_timestamp_ms;
         let proposal = Proposal { mark, time_ms, head_len: entry.head_len, payload: entry.bytes };
         let applied = self.driven(group.propose(proposal)).await.unwrap();
         let Applied::Partition(applied) = applied else { panic!("{applied:?}") };

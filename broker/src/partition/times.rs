@@ -93,7 +93,9 @@ impl TimeSearch<'_> {
     /// index then rules out most of them.
     async fn latest(&self) -> Result<Option<TimedOffset>, Refusal> {
         let min_ms = |best: Option<TimedOffset>| best.map_or(0, |best| best.timestamp_ms);
-        let (mut span, mut best, mut length) = (self.replica.log().committed(), None, 1_u64);
+        let mut span = self.replica.log().committed();
+        let mut best = None;
+        let mut length = 1_u64;
         while !span.is_empty() {
             best = self.scan_local(span.split_off_last(length), min_ms(best)).await?.or(best);
             length = length.saturating_mul(2);
@@ -102,7 +104,8 @@ impl TimeSearch<'_> {
     }
 
     async fn scan_local(&self, mut span: Span<'_>, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut read_bytes, mut progress) = (1, Progress { best: None, min_ms: Some(min_ms) });
+        let mut read_bytes = 1;
+        let mut progress = Progress { best: None, min_ms: Some(min_ms) };
         while let Some(min_ms) = progress.min_ms.filter(|_| !span.is_empty()) {
             for entry in span.read_by_time(min_ms, read_bytes).await? {
                 self.scan_batches(batches_of(entry)?, &mut progress).await?;
@@ -120,7 +123,8 @@ impl TimeSearch<'_> {
         }
         // The block with the latest time usually has the latest record, which saves reading all that come before it.
         if self.wanted == Wanted::Latest && from.max(self.replica.bounds().0) < end {
-            let (partition, offsets) = (self.replica.partition(), from..end);
+            let partition = self.replica.partition();
+            let offsets = from..end;
             let find = |tree: Tree| {
                 let offsets = offsets.clone();
                 async move { super::remote::latest_time_ms(&tree, partition, offsets).await }
@@ -134,7 +138,8 @@ impl TimeSearch<'_> {
     }
 
     async fn scan_blocks(&self, mut from: Offset, end: Offset, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        let (partition, mut progress) = (self.replica.partition(), Progress { best: None, min_ms: Some(min_ms) });
+        let partition = self.replica.partition();
+        let mut progress = Progress { best: None, min_ms: Some(min_ms) };
         loop {
             from = from.max(self.replica.bounds().0);
             let Some(min_ms) = progress.min_ms.filter(|_| from < end) else { return Ok(progress.best) };
@@ -170,7 +175,8 @@ impl TimeSearch<'_> {
         batch: Bytes,
         min_ms: i64,
     ) -> Result<Option<(Offset, i64)>, Refusal> {
-        let (log_start, wanted) = (self.log_start, self.wanted);
+        let log_start = self.log_start;
+        let wanted = self.wanted;
         let whole = (summary.base_offset.max(log_start), summary.max_timestamp_ms);
         if wanted == Wanted::FirstBatch {
             return Ok((summary.latest_time_ms() >= min_ms).then_some(whole));

@@ -142,7 +142,8 @@ impl Batches {
     }
 
     fn keep(&self, batch: Batch, size: usize) {
-        let (mut cache, offset) = (self.cache.lock(), batch.header.base_offset);
+        let mut cache = self.cache.lock();
+        let offset = batch.header.base_offset;
         cache.remove_while(|cache, _| cache.bytes + size > CACHE_BYTES_MAX || self.budget.available_permits() < size);
         if !cache.by_offset.contains_key(&offset)
             && let Ok(permit) = self.budget.clone().try_acquire_many_owned(size as u32)
@@ -158,7 +159,8 @@ impl Batches {
         let (batches, next) = self.read(from, isolation, limit).await?;
         let mut records: Vec<Scanned> = Vec::new();
         for batch in &batches {
-            let (header, left) = (batch.header, limit - records.len());
+            let header = batch.header;
+            let left = limit - records.len();
             let read = move |open: &OpenBatch| open.records_from(from).take(left).map(scanned).collect::<Vec<_>>();
             match self.open(batch, read).await? {
                 Ok(found) => records.extend(found),
@@ -216,7 +218,8 @@ fn take_below<'a>(offsets: &mut &'a [Offset], end: Offset) -> &'a [Offset] {
 
 /// The batch with only these records, and the offsets that it lacks.
 fn select(open: &OpenBatch, offsets: &[Offset]) -> Result<(Option<Bytes>, Vec<Offset>), Refusal> {
-    let (first, last) = (offsets.first().copied().unwrap_or_default(), offsets.last().copied().unwrap_or_default());
+    let first = offsets.first().copied().unwrap_or_default();
+    let last = offsets.last().copied().unwrap_or_default();
     let within = open.records_from(first).take_while(|record| record.offset <= last);
     let found: Vec<_> = within.filter(|record| offsets.binary_search(&record.offset).is_ok()).collect();
     let is_missing = |offset: &Offset| found.binary_search_by_key(offset, |record| record.offset).is_err();

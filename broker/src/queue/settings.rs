@@ -128,7 +128,8 @@ impl Key {
     /// # Errors
     /// `INVALID_ARGUMENT`, with the values that it takes.
     pub fn check(&self, text: &str) -> Result<String, Refusal> {
-        let (text, lower) = (text.trim(), text.trim().to_ascii_lowercase());
+        let text = text.trim();
+        let lower = text.to_ascii_lowercase();
         let (stored, rule) = match self.kind {
             Kind::Flag => (lower.parse::<bool>().ok().map(|_| lower), "true or false".to_owned()),
             Kind::Number { min, max } => {
@@ -183,7 +184,8 @@ impl Start {
 /// The part of an ISO 8601 duration after the `P`, in lower case: days, and after a `T` hours, minutes and seconds.
 fn iso_duration(text: &str) -> Option<Duration> {
     let (date, time) = text.split_once('t').unwrap_or((text, ""));
-    let (mut parts, mut seconds) = ([date, time], None);
+    let mut parts = [date, time];
+    let mut seconds = None;
     for (part, unit, factor) in [(0, 'd', 86_400.0), (1, 'h', 3_600.0), (1, 'm', 60.0), (1, 's', 1.0)] {
         if let Some((number, rest)) = parts[part].split_once(unit) {
             *seconds.get_or_insert(0.0) += number.parse::<f64>().ok().filter(|number| *number >= 0.0)? * factor;
@@ -293,7 +295,8 @@ impl<'a> Settings<'a> {
         if let Some((section, active)) = policies.find(scope, |policy| policy.redelivery.as_ref()) {
             let is_safe = |max: &u32| *max >= rules.deliveries_max || self.dead_letters(scope.topic).is_some();
             if let Some(max) = section.max_deliveries.map(limit).filter(is_safe) {
-                (rules.deliveries_max, rules.deliveries_policy) = (max, Some(active.id.clone()));
+                rules.deliveries_max = max;
+                rules.deliveries_policy = Some(active.id.clone());
             }
             rules.lease = section.lease.map_or(rules.lease, |lease| bounded(lease).max(LEASE_MIN));
             let base = section.backoff.map_or(base, bounded);

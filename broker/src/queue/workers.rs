@@ -48,7 +48,8 @@ impl Workers {
 
     pub(super) fn add(&mut self, worker: u64, records: usize, isolation: Option<u64>) {
         let holding = self.holdings.entry(worker).or_default();
-        (holding.records, holding.isolation) = (holding.records + records, isolation);
+        holding.records += records;
+        holding.isolation = isolation;
     }
 
     pub(super) fn remove_one(&mut self, worker: u64) {

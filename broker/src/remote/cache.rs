@@ -142,7 +142,8 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
     }
 
     fn start(&self, key: &Key, bytes: usize, limit: usize, load: &impl Fn() -> Load<T>) -> Option<Loaded<T>> {
-        let (mut entries, now) = (self.entries.lock(), self.clock.now());
+        let mut entries = self.entries.lock();
+        let now = self.clock.now();
         let evictable_at = now + self.protection;
         if let Some(entry) = entries.by_key.get(key) {
             return Some(entry.loaded.clone());
@@ -150,13 +151,16 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         // A value that is larger than the cache must still be read.
         let bytes = bytes.max(ENTRY_BYTES_MIN).min(self.capacity / 2);
         entries.evict_to(limit - bytes, now).then_some(())?;
-        let ((sender, loaded), load) = (watch::channel(None), load());
+        let (sender, loaded) = watch::channel(None);
+        let load = load();
         entries.by_key.insert(key.clone(), Entry { loaded: loaded.clone(), bytes, evictable_at });
         entries.by_time.insert((evictable_at, key.clone()));
         entries.bytes += bytes;
-        let (shared, key) = (self.entries.clone(), key.clone());
+        let shared = self.entries.clone();
+        let key = key.clone();
         self.tasks.spawn("download", async move {
-            let (earliest_failure, result) = (deadline_after(FAILURE_TIME), load.await);
+            let earliest_failure = deadline_after(FAILURE_TIME);
+            let result = load.await;
             if result.is_ok() {
                 sender.send_replace(Some(result));
                 return;
@@ -207,7 +211,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn readers_share_a_download_and_a_failure_is_not_kept() {
-        let (cache, loads) = (cache(), AtomicUsize::new(0));
+        let cache = cache();
+        let loads = AtomicUsize::new(0);
         let load = || {
             let result = if loads.fetch_add(1, Relaxed) == 0 { Err(BucketError::Missing("a".into())) } else { Ok(7) };
             std::future::ready(result).boxed()

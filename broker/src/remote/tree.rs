@@ -102,7 +102,8 @@ impl Tree {
     }
 
     async fn list(&self, place: &Place) -> Result<Arc<Vec<Part>>, BucketError> {
-        let (dir, bytes) = (self.dir_of(place)?, length(place).saturating_mul(LIST_EXPANSION));
+        let dir = self.dir_of(place)?;
+        let bytes = length(place).saturating_mul(LIST_EXPANSION);
         dir.store().lists.get(key(&dir, place), bytes, || load_list(&dir, *place)).await
     }
 
@@ -165,7 +166,8 @@ impl Tree {
     /// A block's bytes, for [`busbar_machine::remote::frames`]. They stay in the cache for a while, or until
     /// [`Self::release`].
     pub(crate) async fn load(&self, block: &Block) -> Result<Bytes, BucketError> {
-        let (dir, place) = (self.dir_of(&block.place)?, block.place);
+        let dir = self.dir_of(&block.place)?;
+        let place = block.place;
         dir.store().blocks.get(key(&dir, &place), length(&place), || load_block(&dir, place)).await
     }
 
@@ -193,7 +195,8 @@ impl Tree {
                 continue;
             }
             let (Ok(dir), place) = (self.dir_of(&next.place), next.place) else { return };
-            let (store, key) = (dir.store(), key(&dir, &place));
+            let store = dir.store();
+            let key = key(&dir, &place);
             let started = match next.kind {
                 PartKind::Block => {
                     store.blocks.prefetch(&key, length(&place), || load_block(&dir, place)).map(|_| None)
@@ -204,7 +207,10 @@ impl Tree {
             };
             match started {
                 Some(Some(list)) => stack.extend(Block::all(&list, partition, Some(&next))),
-                Some(None) => (bytes, parts) = (bytes.saturating_sub(next.extent.bytes), parts + 1),
+                Some(None) => {
+                    bytes = bytes.saturating_sub(next.extent.bytes);
+                    parts += 1;
+                }
                 None => return,
             }
         }

@@ -124,12 +124,14 @@ impl Audit {
             false => ("would_deny", &self.counters.would_deny),
         };
         counter.fetch_add(1, Relaxed);
-        let (principal, error) = (context.caller.principal(), cut(&refusal.message));
+        let principal = context.caller.principal();
+        let error = cut(&refusal.message);
         if !self.denials.lock().admit(principal, error) {
             self.counters.suppressed.fetch_add(1, Relaxed);
             return;
         }
-        let (node, remote_address) = (self.node.get(), context.remote_address.as_deref());
+        let node = self.node.get();
+        let remote_address = context.remote_address.as_deref();
         tracing::warn!(target: TARGET, node, principal, remote_address, result, error, "denial");
     }
 

@@ -103,7 +103,8 @@ impl DescribeHandler {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
         let view = |set: &PartitionSet| {
             let mut listed = ops::PartitionSet::default();
-            (listed.raft_group, listed.partitions) = (set.group.get(), set.members().map(PartitionId::get).collect());
+            listed.raft_group = set.group.get();
+            listed.partitions = set.members().map(PartitionId::get).collect();
             listed
         };
         let sets =
@@ -129,10 +130,13 @@ impl DescribeHandler {
     /// Describes the catalog's Raft group, without calling other nodes.
     pub async fn catalog_quorum(&self, context: &RequestContext) -> Result<CatalogQuorum, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
-        let (group, now) = (self.node.catalog.group(), self.node.clock.now());
+        let group = self.node.catalog.group();
+        let now = self.node.clock.now();
         let leader = quorum::confirmed_leader(group, |id| id == self.node.id() || self.node.leaders.is_alive(id, now));
         let leader = leader.ok_or_else(|| Refusal::new(Reason::NoLeader, "the catalog has no leader"))?;
-        let ((voters, learners), lags, progress) = (group.members(), group.lags(), group.progress());
+        let (voters, learners) = group.members();
+        let lags = group.lags();
+        let progress = group.progress();
         let [committed_end, end] = [progress.committed, progress.last].map(|at| at.map_or(0, |at| at.index.get() + 1));
         let others = lags.iter().filter_map(|lag| Some((lag.node, lag.matched?.get() + 1)));
         let log_ends = others.chain([(leader, end), (self.node.id(), end)]).collect();

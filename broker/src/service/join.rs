@@ -86,6 +86,7 @@ async fn register_lost_founder(local: &LocalNode, request: &JoinRequest) -> Resu
         return Err(Refusal::new(Reason::NoLeader, "a founder at that address has not registered yet: try again"));
     }
     let Some((node, _)) = founder.filter(|(node, _)| is_absent(node)) else { return Ok(()) };
-    let (address, peer_address) = (request.address.clone(), request.peer_address.clone());
+    let address = request.address.clone();
+    let peer_address = request.peer_address.clone();
     local.catalog.submit(Command::RegisterNode { node: Some(node), address, peer_address }).await.map(drop)
 }

@@ -53,7 +53,8 @@ impl PlacementHandler {
         self.node.catalog.read(|catalog| {
             for (id, rack) in catalog.nodes().iter().filter_map(|node| Some((node.id, node.rack.clone()?))) {
                 let mut listed = ops::NodeRack::default();
-                (listed.node, listed.rack) = (id.get(), rack);
+                listed.node = id.get();
+                listed.rack = rack;
                 response.racks.push(listed);
             }
         });
@@ -116,7 +117,8 @@ impl PlacementHandler {
         topic: &str,
         partition: PartitionId,
     ) -> Result<Vec<NodeId>, Refusal> {
-        let (resource, cancel) = (format!("{topic}/{partition}"), self.end_move(topic, partition));
+        let resource = format!("{topic}/{partition}");
+        let cancel = self.end_move(topic, partition);
         self.authorizer.change(context, Access::Admin, ("partition.cancel_move", &resource), cancel).await
     }
 
@@ -253,8 +255,10 @@ fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) 
     let mut nodes = BTreeMap::new();
     for (id, before) in node_placements(catalog) {
         let node: &mut ops::PlannedNode = nodes.entry(id).or_default();
-        (node.replicas_after, node.leaders_after) = (before.replicas, before.leaders);
-        (node.unreachable, node.disk_full) = (excluded.unreachable.contains(&id), excluded.full.contains(&id));
+        node.replicas_after = before.replicas;
+        node.leaders_after = before.leaders;
+        node.unreachable = excluded.unreachable.contains(&id);
+        node.disk_full = excluded.full.contains(&id);
         node.before = Some(before);
     }
     for planned in moves {

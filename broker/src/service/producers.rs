@@ -94,15 +94,16 @@ impl ProducerHandler {
     ) -> Result<(ProducerId, ProducerEpoch), Refusal> {
         let ProducerInstance { name, number, renews } = instance;
         self.authorizer.require(context, Access::Producer(&name)).await?;
-        let (principal, now_ms) = (context.caller.principal(), self.node.clock.unix_ms());
+        let principal = context.caller.principal();
+        let now_ms = self.node.clock.unix_ms();
         let has_owner = principal != ANONYMOUS && self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         // The command is idempotent, because the number identifies the instance. An instance without a number gets the
         // epoch of the last run, and earlier ones stay unused.
         let command = match has_owner {
             false => Command::ClaimProducer { name, instance: number, renews, now_ms },
             true => {
-                let (owner, may_take_over) =
-                    (PrincipalTag::of(principal), self.authorizer.may_take_over(context, &name));
+                let owner = PrincipalTag::of(principal);
+                let may_take_over = self.authorizer.may_take_over(context, &name);
                 Command::Acl(AclCommand::ClaimProducer { name, instance: number, renews, now_ms, owner, may_take_over })
             }
         };

@@ -87,7 +87,8 @@ impl PublishHandler {
         mut batch: PublishBatch,
         respond: impl FnOnce(PublishResult) + Send + 'static,
     ) {
-        let (metrics, admitted) = (self.node.metrics.clone(), self.node.clock.now());
+        let metrics = self.node.metrics.clone();
+        let admitted = self.node.clock.now();
         let respond = move |result: PublishResult| {
             match &result {
                 Ok(_) => metrics.record_acknowledgement(admitted),

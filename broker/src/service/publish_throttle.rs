@@ -114,7 +114,8 @@ impl Drop for HeldBytes {
 
 impl<R> PublishThrottle<R> {
     pub(super) fn new(node: Arc<LocalNode>, context: RequestContext) -> Self {
-        let (now, node_bytes_max) = (node.clock.now(), node.config.budgets().throttled);
+        let now = node.clock.now();
+        let node_bytes_max = node.config.budgets().throttled;
         let (meters, wake, was_unlimited, grace) = Default::default();
         let limits = StreamLimits { node, context, meters, wake, was_unlimited, grace };
         let (queues, refused) = Default::default();
@@ -157,8 +158,10 @@ impl<R> PublishThrottle<R> {
         {
             return Some((publish, decision));
         }
-        let (quotas, bytes) = (self.limits.quotas(), detach(&mut publish.batch));
-        let (on_node, held) = (quotas.waiting_bytes.fetch_add(bytes, Relaxed), HeldBytes(quotas.clone(), bytes));
+        let quotas = self.limits.quotas();
+        let bytes = detach(&mut publish.batch);
+        let on_node = quotas.waiting_bytes.fetch_add(bytes, Relaxed);
+        let held = HeldBytes(quotas.clone(), bytes);
         if on_node >= self.node_bytes_max {
             let refusal = self.limits.refusal(&publish, "too many batches wait on this node");
             return Some((publish, Err(refusal.retry_after(DEADLINE_MARGIN))));
@@ -166,7 +169,8 @@ impl<R> PublishThrottle<R> {
         if self.batches == 0 {
             self.silent_since = self.limits.node.clock.now();
         }
-        (self.batches, self.bytes) = (self.batches + 1, self.bytes + bytes);
+        self.batches += 1;
+        self.bytes += bytes;
         let first_since = self.limits.node.clock.now();
         self.queues.entry(publish.topic).or_default().push_back(Waiting {
             publish,
@@ -208,7 +212,8 @@ impl<R> PublishThrottle<R> {
     /// no deadlines just waits.
     fn refuse_overdue(&mut self, now: Instant) {
         let now_ms = self.limits.node.clock.unix_ms();
-        let (mut overdue, mut last) = (Vec::new(), None);
+        let mut overdue = Vec::new();
+        let mut last = None;
         for (topic, queue) in &self.queues {
             for (at, Waiting { publish, wait_max, first_since, .. }) in queue.iter().enumerate() {
                 if at == 0 && wait_max.is_some_and(|wait| now >= *first_since + wait) {
@@ -247,7 +252,9 @@ impl<R> PublishThrottle<R> {
         if queue.is_empty() {
             self.queues.remove(&topic);
         }
-        (self.batches, self.bytes, self.silent_since) = (self.batches - 1, self.bytes - held.1, now);
+        self.batches -= 1;
+        self.bytes -= held.1;
+        self.silent_since = now;
         Some(publish)
     }
 }
@@ -280,11 +287,13 @@ impl StreamLimits {
         if self.grace.is_some_and(|(topic, until)| topic == publish.topic && self.node.clock.now() < until) {
             return Some(Ok(Receipt::default()));
         }
-        let (meter, batch) = (self.meters.get(&publish.topic).filter(|meter| meter.has_rates()), &publish.batch.batch);
+        let meter = self.meters.get(&publish.topic).filter(|meter| meter.has_rates());
+        let batch = &publish.batch.batch;
         let Some((meter, header)) = meter.and_then(|meter| Some((meter, header_of(batch)?))) else {
             return Some(Ok(Receipt::default()));
         };
-        let (is_new, source) = (payment.is_none(), header.producer_id.get().cast_unsigned());
+        let is_new = payment.is_none();
+        let source = header.producer_id.get().cast_unsigned();
         if payment.get_or_insert_with(|| meter.pay(self.quotas(), source, cost(batch), &self.wake)).is_complete() {
             return Some(Ok(Receipt(payment.take())));
         }

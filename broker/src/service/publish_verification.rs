@@ -92,7 +92,8 @@ impl Verifier {
         respond: Respond,
     ) {
         let partition = PartitionKey { topic: replica.topic(), partition: replica.partition() };
-        let (writer, epoch) = (Writer { producer: header.producer_id, partition, transaction }, header.producer_epoch);
+        let writer = Writer { producer: header.producer_id, partition, transaction };
+        let epoch = header.producer_epoch;
         let has_queue = self.queues.lock().contains_key(&writer);
         if !has_queue && let Some(verified) = self.confirmation(&replica, &writer, epoch) {
             return replica.publish_in(verified, batch, respond).await;
@@ -169,7 +170,8 @@ impl Verifier {
         };
         // Verifications are not combined: one partition that was not added would fail the others.
         let answer = if request.adds { self.add(request).await } else { enlist(&self.node, request).await };
-        let (id, partition) = (&writer.transaction.id, writer.partition);
+        let id = &writer.transaction.id;
+        let partition = writer.partition;
         tracing::debug!(%id, %epoch, ?partition, ?answer, "asked the coordinator about a batch");
         let verified = Verified { transaction: answer.map_err(from_coordinator)?, asked_at };
         let mut confirmed = self.confirmed.lock();
@@ -195,7 +197,8 @@ impl Verifier {
 
     /// Joins the producer's unsent request. `None` if this is the first, which the caller must then send.
     fn join_add(&self, request: Enlist) -> Option<oneshot::Receiver<Answer>> {
-        let (key, mut adds) = ((request.producer, request.id.clone()), self.adds.lock());
+        let key = (request.producer, request.id.clone());
+        let mut adds = self.adds.lock();
         let Some(shared) = adds.get_mut(&key) else {
             adds.insert(key, SharedAdd { request, joined: Vec::new() });
             return None;

@@ -22,10 +22,13 @@ pub(super) fn upload_within_ms(node: &LocalNode, config: &TopicConfig) -> u64 {
 
 pub(super) fn of_topic(node: &LocalNode, topic: TopicId, config: &TopicConfig) -> ops::GetRemoteStatusResponse {
     let mut response = ops::GetRemoteStatusResponse::default();
-    (response.enabled, response.restoring) = (config.remote.is_enabled, config.remote.is_restoring);
+    response.enabled = config.remote.is_enabled;
+    response.restoring = config.remote.is_restoring;
     if response.enabled {
-        let (local, now_ms) = (config.local_retention(), node.clock.unix_ms());
-        (response.local_retention_ms, response.local_retention_bytes) = (local.ms, local.bytes);
+        let local = config.local_retention();
+        let now_ms = node.clock.unix_ms();
+        response.local_retention_ms = local.ms;
+        response.local_retention_bytes = local.bytes;
         response.upload_within_ms = upload_within_ms(node, config);
         response.groups = led_sets(node).filter(|set| set.topic() == topic).map(|set| of_set(&set, now_ms)).collect();
     }
@@ -41,7 +44,8 @@ fn of_set(set: &Arc<PartitionSet>, now_ms: i64) -> ops::RemoteGroupStatus {
     wire.partitions = set.replicas().iter().map(|replica| of_partition(replica)).collect();
     for (job, message) in status.failures {
         let mut failure = ops::RemoteFailure::default();
-        (failure.job, failure.message) = (job.name().to_owned(), message);
+        failure.job = job.name().to_owned();
+        failure.message = message;
         wire.failures.push(failure);
     }
     wire

@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn lost_targets_of_a_move_do_not_count_against_the_leader() {
-        let (old, new) = ([NodeId::new(1)], [2, 3, 4].map(NodeId::new));
+        let old = [NodeId::new(1)];
+        let new = [2, 3, 4].map(NodeId::new);
         assert!(merged(&[1, 2, 3, 4], &[], Some((&old, &new))).is_leader);
     }
 }

@@ -34,8 +34,10 @@ enum Peer {
 /// Waits for at most `node.stop_wait_ms`. From its return on, the other nodes no longer count on this one.
 pub async fn wait(local: &LocalNode) {
     let limit = local.config.node.stop_wait_ms.duration();
-    let (until, log) = (local.clock.now() + limit, LogRateLimiter::default());
-    let (mut last_contacts, mut is_leaving) = (BTreeMap::new(), false);
+    let until = local.clock.now() + limit;
+    let log = LogRateLimiter::default();
+    let mut last_contacts = BTreeMap::new();
+    let mut is_leaving = false;
     while !limit.is_zero() {
         let peers = ask_peers(local, &mut last_contacts).await;
         let rival = peers.iter().find(|(_, peer)| **peer == Peer::Leaving).map(|(node, _)| *node);
@@ -86,8 +88,8 @@ fn warn_of_lost_quorums(local: &LocalNode) {
 }
 
 async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Instant>) -> BTreeMap<NodeId, Peer> {
-    let (mut others, now) =
-        (local.catalog.read(|catalog| catalog.nodes().ids().collect::<Vec<_>>()), local.clock.now());
+    let mut others = local.catalog.read(|catalog| catalog.nodes().ids().collect::<Vec<_>>());
+    let now = local.clock.now();
     others.retain(|&node| {
         let last = last_contacts.entry(node).or_insert(now);
         *last = if local.is_in_contact(node) { now } else { *last };
@@ -165,7 +167,8 @@ mod tests {
                 'l' => Some((*node, Peer::Leaving)),
                 _ => None,
             };
-            let (node, peers) = (NodeId::new(1), others.iter().filter_map(peer).collect());
+            let node = NodeId::new(1);
+            let peers = others.iter().filter_map(peer).collect();
             let voters = others.keys().copied().chain([node]).collect();
             assert_eq!(is_needed(node, &voters, &peers, |voter| others[&voter] != 'b'), wanted, "{others:?}");
             assert!(!is_needed(NodeId::new(9), &voters, &peers, |_| false), "it has no vote");

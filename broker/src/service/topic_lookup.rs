@@ -67,7 +67,8 @@ impl<'a> TopicLookup<'a> {
     pub async fn find(&mut self, key: &TopicKey) -> Result<AllowedTopic<'a>, Refusal> {
         let node = self.node;
         let allowed = |topic: &Topic| {
-            let (id, partitions) = (topic.id, topic.partition_count());
+            let id = topic.id;
+            let partitions = topic.partition_count();
             (topic.kind == TopicKind::Records).then_some(AllowedTopic { node, id, partitions })
         };
         match key {
@@ -88,7 +89,8 @@ impl<'a> TopicLookup<'a> {
                 // The denial must not reveal the name.
                 self.authorize(name.as_str()).await.map(|()| found).map_err(|refusal| match refusal.error_code() {
                     Some(code @ ErrorCode::PermissionDenied) => {
-                        let (principal, id) = (self.context.caller.principal(), id.to_string());
+                        let principal = self.context.caller.principal();
+                        let id = id.to_string();
                         code.refusal(format!("'{principal}' is not allowed to {}", (self.access)(&id)))
                     }
                     _ => refusal,
@@ -161,7 +163,8 @@ impl Confirmations {
     /// Takes one round of heartbeats in each group. Cancel safe.
     pub fn run(self) -> BoxFuture<'static, Confirmed> {
         Box::pin(async move {
-            let (mut waiting, mut running) = (self.0.into_values(), FuturesUnordered::new());
+            let mut waiting = self.0.into_values();
+            let mut running = FuturesUnordered::new();
             let mut confirmed = Confirmed::default();
             let all = async {
                 loop {

@@ -109,8 +109,8 @@ impl TopicHandler {
         self.authorize_creation(context, name, wanted).await?;
         let raft_groups = self.choose_groups(wanted).await.raft_groups;
         let wanted = &NewTopic { raft_groups, ..wanted.clone() };
-        let (id, unreachable) =
-            (TopicId::from_bytes(rand::random()), avoided_nodes(&self.node, wanted.config.replicas));
+        let id = TopicId::from_bytes(rand::random());
+        let unreachable = avoided_nodes(&self.node, wanted.config.replicas);
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
@@ -209,8 +209,8 @@ impl TopicHandler {
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
     pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
-        let (unreachable, max) =
-            (avoided_nodes(&self.node, topic.config.replicas), self.node.config.limits.replicas_max);
+        let unreachable = avoided_nodes(&self.node, topic.config.replicas);
+        let max = self.node.config.limits.replicas_max;
         self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
     }
 
@@ -377,7 +377,9 @@ impl TopicHandler {
             if is_dry_run {
                 return Ok(changed);
             }
-            let (id, number, after_changes) = (changed.id, rand::random(), changed.changes.count());
+            let id = changed.id;
+            let number = rand::random();
+            let after_changes = changed.changes.count();
             let wanted = Reconfiguration { name: name.to_owned(), id, number, after_changes, config, properties };
             let (changes, is_done) =
                 match self.submit(context, "topic.alter", name, Command::ReconfigureTopic(wanted)).await? {

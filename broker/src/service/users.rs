@@ -92,7 +92,8 @@ impl UserHandler {
             let users = catalog.users().iter().map(|(name, user)| {
                 let mut entry = ops::User::default();
                 entry.name = name.to_owned();
-                (entry.created_at_ms, entry.token_issued_at_ms) = (user.created_at_ms, user.token_issued_at_ms);
+                entry.created_at_ms = user.created_at_ms;
+                entry.token_issued_at_ms = user.token_issued_at_ms;
                 entry
             });
             users.collect()
@@ -102,7 +103,8 @@ impl UserHandler {
     /// The caller's principal. Needs no right.
     pub fn who_am_i(&self, RequestContext { caller, .. }: &RequestContext) -> ops::WhoAmIResponse {
         let mut response = ops::WhoAmIResponse::default();
-        (response.principal, response.method) = (caller.principal().to_owned(), caller.method().to_owned());
+        response.principal = caller.principal().to_owned();
+        response.method = caller.method().to_owned();
         response.expires_at_ms = caller.expires_at_ms().unwrap_or_default();
         response.security_mode = self.node.config.security.mode.as_str().to_owned();
         response.credentials_error = caller.credentials_error().map(ToString::to_string).unwrap_or_default();

@@ -22,7 +22,8 @@ pub fn group_name(text: &str) -> Result<GroupName, Refusal> {
 /// Checks and deduplicates the topic names of a metadata request. A watch keeps them and scans them at each change.
 pub fn metadata_topics(mut topics: Vec<String>) -> Result<Vec<String>, Refusal> {
     if topics.len() > METADATA_TOPICS_MAX || topics.iter().any(|name| name.len() > limits::TOPIC_NAME_BYTES_MAX) {
-        let (most, longest) = (METADATA_TOPICS_MAX, limits::TOPIC_NAME_BYTES_MAX);
+        let most = METADATA_TOPICS_MAX;
+        let longest = limits::TOPIC_NAME_BYTES_MAX;
         let message = format!("ask for at most {most} topics at once, each with a name of at most {longest} bytes");
         return Err(Refusal::new(Reason::InvalidArgument, message));
     }

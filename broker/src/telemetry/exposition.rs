@@ -106,7 +106,8 @@ impl Exposition {
     }
 
     pub fn into_text(self) -> Result<String, fmt::Error> {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry)?;
         Ok(text)
@@ -143,7 +144,8 @@ impl Samples {
                 Value::Real(value) => encoder.encode_family(labels)?.encode_counter::<NoLabelSet, _, f64>(value, None),
             }),
             Self::Histogram(snapshot) => {
-                let (sum, count) = (snapshot.sum_us as f64 / 1e6, snapshot.counts.iter().sum());
+                let sum = snapshot.sum_us as f64 / 1e6;
+                let count = snapshot.counts.iter().sum();
                 encoder.encode_histogram::<NoLabelSet>(sum, count, &snapshot.buckets(), None)
             }
         }

@@ -42,7 +42,8 @@ impl Histogram {
 impl HistogramSnapshot {
     /// Each exported bound in seconds, with the number of durations between it and the previous bound.
     pub(super) fn buckets(&self) -> Vec<(f64, u64)> {
-        let (first, last) = (*EXPORTED.start(), *EXPORTED.end());
+        let first = *EXPORTED.start();
+        let last = *EXPORTED.end();
         let count = |power| if power == first { self.counts[..=first].iter().sum() } else { self.counts[power] };
         let finite = EXPORTED.map(|power| (f64::from(1_u32 << power) / 1e6, count(power)));
         finite.chain([(f64::INFINITY, self.counts[last + 1..].iter().sum())]).collect()

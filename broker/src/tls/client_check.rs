@@ -123,8 +123,8 @@ fn is_under_client_ca(side: &ClientSide) -> bool {
 }
 
 fn verify(chain: &[Certificate], roots: &RootCertStore, now_ms: i64) -> Result<(), Error> {
-    let (own, algorithms) =
-        (ParsedCertificate::try_from(&chain[0])?, tls::provider().signature_verification_algorithms);
+    let own = ParsedCertificate::try_from(&chain[0])?;
+    let algorithms = tls::provider().signature_verification_algorithms;
     verify_server_cert_signed_by_trust_anchor(&own, roots, &chain[1..], unix_time(now_ms), algorithms.all)
 }
 

@@ -137,9 +137,11 @@ impl Loader {
 
     fn client_side(&self, own: CertifiedKey, cas: Option<Arc<RootCertStore>>) -> ClientSide {
         let verifier = cas.clone().map_or_else(WebPkiClientVerifier::no_client_auth, client_verifier);
-        let (chain, own) = (own.cert.clone(), Arc::new(SingleCertAndKey::from(own)));
+        let chain = own.cert.clone();
+        let own = Arc::new(SingleCertAndKey::from(own));
         let config = |alpn| self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own.clone(), &[alpn]);
-        let (grpc, http) = (config(ALPN_HTTP2), config(ALPN_HTTP1));
+        let grpc = config(ALPN_HTTP2);
+        let http = config(ALPN_HTTP1);
         let kafka = self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own, &[]);
         ClientSide { grpc, http, kafka, verifier, chain, cas, loaded_at_ms: self.now_ms }
     }
@@ -153,7 +155,8 @@ impl Loader {
     ) -> Option<PeerSide> {
         let shares_ca = client_cas.as_ref().is_some_and(|client_cas| have_common_key(client_cas, &cas));
         let verifier = Arc::new(PeerVerifier::new(cas, client_cas.map(client_verifier)));
-        let (chain, now) = (&own.cert, unix_time(self.now_ms));
+        let chain = &own.cert;
+        let now = unix_time(self.now_ms);
         if shares_ca || verifier.is_client(&chain[0], &chain[1..], now) {
             let problem = "trusts the CA of the nodes, so that a client could act as a node: use a separate CA for \
                            tls.peer_ca_file";

@@ -129,7 +129,8 @@ impl Tls {
             return;
         }
         self.warn_about_clients();
-        let (tls, blocking) = (self.clone(), tasks.clone());
+        let tls = self.clone();
+        let blocking = tasks.clone();
         tasks.spawn("reload certificates", async move {
             let mut reported = None;
             loop {

@@ -47,7 +47,8 @@ impl EncryptedStream {
     /// Verifies the other side as of the handshake, so that a reload does not end a connection only for its age.
     #[cold]
     fn verify_again(&mut self) -> io::Result<()> {
-        let (credentials, at) = (self.tls.current(), self.established_at);
+        let credentials = self.tls.current();
+        let at = self.established_at;
         if let Some([leaf, chain @ ..]) = self.stream.get_ref().1.peer_certificates() {
             let is_trusted = match self.port {
                 Port::Peer => {
@@ -111,7 +112,8 @@ impl AsyncRead for ReadAhead {
             buffer.reserve(READ_AHEAD_BYTES);
             let read = pin!(stream.read_buf(buffer)).poll(cx)?;
             if read.is_pending() {
-                (*buffer, *is_busy) = (BytesMut::new(), false);
+                *buffer = BytesMut::new();
+                *is_busy = false;
                 return Poll::Pending;
             }
         }

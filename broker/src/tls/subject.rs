@@ -35,8 +35,9 @@ pub(super) fn text(subject: &X509Name<'_>) -> String {
 }
 
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
-    let (oid, tag, bytes) =
-        (attribute.attr_type().to_id_string(), attribute.attr_value().tag().0, attribute.as_slice());
+    let oid = attribute.attr_type().to_id_string();
+    let tag = attribute.attr_value().tag().0;
+    let bytes = attribute.as_slice();
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
     let value = keyword.and(decode(tag, bytes)).map_or_else(|| hexadecimal(tag, bytes), |value| escape(&value));
     format!("{}={value}", keyword.unwrap_or(&oid))

@@ -84,7 +84,10 @@ fn run(dir: &Path, groups: u64, size: usize, in_flight: usize, time: Duration, d
 fn next(log: &GroupLog, payload: &Bytes, run: &Arc<Run>) {
     let index = log.state().last.map_or(1, |last| last.index + 1);
     let entry = Entry { term: 1, index, kind: 0, mark: index, time_ms: 0, head_len: 0, payload: payload.clone() };
-    let (again, copy, shared, asked) = (log.clone(), payload.clone(), Arc::clone(run), Instant::now());
+    let again = log.clone();
+    let copy = payload.clone();
+    let shared = Arc::clone(run);
+    let asked = Instant::now();
     let appended = log.append(
         vec![entry],
         Box::new(move |result| {

@@ -77,7 +77,8 @@ impl LogEngine {
     /// on disk is changed then), and I/O errors.
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
         options.validate()?;
-        let (journal, groups) = (dir.join("journal"), dir.join("groups"));
+        let journal = dir.join("journal");
+        let groups = dir.join("groups");
         for path in [&journal, &groups] {
             vfs.create_dir_all(path).map_err(OpenError::io("create", path))?;
         }
@@ -103,7 +104,8 @@ impl LogEngine {
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
         }
-        let (threading, opened) = (options.threading, found.opened.saturating_add(1));
+        let threading = options.threading;
+        let opened = found.opened.saturating_add(1);
         let file_systems = FileSystems::find(&*vfs, [&journal, &groups], &group_dirs, &options)?;
         let mut core = Core::new(vfs, dir, options, ring, &found.written);
         core.file_systems = file_systems;
@@ -135,7 +137,8 @@ impl LogEngine {
         if let Some(group) = groups.get(&id) {
             return Ok(GroupLog::new(Arc::clone(core), Arc::clone(group)));
         }
-        let (removed, tombstones) = (core.removed.lock(), core.tombstones.lock());
+        let removed = core.removed.lock();
+        let tombstones = core.tombstones.lock();
         if removed.contains(&id) {
             return Err(OpenError::Removed(id));
         }
@@ -225,7 +228,8 @@ impl LogEngine {
     fn begin_removal(&self, id: GroupId, keep_tombstone: bool) -> io::Result<Option<Arc<Group>>> {
         let core = self.core();
         let mut groups = core.groups.write();
-        let (mut removed, mut tombstones) = (core.removed.lock(), core.tombstones.lock());
+        let mut removed = core.removed.lock();
+        let mut tombstones = core.tombstones.lock();
         let group = match groups.remove(&id) {
             Some(group) => group,
             None if keep_tombstone || !tombstones.contains_key(&id) => return Ok(None),

@@ -99,9 +99,11 @@ impl SegmentEnd {
     /// Advances the end by one entry and returns that entry's encoded frame header.
     pub(crate) fn extend(&mut self, head: &FrameHeader, salt: &FileSalt) -> [u8; HEADER] {
         let bytes = FrameHeader { kind: Kind::Entry, ..*head }.encode(salt, self.bytes, self.chain, 0);
-        (self.chain, self.bytes) = (crc_of(&bytes), self.bytes + head.size());
+        self.chain = crc_of(&bytes);
+        self.bytes += head.size();
         self.last = Position { term: head.term, index: head.index };
-        (self.mark, self.max_time_ms) = (head.mark, self.max_time_ms.max(head.time_ms));
+        self.mark = head.mark;
+        self.max_time_ms = self.max_time_ms.max(head.time_ms);
         bytes
     }
 }
@@ -133,19 +135,23 @@ impl HardState {
         match head.kind {
             Kind::Entry => {
                 if !self.started {
-                    (self.started, self.first, self.next) = (true, head.index, head.index);
+                    self.started = true;
+                    self.first = head.index;
+                    self.next = head.index;
                 }
                 if head.index != self.next {
                     return None;
                 }
                 self.next = head.index.checked_add(1)?;
-                (self.last_term, self.last_mark) = (head.term, head.mark);
+                self.last_term = head.term;
+                self.last_mark = head.mark;
             }
             Kind::Truncate => {
                 let keep = if head.subtype == 0 { self.first } else { head.index.checked_add(1)?.max(self.first) };
                 if keep < self.next {
                     self.next = keep;
-                    (self.last_term, self.last_mark) = (head.term, head.mark);
+                    self.last_term = head.term;
+                    self.last_mark = head.mark;
                 }
             }
             Kind::Vote => self.vote = Some(Vote { term: head.term, node: head.index, committed: head.subtype == 1 }),
@@ -314,7 +320,8 @@ impl Snapshot {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Snapshot> {
         let (counts, body) = bytes.split_at_checked(16)?;
-        let (groups, removed) = (usize::try_from(u64_at(counts, 0)).ok()?, u32_at(counts, 8) as usize);
+        let groups = usize::try_from(u64_at(counts, 0)).ok()?;
+        let removed = u32_at(counts, 8) as usize;
         let (records, rest) = body.split_at_checked(groups.checked_mul(RECORD)?)?;
         let (ids, tombstones) = rest.split_at_checked(removed.checked_mul(8)?)?;
         if tombstones.len() != (u32_at(counts, 12) as usize).checked_mul(TOMBSTONE_BYTES)? {

@@ -123,7 +123,8 @@ impl InspectedLog {
 
     /// Finds all damage, segments first. Blocks, and reads every segment.
     pub fn corruptions(&self) -> Vec<Corruption> {
-        let (core, group) = (&self.0.core, &self.0.group);
+        let core = &self.0.core;
+        let group = &self.0.group;
         let mut corruptions = Vec::new();
         let view = match segment_view(core, group) {
             Ok(found) => found,

@@ -80,7 +80,8 @@ pub(crate) struct RewriteRequest {
 impl RewriteRequest {
     /// An unchanged copy of a promoted segment, so that its file can be deleted.
     pub(crate) fn copy_out(group: Arc<Group>, first: u64) -> RewriteRequest {
-        let (decide, copies) = (Box::new(|_: &Entry| None), BTreeMap::new());
+        let decide = Box::new(|_: &Entry| None);
+        let copies = BTreeMap::new();
         RewriteRequest { group, first, decide, copies, is_copy_out: true, merge: None, reply: None }
     }
 

@@ -170,7 +170,8 @@ impl GroupLog {
             return Ok(());
         }
         if let Some(committed) = inner.hard.committed.filter(|at| at.index >= next && at.index >= inner.hard.first) {
-            let (group, committed) = (self.group.id, committed.index);
+            let group = self.group.id;
+            let committed = committed.index;
             return Err(AppendError::BelowCommitted { group, after: last, committed });
         }
         let (freed, tail) = inner.truncate(next);
@@ -610,7 +611,8 @@ impl GroupLog {
             let slot = inner.slots.get(*index)?;
             let before =
                 index.checked_sub(1).and_then(|before| inner.term_and_mark(before)).map_or(0, |(_, mark)| mark);
-            let (at, marks) = (Position { term: slot.term, index: *index }, before.min(slot.mark)..slot.mark);
+            let at = Position { term: slot.term, index: *index };
+            let marks = before.min(slot.mark)..slot.mark;
             Some(Damaged { at, marks, is_term_unknown: inner.unknown_term.contains(index) })
         };
         inner.damaged.iter().filter_map(known).collect()

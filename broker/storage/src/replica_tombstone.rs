@@ -55,7 +55,8 @@ impl ReplicaTombstone {
     }
 
     pub(crate) fn encode(&self, group: GroupId, out: &mut Vec<u8>) {
-        let (last, vote) = (self.last.unwrap_or_default(), self.vote.unwrap_or_default());
+        let last = self.last.unwrap_or_default();
+        let vote = self.vote.unwrap_or_default();
         let flags = u64::from(self.last.is_some()) | u64::from(self.vote.is_some()) << 1;
         let numbers = [group.0, flags, last.term, last.index, vote.term, vote.node];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));

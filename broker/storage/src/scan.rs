@@ -148,7 +148,8 @@ impl<'a> Scanner<'a> {
             self.skip_to_next_entry()?;
         }
         loop {
-            (self.found_at, self.found_prev) = (self.pos, self.prev);
+            self.found_at = self.pos;
+            self.found_prev = self.prev;
             let head = self.window(HEADER as u64)?;
             let Some(read) = self.decode(&head).filter(|read| read.head.size() <= self.end - self.pos) else {
                 return Ok(None);
@@ -158,7 +159,8 @@ impl<'a> Scanner<'a> {
                 return Ok(Some(read));
             }
             self.corrected = None;
-            (self.pos, self.prev) = (self.pos + read.head.size(), Some(read.crc));
+            self.pos += read.head.size();
+            self.prev = Some(read.crc);
             self.skip_to_next_entry()?;
         }
     }
@@ -189,7 +191,10 @@ impl<'a> Scanner<'a> {
         let Some(at) = offsets(next).filter(|at| (self.pos + 1..self.end).contains(at)) else { return Ok(()) };
         let head = read_vec(self.file, at, HEADER)?;
         match decode(&head, &self.salt, at).filter(|read| !self.is_foreign(&read.head) && read.head.index == next) {
-            Some(read) => (self.pos, self.prev) = (at, Some(read.prev)),
+            Some(read) => {
+                self.pos = at;
+                self.prev = Some(read.prev);
+            }
             None => self.offsets = None, // a sequential scan will find the damage
         }
         Ok(())
@@ -204,12 +209,15 @@ impl<'a> Scanner<'a> {
                 found => break found,
             }
         };
-        (self.pos, self.prev) = (found.map_or(self.end, |(pos, _)| pos), None);
+        self.pos = found.map_or(self.end, |(pos, _)| pos);
+        self.prev = None;
         Ok(found.map(|(_, read)| read))
     }
 
     fn decode(&mut self, head: &[u8]) -> Option<DecodedHeader> {
-        let (salt, pos, prev) = (self.salt, self.pos, self.prev);
+        let salt = self.salt;
+        let pos = self.pos;
+        let prev = self.prev;
         let follows_prev = |read: &DecodedHeader| prev.is_none_or(|prev| prev == read.prev);
         decode(head, &salt, pos).filter(follows_prev).or_else(|| {
             let right = correct_header(head, &salt, pos, prev)?;
@@ -269,12 +277,14 @@ impl<'a> Search<'a> {
             let mut at = (self.pos - self.chunk_pos) as usize;
             if at + HEADER > self.chunk.len() {
                 self.chunk = read_vec(self.file, self.pos, CHUNK.min(self.end - self.pos) as usize)?;
-                (self.chunk_pos, at) = (self.pos, 0);
+                self.chunk_pos = self.pos;
+                at = 0;
                 if self.chunk.len() < HEADER {
                     break;
                 }
             }
-            let (pos, bytes) = (self.pos, &self.chunk[at..]);
+            let pos = self.pos;
+            let bytes = &self.chunk[at..];
             self.pos += ALIGN as u64;
             if u32_at(bytes, 8) == self.salt.tag()
                 && let Some(read) = decode(bytes, &self.salt, pos)
@@ -333,9 +343,11 @@ mod tests {
     fn no_byte_is_read_twice() {
         let salt = FileSalt::journal(1, 1);
         let payload = vec![7; 20_000];
-        let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
+        let len = payload.len() as u32;
+        let payload_crc = crc32fast::hash(&payload);
         let head = FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Pad, GroupId::default()) };
-        let (mut written, mut prev) = (Vec::new(), 0);
+        let mut written = Vec::new();
+        let mut prev = 0;
         for _ in 0..20 {
             let header = head.encode(&salt, written.len() as u64, prev, 0);
             prev = crc_of(&header);

@@ -44,8 +44,10 @@ pub(crate) fn segment_mark(
     damage: OnDamage,
 ) -> Result<Option<u64>, ReadError> {
     let view = segment_view(core, group)?;
-    let (segments, first) = (&view.segments, view.first);
-    let (mut low, mut high) = (0, segments.len());
+    let segments = &view.segments;
+    let first = view.first;
+    let mut low = 0;
+    let mut high = segments.len();
     while low < high {
         let middle = low + (high - low) / 2;
         let end = segments[middle].end(&core.store).map_err(|error| corrupt(group, segments[middle].first, error))?;

@@ -268,15 +268,21 @@ mod tests {
 
     /// The response of a node of four that is in contact with `contacts`.
     fn response(node: u64, contacts: &[u64], leaderless: u32) -> ops::GetTrafficResponse {
-        let (mut response, mut summary) = (ops::GetTrafficResponse::default(), ops::ClusterSummary::default());
+        let mut response = ops::GetTrafficResponse::default();
+        let mut summary = ops::ClusterSummary::default();
         for id in 1..=4 {
-            let (mut peer, mut listed) = (ops::TrafficPeer::default(), ops::NodeSummary::default());
-            (peer.node, peer.reachable, listed.node) = (id, contacts.contains(&id), id);
+            let mut peer = ops::TrafficPeer::default();
+            let mut listed = ops::NodeSummary::default();
+            peer.node = id;
+            peer.reachable = contacts.contains(&id);
+            listed.node = id;
             response.peers.push(peer);
             summary.nodes.push(listed);
         }
         summary.leaderless.get_or_insert_default().count = leaderless;
-        (response.node, response.cluster, response.status) = (node, Some(summary), Some(Default::default()));
+        response.node = node;
+        response.cluster = Some(summary);
+        response.status = Some(Default::default());
         response
     }
 

@@ -23,7 +23,8 @@ const SOURCES_MAX: usize = 1_000;
 /// # Errors
 /// No broker responds.
 pub async fn readable_topics(client: &Client) -> Result<Vec<String>, ClientError> {
-    let (admin, mut names) = (client.admin(), Vec::new());
+    let admin = client.admin();
+    let mut names = Vec::new();
     let mut topics = admin.list_topics().await?;
     topics.retain(|topic| topic.name.ends_with(SUFFIX));
     for topic in topics {
@@ -68,10 +69,14 @@ impl DeadLetterTopic {
     /// The topic can't be read.
     pub async fn count(client: &Client, topic: String, newest: u64) -> Result<Self, DeadLetterError> {
         let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(newest)).await?;
-        let (mut groups, mut all, mut replayed) = (BTreeMap::new(), 0, 0);
+        let mut groups = BTreeMap::new();
+        let mut all = 0;
+        let mut replayed = 0;
         while let Some(letter) = letters.next().await? {
-            let (DeadLetterMetadata { group, topic, .. }, time) = (letter.metadata(), letter.timestamp_ms());
-            (all, replayed) = (all + 1, replayed + u64::from(letter.was_replayed()));
+            let DeadLetterMetadata { group, topic, .. } = letter.metadata();
+            let time = letter.timestamp_ms();
+            all += 1;
+            replayed += u64::from(letter.was_replayed());
             let key = [group, topic].map(|name| name[..name.floor_char_boundary(GROUP_NAME_BYTES_MAX)].to_owned());
             if groups.len() >= SOURCES_MAX && !groups.contains_key(&key) {
                 continue;
@@ -86,9 +91,11 @@ impl DeadLetterTopic {
             });
             source.letters += 1;
             source.replayed += u64::from(letter.was_replayed());
-            (source.oldest, source.newest) = (source.oldest.min(time), source.newest.max(time));
+            source.oldest = source.oldest.min(time);
+            source.newest = source.newest.max(time);
         }
-        let (others, unread) = (letters.non_dead_letters(), letters.unread());
+        let others = letters.non_dead_letters();
+        let unread = letters.unread();
         Ok(Self { topic, letters: all, replayed, others, unread, groups: groups.into_values().collect() })
     }
 }
@@ -176,7 +183,8 @@ impl Replay {
         dry_run: bool,
     ) -> Result<Self, DeadLetterError> {
         let report = if dry_run { count(dead, selection, to).await? } else { dead.replay(selection, to).await? };
-        let (topic, replayed) = (dead.topic().to_owned(), report.replayed());
+        let topic = dead.topic().to_owned();
+        let replayed = report.replayed();
         let ReplayReport { to, taken_up, left_out, homeless, unverified, others, .. } = report;
         let to = to.into_iter().map(|(topic, letters)| ReplayTarget { topic, letters }).collect();
         Ok(Self { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to })
@@ -188,7 +196,8 @@ async fn count(
     selection: DeadLetterFilter,
     to: Option<String>,
 ) -> Result<ReplayReport, DeadLetterError> {
-    let (mut letters, mut report) = (dead.read(selection).await?, ReplayReport::default());
+    let mut letters = dead.read(selection).await?;
+    let mut report = ReplayReport::default();
     while let Some(letter) = letters.next().await? {
         let target = to.as_ref().unwrap_or(&letter.metadata().topic);
         // A forged dead letter may name anything as its topic.

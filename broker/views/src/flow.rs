@@ -134,7 +134,9 @@ pub struct AppliedPolicy {
 impl Flow {
     /// Keeps at most `limit` entries in each list.
     pub fn new(traffic: &ClusterTraffic, limit: usize) -> Self {
-        let (mut topics, mut producers, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut topics = BTreeMap::new();
+        let mut producers = BTreeMap::new();
+        let mut groups = BTreeMap::new();
         for node in &traffic.nodes {
             for topic in &node.topics {
                 merge(topics.entry(&topic.name), TopicFlow::from(topic), TopicFlow::add);
@@ -291,7 +293,8 @@ mod tests {
             let mut node = ops::GetTrafficResponse::default();
             for (client, rate) in rates {
                 let mut edge = ops::ProducerTraffic::default();
-                (edge.client, edge.records_per_second) = ((*client).to_owned(), *rate);
+                edge.client = (*client).to_owned();
+                edge.records_per_second = *rate;
                 node.producers.push(edge);
             }
             node

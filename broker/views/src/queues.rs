@@ -136,7 +136,8 @@ mod tests {
         status.dead_letters = 2;
         if let Some((waiting, oldest_ms)) = backlog {
             let backlog = status.backlog.insert(ops::QueueBacklog::default());
-            (backlog.waiting, backlog.oldest_ms) = (waiting, Some(oldest_ms));
+            backlog.waiting = waiting;
+            backlog.oldest_ms = Some(oldest_ms);
         }
         status
     }

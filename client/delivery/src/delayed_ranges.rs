@@ -34,7 +34,8 @@ pub struct DelayedRange {
 impl DelayedRange {
     /// The range of one record. The other records near it that do not wait were due before `released_before_ms`.
     pub fn of_record(offset: Offset, due_ms: i64, waits: bool, released_before_ms: i64) -> Self {
-        let (start, end) = (offset, offset.advance(1));
+        let start = offset;
+        let end = offset.advance(1);
         match waits {
             true => Self { start, end, released_before_ms, due_ms, waiting: 1 },
             false => {

@@ -15,14 +15,14 @@ pub struct Ranges(BTreeMap<Offset, Offset>);
 
 impl Ranges {
     /// Adds the offsets `start..end`.
-    pub fn insert(&mut self, start: Offset, end: Offset) {
+    pub fn insert(&mut self, mut start: Offset, mut end: Offset) {
         if start >= end {
             return;
         }
-        let (mut start, mut end) = (start, end);
         if let Some((&before, &stop_at)) = self.0.range(..=start).next_back().filter(|(_, stop_at)| **stop_at >= start)
         {
-            (start, end) = (before, end.max(stop_at));
+            start = before;
+            end = end.max(stop_at);
         }
         while let Some((&next, &stop_at)) = self.0.range(start..=end).next() {
             self.0.remove(&next);
@@ -120,7 +120,8 @@ mod tests {
 
         #[test]
         fn ranges_behave_like_a_set(inserts in prop::collection::vec((0_u64..60, 0_u64..8), 0..40), from in 0_u64..60) {
-            let (mut ranges, mut set) = (Ranges::default(), BTreeSet::new());
+            let mut ranges = Ranges::default();
+            let mut set = BTreeSet::new();
             for (start, length) in inserts {
                 ranges.insert(Offset::new(start), Offset::new(start + length));
                 set.extend(start..start + length);

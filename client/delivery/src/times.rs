@@ -22,7 +22,8 @@ pub struct Times {
 impl Times {
     /// Reads the times from a record's headers. Also returns the number of malformed ones.
     pub fn read<'a>(header: impl Fn(&str) -> Option<&'a [u8]>) -> (Self, u32) {
-        let (mut times, mut malformed) = (Self::default(), 0);
+        let mut times = Self::default();
+        let mut malformed = 0;
         for (name, time) in [(DELIVER_AT, &mut times.due_ms), (EXPIRES_AT, &mut times.expires_ms)] {
             if let Some(text) = header(name) {
                 *time = parse(text);
@@ -80,7 +81,8 @@ mod tests {
 
     #[test]
     fn malformed_headers_count_and_change_nothing() {
-        let (due, expires) = (b"x", b"7");
+        let due = b"x";
+        let expires = b"7";
         let header = |name: &str| match name {
             DELIVER_AT => Some(&due[..]),
             EXPIRES_AT => Some(&expires[..]),

@@ -86,7 +86,8 @@ impl OutboxStore for PostgresOutbox {
     type Error = tokio_postgres::Error;
 
     async fn pending(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, tokio_postgres::Error> {
-        let (after, limit) = (after as i64, limit as i64);
+        let after = after as i64;
+        let limit = limit as i64;
         let transaction = self.0.client().await?.transaction().await?;
         transaction.batch_execute(LOCK).await?;
         transaction.execute(NUMBER, &[&limit]).await?;
@@ -110,8 +111,10 @@ impl OutboxStore for PostgresOutbox {
 }
 
 fn outbox_row(row: &Row) -> Result<OutboxRow, tokio_postgres::Error> {
-    let (sequence, topic): (i64, String) = (row.try_get(0)?, row.try_get(1)?);
-    let (key, value): (Option<Vec<u8>>, Vec<u8>) = (row.try_get(2)?, row.try_get(3)?);
+    let sequence: i64 = row.try_get(0)?;
+    let topic: String = row.try_get(1)?;
+    let key: Option<Vec<u8>> = row.try_get(2)?;
+    let value: Vec<u8> = row.try_get(3)?;
     let record = Record { key: key.map(Into::into), ..Record::new(value) };
     Ok(OutboxRow::new(sequence as u64, topic, record))
 }
@@ -130,8 +133,9 @@ pub(crate) async fn place_order(
     let transaction = database.client().await?.transaction().await?;
     let insert = "INSERT INTO orders (customer, amount) VALUES ($1, $2) RETURNING id, gen_random_uuid()::text";
     let inserted = transaction.query_one(insert, &[&customer, &amount]).await?;
+    let order: i64 = inserted.try_get(0)?;
     // A restored database reuses order numbers. The random id tells its events from the earlier ones.
-    let (order, id): (i64, String) = (inserted.try_get(0)?, inserted.try_get(1)?);
+    let id: String = inserted.try_get(1)?;
     let event = format!(r#"{{"id":"{id}","order":{order},"customer":"{customer}","amount":"{amount}"}}"#);
     let insert = "INSERT INTO outbox (topic, key, value) VALUES ($1, $2, $3)";
     transaction.execute(insert, &[&"orders", &customer.as_bytes(), &event.as_bytes()]).await?;

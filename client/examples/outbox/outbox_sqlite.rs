@@ -37,8 +37,10 @@ impl OutboxStore for SqliteOutbox {
             let sql = "SELECT seq, topic, key, value FROM outbox WHERE seq > ?1 ORDER BY seq LIMIT ?2";
             let mut select = self.0.prepare(sql)?;
             let rows = select.query_map(params![after as i64, limit as i64], |row| {
-                let (sequence, topic): (i64, String) = (row.get(0)?, row.get(1)?);
-                let (key, value): (Option<Vec<u8>>, Vec<u8>) = (row.get(2)?, row.get(3)?);
+                let sequence: i64 = row.get(0)?;
+                let topic: String = row.get(1)?;
+                let key: Option<Vec<u8>> = row.get(2)?;
+                let value: Vec<u8> = row.get(3)?;
                 let record = Record { key: key.map(Into::into), ..Record::new(value) };
                 Ok(OutboxRow::new(sequence as u64, topic, record))
             })?;

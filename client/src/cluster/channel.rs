@@ -109,7 +109,9 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let (pin, cluster_id, node) = (self.pin.clone(), self.pin.id.get().cloned(), self.node);
+        let pin = self.pin.clone();
+        let cluster_id = self.pin.id.get().cloned();
+        let node = self.node;
         if let Some(cluster_id) = &cluster_id {
             request.headers_mut().insert(headers::CLUSTER_ID, cluster_id.clone());
         }
@@ -121,7 +123,8 @@ impl Service<Request<Body>> for Channel {
         }
         // The clone is not ready for a call, so it stays here.
         let clone = self.connection.clone();
-        let (mut connection, tokens) = (std::mem::replace(&mut self.connection, clone), self.tokens.clone());
+        let mut connection = std::mem::replace(&mut self.connection, clone);
+        let tokens = self.tokens.clone();
         let reachability = self.reachability.clone();
         Box::pin(async move {
             let token = match tokens {

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn an_hour_off_is_noticed_once_and_corrected() {
-        let (mut clock, now) = (ClusterClock::default(), Instant::now());
+        let mut clock = ClusterClock::default();
+        let now = Instant::now();
         assert_eq!(clock.unix_ms(now, 77), 77, "nothing is known yet");
         let trip = Duration::from_millis(20);
         assert!(!clock.observe(1_000_000, now, 1_000_300, trip));
@@ -96,7 +97,8 @@ mod tests {
 
     #[test]
     fn a_wall_clock_jump_between_responses_has_no_effect() {
-        let (mut clock, now) = (ClusterClock::default(), Instant::now());
+        let mut clock = ClusterClock::default();
+        let now = Instant::now();
         clock.observe(5000, now, 5000, Duration::ZERO);
         let later = now + Duration::from_secs(2);
         assert_eq!(clock.unix_ms(later, 5000 + HOUR_MS), 7000);
@@ -110,7 +112,8 @@ mod tests {
 
         #[test]
         fn any_reported_time_is_handled(broker: i64, own: i64, trip_ms: u64, later_ms in 0..u64::from(u32::MAX)) {
-            let (mut clock, now) = (ClusterClock::default(), Instant::now());
+            let mut clock = ClusterClock::default();
+            let now = Instant::now();
             clock.observe(broker, now, own, Duration::from_millis(trip_ms));
             clock.unix_ms(now + Duration::from_millis(later_ms), own);
         }

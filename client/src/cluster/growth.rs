@@ -19,7 +19,9 @@ pub(crate) async fn grow_topic(
     raft_groups: u32,
 ) -> Result<(), ClientError> {
     let mut request = GrowTopicRequest::default();
-    (request.name, request.partitions, request.raft_groups) = (name.to_owned(), partitions, raft_groups);
+    request.name = name.to_owned();
+    request.partitions = partitions;
+    request.raft_groups = raft_groups;
     let send = |channel| request.send(channel).map(if_implemented);
     let too_old = || Refusal::new(Reason::FailedPrecondition, "this broker can't grow topics: upgrade all nodes first");
     Ok(cluster.call(call, send).await?.map(drop).ok_or_else(too_old)?)

@@ -102,7 +102,8 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
-        let (dialer, uses_tls) = (env.dialer(), env.uses_tls());
+        let dialer = env.dialer();
+        let uses_tls = env.uses_tls();
         let (pin, name, connections) = Default::default();
         let reachability = Reachability::new(env.clone());
         Self { pin, tokens: None, name, reachability, connect_timeout, dialer, uses_tls, connections }

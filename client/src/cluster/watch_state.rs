@@ -25,7 +25,8 @@ impl WatchRegistry {
     pub(super) fn find(&mut self, name: &str, id: TopicId) -> Option<(Arc<WatchState>, Arc<DropGuard>)> {
         self.by_name.retain(|_, (_, running)| running.strong_count() > 0);
         let (state, running) = self.by_name.get(name)?;
-        let (running, state) = (running.upgrade()?, state.upgrade()?);
+        let running = running.upgrade()?;
+        let state = state.upgrade()?;
         state.follows(id).then_some((state, running))
     }
 

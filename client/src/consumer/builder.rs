@@ -145,7 +145,8 @@ impl ConsumerBuilder {
                 });
             }
             if chosen.is_empty() {
-                let (option, rule) = ("partitions", "at least one");
+                let option = "partitions";
+                let rule = "at least one";
                 return Err(ClientError::InvalidOption { option, found: "empty".to_owned(), rule });
             }
             let since_ms = chosen.iter().filter_map(|partition| match starts.get(partition).unwrap_or(&from) {

@@ -295,7 +295,8 @@ impl Core {
         stream: StreamId,
         passed: v1::subscribe_response::Passed,
     ) {
-        let (next, end) = (Offset::new(passed.next_offset), Offset::new(passed.high_watermark));
+        let next = Offset::new(passed.next_offset);
+        let end = Offset::new(passed.high_watermark);
         match subscription.passed(next, end) {
             Ok(position) => {
                 let item = |from| Item::Batch(subscription.fetched(None, from));
@@ -365,7 +366,8 @@ impl Core {
                 StartAt::Offset(wanted) if wanted < bounds.log_start && subscription.stream_id().is_none() => wanted,
                 _ => return,
             };
-            let (end, skipped) = (Offset::new(bounds.high_watermark), subscription.skipped());
+            let end = Offset::new(bounds.high_watermark);
+            let skipped = subscription.skipped();
             if !subscription.below_log_start(Offset::new(bounds.log_start), end) {
                 let text = format!("offset {wanted} is gone, the log starts at {}", bounds.log_start);
                 let refusal = Refusal::new(Reason::OffsetOutOfRange, text);
@@ -438,7 +440,8 @@ impl Core {
 
     /// The maintenance task. It sweeps on timers and on metadata changes.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
-        let (mut metadata, mut racks) = (self.topic.subscribe(), self.rack().map(rack::Rack::subscribe));
+        let mut metadata = self.topic.subscribe();
+        let mut racks = self.rack().map(rack::Rack::subscribe);
         loop {
             if self.topic.view().gone && self.registry.read().subscriptions.is_empty() {
                 return;

@@ -384,7 +384,8 @@ impl Consumer {
                     return Some(Ok(ConsumedRecord::new(self.core.topic.name.clone(), reading.partition, view)));
                 }
                 Some(Err(fault)) => {
-                    let (partition, offsets) = (reading.partition, reading.next..reading.records.end());
+                    let partition = reading.partition;
+                    let offsets = reading.next..reading.records.end();
                     self.close_batch();
                     return Some(Err(self.stop_at(partition, offsets, &fault)));
                 }
@@ -398,7 +399,9 @@ impl Consumer {
 
     /// Returns false if the batch is not open yet. It then stays the next item.
     fn open(&mut self, fetched: FetchedBatch) -> Result<bool, ConsumeError> {
-        let (partition, from, bytes) = (fetched.partition, fetched.from, fetched.bytes());
+        let partition = fetched.partition;
+        let from = fetched.from;
+        let bytes = fetched.bytes();
         let Some((header, batch)) = fetched.clone().into_batch() else {
             self.core.consumed(partition, AssignmentEpoch::default(), bytes);
             return Ok(true);
@@ -411,7 +414,8 @@ impl Consumer {
         }
         self.items.push_front(Item::Batch(fetched));
         let Err(refusal) = self.opener.check_wait(now) else { return Ok(false) };
-        let (topic, position) = (self.topic().to_owned(), from.to_string());
+        let topic = self.topic().to_owned();
+        let position = from.to_string();
         Err(ConsumeError::Refused { topic, partition: partition.get(), position, refusal })
     }
 

@@ -73,7 +73,8 @@ impl RackChoice {
     fn fail(&mut self, node: NodeId, now: Instant) -> bool {
         let Some((_, since)) = self.chosen.take_if(|(chosen, _)| *chosen == node) else { return false };
         let failures = if now >= since + STABLE_AFTER { 0 } else { self.failures };
-        (self.failed, self.failures) = (Some((node, now + PAUSE.after(failures).delay())), failures.saturating_add(1));
+        self.failed = Some((node, now + PAUSE.after(failures).delay()));
+        self.failures = failures.saturating_add(1);
         true
     }
 }
@@ -86,7 +87,8 @@ impl Core {
 
     /// The node that a partition is read from, and whether it may serve as a follower.
     pub(super) fn route(&self, subscription: &Subscription, now: Instant) -> (Option<Route>, bool) {
-        let (partition, is_any) = (subscription.partition(), self.selection.read_from == ReadFrom::Any);
+        let partition = subscription.partition();
+        let is_any = self.selection.read_from == ReadFrom::Any;
         let leader = self.topic.view().route(partition);
         if subscription.needs_leader() || !(is_any || self.rack().is_some()) {
             // Only the current leader knows the end of the log; a deposed one must not report it.
@@ -107,7 +109,8 @@ impl Core {
     }
 
     fn any_replica(&self, subscription: &Subscription, replicas: &[NodeId]) -> Option<NodeId> {
-        let (partition, mut sources) = (subscription.partition(), self.sources.any.lock());
+        let partition = subscription.partition();
+        let mut sources = self.sources.any.lock();
         // A leader that only resolved the start offset is not a chosen replica.
         let source = subscription.source().filter(|_| sources.contains_key(&partition));
         // A replica that failed earlier may be healthy again and just have nothing to send.
@@ -166,7 +169,8 @@ impl Core {
     fn report(&self, choice: &mut RackChoice, partition: PartitionId, is_in_rack: bool, reason: fmt::Arguments<'_>) {
         if let Some(rack) = self.rack().filter(|_| choice.is_outside == is_in_rack) {
             choice.is_outside = !is_in_rack;
-            let (topic, partition) = (self.topic.name.clone(), partition.get());
+            let topic = self.topic.name.clone();
+            let partition = partition.get();
             rack.report(RackEvent { topic, partition, is_in_rack, reason: reason.to_string() });
         }
     }
@@ -181,7 +185,8 @@ mod tests {
 
     #[test]
     fn the_leader_is_preferred_and_a_choice_is_kept_while_it_lives() {
-        let (mut choice, now) = (RackChoice::default(), Instant::now());
+        let mut choice = RackChoice::default();
+        let now = Instant::now();
         assert_eq!(choice.choose(&[], Some(B), now, 0), None);
         assert_eq!(choice.choose(&[A, B], Some(B), now, 0), Some(B));
         assert_eq!(choice.choose(&[A, B], Some(A), now, 0), Some(B));
@@ -190,7 +195,8 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_until_a_replica_has_served_for_a_while() {
-        let (mut choice, mut now) = (RackChoice::default(), Instant::now());
+        let mut choice = RackChoice::default();
+        let mut now = Instant::now();
         let mut last = None;
         for (served, pause) in [(0, 5), (1, 10), (1, 20), (59, 40), (0, 60), (0, 60), (60, 5)] {
             let chosen = choice.choose(&[A, B], None, now, 0).expect("the pause is over");

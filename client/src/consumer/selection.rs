@@ -49,7 +49,8 @@ pub(crate) struct Selection {
 impl Selection {
     /// Applies the application's explicit choice.
     pub(crate) fn set_read_from(&mut self, read_from: ReadFrom) {
-        (self.read_from, self.prefers_rack) = (read_from, read_from == ReadFrom::Any);
+        self.read_from = read_from;
+        self.prefers_rack = read_from == ReadFrom::Any;
     }
 
     /// Adds the filter, and the budget of the task that builds the consumer.

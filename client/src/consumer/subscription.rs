@@ -321,7 +321,8 @@ impl Subscription {
 
     fn reset_failures(&mut self) {
         self.backoff.reset();
-        (self.errors_in_a_row, self.overloads) = (0, 0);
+        self.errors_in_a_row = 0;
+        self.overloads = 0;
     }
 
     /// Counts a refusal with `OVERLOADED`. Returns whether to log it: the 4th in a row, the 8th, the 16th and so on.

@@ -82,7 +82,9 @@ impl ConsumeError {
     }
 
     pub(crate) fn undecodable(topic: &str, partition: PartitionId, offsets: Range<Offset>, fault: &BatchError) -> Self {
-        let (offset, next_offset, fault) = (offsets.start.get(), offsets.end.get(), fault.to_string());
+        let offset = offsets.start.get();
+        let next_offset = offsets.end.get();
+        let fault = fault.to_string();
         Self::Undecodable { topic: topic.to_owned(), partition: partition.get(), offset, next_offset, fault }
     }
 

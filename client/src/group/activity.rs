@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn holding_a_record_and_not_asking_are_stalls_and_waiting_is_none() {
-        let (start, mut activity) = (Instant::now(), Activity::default());
+        let start = Instant::now();
+        let mut activity = Activity::default();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!([10, 20].map(|now| activity.stalled_for(false, at(now)).as_secs()), [0, 0]);
         assert_eq!([30, 40].map(|now| activity.stalled_for(true, at(now)).as_secs()), [0, 10]);

@@ -287,12 +287,14 @@ impl AssignedPartition {
     }
 
     pub(super) fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
-        let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
+        let topic = self.topic.to_string();
+        let partition = self.claim.partition.get();
         SettleError::Revoked { topic, partition, offset: delivery_id.offset.get() }
     }
 
     fn expired(&self, delivery_id: DeliveryId) -> SettleError {
-        let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
+        let topic = self.topic.to_string();
+        let partition = self.claim.partition.get();
         SettleError::Expired { topic, partition, offset: delivery_id.offset.get(), delivery: delivery_id.attempt }
     }
 
@@ -427,7 +429,8 @@ mod tests {
     #[test]
     fn refused_commits_are_retried_only_while_there_is_something_to_commit() {
         let now = Instant::now();
-        let (soon, later) = (now + Duration::from_secs(1), now + Duration::from_secs(2));
+        let soon = now + Duration::from_secs(1);
+        let later = now + Duration::from_secs(2);
         let timeouts = RevokeTimeouts { settle: Duration::ZERO, renewed: Duration::ZERO };
         let revoking = Stage::Revoking { since: now, timeouts, sealed: false };
         for (stage, release_at, dirty, retry_at, want) in [

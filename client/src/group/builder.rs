@@ -221,8 +221,10 @@ impl GroupBuilder {
     /// leases.
     #[doc(hidden)]
     pub fn for_push(mut self) -> Self {
-        (self.options.is_push, self.options.retry_budget) = (true, Some(RetryBudget::default()));
-        (self.options.breaker, self.options.policy.by_key) = (Some(GroupBreaker::default()), true);
+        self.options.is_push = true;
+        self.options.retry_budget = Some(RetryBudget::default());
+        self.options.breaker = Some(GroupBreaker::default());
+        self.options.policy.by_key = true;
         self
     }
 

@@ -66,7 +66,8 @@ impl Reporter {
         [request.succeeded, request.failed] =
             [0, 1].map(|at: usize| u32::try_from(counted[at] - self.reported[at]).unwrap_or(u32::MAX));
         let Some(response) = send(member, request).await else { return };
-        (self.reported, self.idle_until) = (counted, now + IDLE_INTERVAL);
+        self.reported = counted;
+        self.idle_until = now + IDLE_INTERVAL;
         let mut changed = false;
         for topic in &member.options.topics {
             let is_canary = response.canary_topics.contains(topic);
@@ -80,7 +81,8 @@ impl Reporter {
     }
 
     fn request(&self, now: Instant) -> ReportOutcomesRequest {
-        let (member, mut request) = (&self.member, ReportOutcomesRequest::default());
+        let member = &self.member;
+        let mut request = ReportOutcomesRequest::default();
         request.group.clone_from(&member.options.group);
         // An application that closes its consumer asks for no more records.
         if let Some(activity) = member.activity.as_ref().filter(|_| !member.closing.load(Ordering::Acquire)) {

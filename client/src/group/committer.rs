@@ -106,7 +106,8 @@ impl Committer {
 
     /// Sends all commits that are due, and releases the partitions whose revocation is complete.
     async fn commit_all(&self, number: &mut u64, now: Instant) -> Result<(), CommitFailure> {
-        let (mut planned, mut bytes) = (Vec::new(), 0);
+        let mut planned = Vec::new();
+        let mut bytes = 0;
         for owned in self.member.partitions() {
             match owned.due(now) {
                 None => {}
@@ -181,7 +182,8 @@ impl Committer {
     fn commit_succeeded(&self, planned: &PlannedCommit) {
         let (events, was_refused) = planned.owned.committed(&planned.snapshot);
         if was_refused {
-            let (topic, partition) = (&planned.owned.topic, planned.owned.claim.partition);
+            let topic = &planned.owned.topic;
+            let partition = planned.owned.claim.partition;
             tracing::info!(%topic, %partition, "the coordinator accepts commits again");
         }
         self.member.handle_events(events);
@@ -243,9 +245,11 @@ impl Committer {
     /// Handles a refusal that persists until an operator intervenes: warns once and retries with backoff.
     fn back_off(&self, owned: &AssignedPartition, refusal: &Refusal) {
         self.member.counters.commits_refused.add(1);
-        let (now, random) = (self.member.cluster.env.now(), self.member.cluster.env.random());
+        let now = self.member.cluster.env.now();
+        let random = self.member.cluster.env.random();
         let times = owned.commit_refused(now, random, refusal.retry_after);
-        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        let topic = &owned.topic;
+        let partition = owned.claim.partition;
         if times == 1 {
             tracing::warn!(%topic, %partition, %refusal, "the coordinator refused a commit; retrying with backoff");
         } else {

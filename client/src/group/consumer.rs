@@ -86,7 +86,8 @@ impl Drop for GroupConsumer {
 impl GroupConsumer {
     pub(super) fn new(member: Arc<Member>, worker: Option<Arc<QueueWorker>>) -> Self {
         let timer = Box::pin(tokio::time::sleep_until(member.cluster.env.now()));
-        let (items, partitions) = (VecDeque::new(), Vec::new());
+        let items = VecDeque::new();
+        let partitions = Vec::new();
         let ending = member.clone();
         member.tasks.on_runtime_end(move || ending.fail(GroupError::RuntimeEnded));
         Self { member, worker, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }

@@ -82,7 +82,8 @@ impl Dedup {
             By::Producer if header.is_idempotent() => {
                 let index = record.offset.distance_from(header.base_offset) as u32;
                 let sequence = header.base_sequence.advance(index).get();
-                let (id, epoch) = (header.producer_id.get(), header.producer_epoch.get());
+                let id = header.producer_id.get();
+                let epoch = header.producer_epoch.get();
                 Some(hash(&[b"producer", &id.to_le_bytes(), &epoch.to_le_bytes(), &sequence.to_le_bytes()]))
             }
             By::Producer => None,
@@ -128,7 +129,9 @@ mod tests {
     #[test]
     fn identity_hashes_never_change() {
         let event = [("ce_source", "/shop"), ("ce_id", "1")];
-        let (id, epoch, sequence) = (ProducerId::new(7), ProducerEpoch::new(2), Sequence::new(i32::MAX));
+        let id = ProducerId::new(7);
+        let epoch = ProducerEpoch::new(2);
+        let sequence = Sequence::new(i32::MAX);
         let producer = ProducerState { id, epoch, sequence };
         let [first, second] = identities(&Dedup::by_producer(), producer, &[])[..] else { panic!("two records") };
         let found = [

@@ -63,7 +63,8 @@ fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
         return None;
     }
     let mut failures = TopicFailures::default();
-    (failures.topic, [failures.failed, failures.dead_letters]) = (topic.to_owned(), counts);
+    failures.topic = topic.to_owned();
+    [failures.failed, failures.dead_letters] = counts;
     failures.push = push;
     if let Some(producer) = member.dlq.producer(topic).filter(|_| failures.dead_letters > 0) {
         failures.dead_letter_topic = producer.topic().to_owned();

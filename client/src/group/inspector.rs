@@ -43,7 +43,8 @@ impl Inspector {
 
     /// Answers the questions of one coordinator. Never returns.
     async fn serve(&self, address: &Address, member_id: u64) {
-        let (mut backoff, mut answers) = (RETRY_BACKOFF, Vec::new());
+        let mut backoff = RETRY_BACKOFF;
+        let mut answers = Vec::new();
         loop {
             match self.poll(address, member_id, std::mem::take(&mut answers)).await {
                 Ok(questions) => {
@@ -66,7 +67,9 @@ impl Inspector {
     ) -> Result<Vec<InspectionQuestion>, Retry> {
         let mut request = PollInspectionsRequest::default();
         request.group.clone_from(&self.member.options.group);
-        (request.member_id, request.instance, request.answers) = (member_id, self.member.instance.clone(), answers);
+        request.member_id = member_id;
+        request.instance = self.member.instance.clone();
+        request.answers = answers;
         let (channel, _permit) = self.member.cluster.pool.metadata_stream(address).map_err(|_| Retry::Later)?;
         match tokio::time::timeout(POLL_TIMEOUT, DeliveriesClient::new(channel).poll_inspections(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().questions),
@@ -114,7 +117,8 @@ impl Inspector {
             let mut matching = policies.set.matching(policies.scope(&owned.topic, None));
             if let Some(active) = matching.find(|active| active.policy.rate_limit.as_ref().is_some_and(limits_reads)) {
                 inspection.set_obstacle(Obstacle::RateLimit);
-                (inspection.policy, inspection.policy_version) = (active.id.name.to_string(), active.id.version);
+                inspection.policy = active.id.name.to_string();
+                inspection.policy_version = active.id.version;
             }
         }
     }

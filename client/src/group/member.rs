@@ -131,7 +131,8 @@ impl Member {
         let counters = Arc::<Counters>::default();
         let events = EventLog::new(options.group.clone(), counters.clone(), options.on_event.clone());
         let mut code = DeliverySettings::of_code(&options.policy, options.breaker);
-        (code.retry_budget, code.is_push) = (options.retry_budget, options.is_push);
+        code.retry_budget = options.retry_budget;
+        code.is_push = options.is_push;
         let controls = Controls::new(code, events);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
@@ -173,7 +174,8 @@ impl Member {
 
     pub(super) fn clock(&self) -> Clock {
         let env = &self.cluster.env;
-        let (now, unix_ms) = (env.now(), env.unix_ms());
+        let now = env.now();
+        let unix_ms = env.unix_ms();
         let shared_ms = self.cluster.time_ms(now, unix_ms);
         Clock { now, unix_ms, shared_ms, random: env.random() }
     }
@@ -302,7 +304,8 @@ impl Member {
 
     fn add_partition(&self, assigned: Assigned) -> (Arc<AssignedPartition>, Assigned) {
         let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
-        let (topic, control) = (assigned.topic.as_str().into(), self.controls.get_or_add(&assigned.topic));
+        let topic = assigned.topic.as_str().into();
+        let control = self.controls.get_or_add(&assigned.topic);
         let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control));
         self.partitions.lock().insert(assignment_epoch, owned.clone());
         self.announce(AssignmentChange::Assigned, &owned);

@@ -74,7 +74,8 @@ impl PartitionOpener {
                     return self.member.fail_refused(refusal);
                 }
                 Err(error) => {
-                    let (topic, partition) = (&owned.topic, owned.claim.partition);
+                    let topic = &owned.topic;
+                    let partition = owned.claim.partition;
                     tracing::debug!(%topic, %partition, %error, "cannot open the partition yet");
                 }
             }
@@ -112,7 +113,8 @@ impl PartitionOpener {
             core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), owned.assignment_epoch);
         };
         let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&owned.topic);
-        let (dedup, stop) = (self.member.options.dedup.clone(), self.member.options.stop.clone());
+        let dedup = self.member.options.dedup.clone();
+        let stop = self.member.options.stop.clone();
         let options = ReadOptions { dedup, stop, dead_batch_bytes_max };
         if owned.open(core, window, options, begin) {
             if self.member.by_key.load(Ordering::Acquire) {
@@ -145,7 +147,8 @@ impl PartitionOpener {
             return Err(ClientError::Refused(Refusal::new(Reason::UnknownTopic, text)));
         }
         self.member.warn_when_deleted(&topic);
-        let (tasks, inbox) = (self.member.tasks.clone(), self.member.inbox.clone());
+        let tasks = self.member.tasks.clone();
+        let inbox = self.member.inbox.clone();
         let core =
             Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
         self.member.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
@@ -165,7 +168,8 @@ impl PartitionOpener {
         }
         if self.member.options.from == StartAt::Latest {
             // The high watermark may be in the middle of a transaction.
-            let (transactions, topic_id) = (Transactions::new(self.member.cluster.clone()), core.topic.view().id);
+            let transactions = Transactions::new(self.member.cluster.clone());
+            let topic_id = core.topic.view().id;
             let bounds = transactions.stable_offsets_within(timeout, topic_id, partition.get(), None).await?;
             return Ok(Offset::new(bounds.last_stable_offset));
         }
@@ -192,7 +196,8 @@ impl PartitionOpener {
 fn decode_commit(owned: &AssignedPartition, committed: &v1::Committed) -> (Offset, State, i64) {
     let offset = Offset::new(committed.offset);
     let state = State::decode(offset, &committed.state).unwrap_or_else(|error| {
-        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        let topic = &owned.topic;
+        let partition = owned.claim.partition;
         tracing::warn!(%topic, %partition, %error, "cannot decode the committed state; resuming from the offset alone");
         State::fresh(offset)
     });

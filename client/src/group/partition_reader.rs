@@ -229,7 +229,8 @@ impl PartitionReader {
             if let Some(delivery_id) = delivery_id
                 && let Some(buffered) = self.window.record(delivery_id.offset)
             {
-                let (record, random) = (buffered.record.clone(), || self.core.cluster.env.random());
+                let record = buffered.record.clone();
+                let random = || self.core.cluster.env.random();
                 let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);
                 return Next::Record(delivery_id, record, events);
             }
@@ -292,7 +293,8 @@ impl PartitionReader {
         // First, so that the credit that is returned below is not granted to the old subscription.
         self.core.seek(partition, offset, delay);
         self.core.consumed(partition, owned.assignment_epoch, self.batches.drain(..).map(|batch| batch.bytes()).sum());
-        (self.cursor, self.opener) = (None, BatchOpener::default());
+        self.cursor = None;
+        self.opener = BatchOpener::default();
         self.read_up_to = offset;
         self.unwanted_bytes = 0;
     }
@@ -304,7 +306,9 @@ impl PartitionReader {
         fetched: FetchedBatch,
         records: Option<BatchRecords>,
     ) -> Option<Next> {
-        let (core, partition, assignment_epoch) = (self.core.clone(), owned.claim.partition, owned.assignment_epoch);
+        let core = self.core.clone();
+        let partition = owned.claim.partition;
+        let assignment_epoch = owned.assignment_epoch;
         let credit = Arc::new(BatchCredit { core, partition, assignment_epoch, bytes: fetched.bytes() });
         self.read_up_to = fetched.from;
         if fetched.follows_removed {
@@ -326,7 +330,8 @@ impl PartitionReader {
     /// Decodes the open batch up to the next wanted record from `position` on, and passes that to the window.
     fn read_record(&mut self, owned: &AssignedPartition, position: Offset, clock: &Clock) -> Option<Next> {
         let cursor = self.cursor.as_mut()?;
-        let (end, is_new) = (cursor.records.end(), !self.window.is_rescanning());
+        let end = cursor.records.end();
+        let is_new = !self.window.is_rescanning();
         let is_wanted = |record: &Result<RecordView, _>| !record.as_ref().is_ok_and(|view| view.offset < position);
         let view = match (position < end).then(|| cursor.records.find(is_wanted)).flatten() {
             Some(Ok(view)) => view,
@@ -377,7 +382,8 @@ impl PartitionReader {
     ) -> Option<Next> {
         let BatchCursor { batch, records, .. } = self.cursor.as_ref()?;
         let header = *records.header();
-        let (timestamp_ms, value) = (header.max_timestamp_ms, Some(batch.clone()));
+        let timestamp_ms = header.max_timestamp_ms;
+        let value = Some(batch.clone());
         let view = RecordView { offset, timestamp_ms, key: None, value, headers: Vec::new() };
         if self.options.stops_before(owned, &view) {
             self.window.stop_before(offset);
@@ -391,7 +397,8 @@ impl PartitionReader {
             return Some(Next::Error(error));
         }
         let reason = format!("its batch cannot be decoded: {error}");
-        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        let topic = &owned.topic;
+        let partition = owned.claim.partition;
         tracing::warn!(%topic, %partition, %offset, %error, "a batch that cannot be decoded becomes a dead letter");
         self.window.insert_failed(
             new_record(owned, view.detached(), None, Some(header.record_count)),
@@ -410,7 +417,8 @@ fn new_record(
     credit: Option<Arc<BatchCredit>>,
     batch_records: Option<u32>,
 ) -> NewRecord<BufferedRecord> {
-    let (offset, timestamp_ms) = (view.offset, view.timestamp_ms);
+    let offset = view.offset;
+    let timestamp_ms = view.timestamp_ms;
     let key = view.key.as_deref().map(hash);
     let record = ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view);
     let bytes = record.payload_bytes() + RECORD_OVERHEAD_BYTES;

@@ -67,7 +67,8 @@ impl PendingAcks {
     /// Stores the snapshots at the group's coordinator, which checks the claims.
     pub(crate) async fn send(&mut self, transaction: &ops::TransactionName) -> Result<(), ClientError> {
         let Some(number) = self.last_commit.as_deref_mut() else { unreachable!("sent before it was frozen") };
-        let (cluster, group) = (&self.member.cluster, &self.member.options.group);
+        let cluster = &self.member.cluster;
+        let group = &self.member.options.group;
         let call = Call { what: "acknowledge records", repeat: Repeat::Safe, timeout: cluster.request_timeout };
         for snapshots in self.snapshots.chunks(ENTRIES_MAX) {
             let (address, member_id) = self.member.coordinator().await;

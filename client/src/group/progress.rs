@@ -62,7 +62,8 @@ mod tests {
         for (log_start, lag, removed) in
             [(0, 14, None), (10, 14, None), (15, 13, Some(1)), (40, 10, Some(4)), (60, 0, Some(14))]
         {
-            let (committed, high_watermark) = (committed.clone(), Some(60));
+            let committed = committed.clone();
+            let high_watermark = Some(60);
             let partition = Partition { committed, log_start: Some(log_start), high_watermark, ..Default::default() };
             let progress = GroupProgress::of(&partition);
             assert_eq!(progress.lag, Some(lag), "from {log_start}");

@@ -39,7 +39,8 @@ impl fmt::Display for RemovedRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { topic, partition, offsets, records } = self;
         let noun = if *records == 1 { "record" } else { "records" };
-        let (first, last) = (offsets.start, offsets.end.saturating_sub(1));
+        let first = offsets.start;
+        let last = offsets.end.saturating_sub(1);
         write!(f, "retention removed {records} unread {noun} of {topic}/{partition}, at offsets {first} to {last}")
     }
 }

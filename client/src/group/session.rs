@@ -110,7 +110,8 @@ impl Session {
     /// Keeps the member in its group until it leaves or fails.
     pub(super) async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-        let (mut hint, mut unknown_topic_errors) = (None, 0);
+        let mut hint = None;
+        let mut unknown_topic_errors = 0;
         let mut lost_at = self.member.cluster.env.now();
         loop {
             let (end_reason, joined) = match self.find_coordinator(hint.take()).await {
@@ -217,7 +218,8 @@ impl Session {
         let response = pool::groups(channel).member(stream).await;
         let events = response.map_err(|status| self.refused(&status))?.into_inner();
         let received_at = self.member.cluster.env.now();
-        let (requests, heartbeat_interval) = (Some(requests), JOIN_TIMEOUT);
+        let requests = Some(requests);
+        let heartbeat_interval = JOIN_TIMEOUT;
         Ok(Stream {
             requests,
             events,

@@ -47,14 +47,17 @@ impl OwnRecords<'_> {
         mut offsets: Range<u64>,
         describe: impl Fn(ConsumedRecord) -> T,
     ) -> Result<(Vec<T>, bool), ClientError> {
-        let (mut described, mut is_complete) = (Vec::new(), true);
+        let mut described = Vec::new();
+        let mut is_complete = true;
         let timeout = self.cluster.request_timeout;
         let call = Call { what: "read a producer's records", repeat: Repeat::Safe, timeout };
         while !offsets.is_empty() {
             let mut request = ReadProducerBatchesRequest::default();
             request.topic_id = Bytes::copy_from_slice(self.topic_id.as_bytes());
-            (request.partition, request.producer_id) = (self.partition, self.producer.get());
-            (request.from, request.to) = (offsets.start, offsets.end);
+            request.partition = self.partition;
+            request.producer_id = self.producer.get();
+            request.from = offsets.start;
+            request.to = offsets.end;
             let send = |channel| {
                 let mut stub = AclsClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
                 let request = request.clone();

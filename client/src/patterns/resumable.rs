@@ -153,7 +153,8 @@ impl ResumableProducer {
         if self.has_partition(highest).await {
             return Ok(counts);
         }
-        let (what, last) = (format!("find partition {highest} of {:?}", self.topic()), "no node lists it".to_owned());
+        let what = format!("find partition {highest} of {:?}", self.topic());
+        let last = "no node lists it".to_owned();
         Err(ClientError::Timeout { what, waited: self.cluster.request_timeout, last })
     }
 
@@ -216,7 +217,9 @@ impl ResumableProducer {
     /// A reader of this name's records, if the cluster may deny [`Self::read`], or an open transaction delay it.
     pub(super) async fn own_records(&self, partition: u32) -> Result<Option<OwnRecords<'_>>, ClientError> {
         let is_restricted = !access::profile(&self.cluster).await?.reply_suffix.is_empty();
-        let (cluster, topic, topic_id) = (&*self.cluster, self.topic().into(), self.producer.topic_id());
+        let cluster = &*self.cluster;
+        let topic = self.topic().into();
+        let topic_id = self.producer.topic_id();
         let transactions = Transactions::new(self.cluster.clone());
         let is_needed = is_restricted || !transactions.stable_offsets(topic_id, partition, None).await?.open.is_empty();
         let producer = self.id().filter(|_| is_needed);
@@ -302,7 +305,8 @@ pub(crate) fn number_in<T: FromStr>(record: &ConsumedRecord, header: &str) -> Op
 
 /// Returns how many leading records fit into one batch per partition; at least one.
 fn fitting_prefix(records: &[Record], batch_bytes: usize, records_max: usize) -> usize {
-    let (topic, mut batch_set): (Arc<str>, _) = ("".into(), BatchSet::default());
+    let topic: Arc<str> = "".into();
+    let mut batch_set = BatchSet::default();
     let fits = |record: &&Record| batch_set.try_add(&topic, record.partition.unwrap_or_default(), record, batch_bytes);
     records.iter().take(records_max).take_while(fits).count().max(1)
 }

@@ -45,7 +45,8 @@ pub(crate) struct StoredRecords<T> {
 impl<T: Clone> StoredRecords<T> {
     /// `last_offset` is that of the producer's last record in the partition.
     pub(crate) fn new(partition: u32, last_offset: u64) -> Self {
-        let (read_from, by_number) = (last_offset + 1, BTreeMap::new());
+        let read_from = last_offset + 1;
+        let by_number = BTreeMap::new();
         Self { partition, read_from, span: SPAN_MIN, lowest: u64::MAX, is_cut_off: false, by_number }
     }
 
@@ -70,7 +71,9 @@ impl<T: Clone> StoredRecords<T> {
                     self.by_number.entry(found).or_insert(value);
                 }
             }
-            (self.read_from, self.span, self.is_cut_off) = (from, (self.span * 4).min(SPAN_MAX), !is_complete);
+            self.read_from = from;
+            self.span = (self.span * 4).min(SPAN_MAX);
+            self.is_cut_off = !is_complete;
         }
         Ok(match self.by_number.get(&number) {
             Some(value) => Search::Found(value.clone()),
@@ -89,9 +92,13 @@ impl<T: Clone> StoredRecords<T> {
         if let Some(own) = producer.own_records(self.partition).await? {
             return own.read(from..self.read_from, |record| describe(&record)).await;
         }
-        let (partition, waited, id) = (self.partition, producer.request_timeout(), producer.id());
+        let partition = self.partition;
+        let waited = producer.request_timeout();
+        let id = producer.id();
         let mut consumer = producer.read(partition, from, OnLoss::Earliest).await?;
-        let (mut records, mut next, mut is_complete) = (Vec::new(), from, true);
+        let mut records = Vec::new();
+        let mut next = from;
+        let mut is_complete = true;
         while next < self.read_from {
             let record = match tokio::time::timeout(waited, consumer.next()).await {
                 Ok(Ok(record)) => record.ok_or(ClientError::Closed)?,

@@ -141,9 +141,11 @@ impl Batcher {
 
     /// Sets the delivery timeout. An existing batch's deadline only moves earlier.
     pub(crate) fn set_timeout(&mut self, timeout: Duration, by: Option<&PolicyRef>) {
-        (self.options.delivery_timeout, self.timeout_by) = (timeout, by.cloned());
+        self.options.delivery_timeout = timeout;
+        self.timeout_by = by.cloned();
         for batch in self.full.iter_mut().chain(&mut self.open).filter(|batch| batch.begun + timeout < batch.deadline) {
-            (batch.deadline, batch.effects.deadline_by) = (batch.begun + timeout, by.cloned());
+            batch.deadline = batch.begun + timeout;
+            batch.effects.deadline_by = by.cloned();
         }
     }
 

@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn stuck_partitions_share_a_bound_and_others_have_none() {
         let buffer = BufferPool::new(3, 1000, 500);
-        let (mut first, mut second) = (0, 0);
+        let mut first = 0;
+        let mut second = 0;
         buffer.recount(P0, &mut first, Some(300));
         assert!(buffer.may_have_capacity(Some(P0), 200) && !buffer.may_have_capacity(Some(P0), 201));
         assert!(buffer.may_have_capacity(Some(P1), 900) && buffer.may_have_capacity(None, 900));
@@ -229,7 +230,8 @@ mod tests {
     #[test]
     fn keyless_records_wait_only_when_every_partition_is_stuck() {
         let buffer = BufferPool::new(2, 1000, 100);
-        let (mut first, mut second) = (0, 0);
+        let mut first = 0;
+        let mut second = 0;
         buffer.recount(P0, &mut first, Some(100));
         assert!(buffer.may_have_capacity(None, 1));
         buffer.recount(P1, &mut second, Some(0));
@@ -239,9 +241,12 @@ mod tests {
     #[tokio::test]
     async fn waiters_proceed_in_order_and_leave_when_dropped() {
         let wait_queue = WaitQueue::default();
-        let (first, second, third) = (wait_queue.join(), wait_queue.join(), wait_queue.join());
+        let first = wait_queue.join();
+        let second = wait_queue.join();
+        let third = wait_queue.join();
         let front = first.wait_for_front().await;
-        let (mut dropped, mut waits) = (Box::pin(second.wait_for_front()), Box::pin(third.wait_for_front()));
+        let mut dropped = Box::pin(second.wait_for_front());
+        let mut waits = Box::pin(third.wait_for_front());
         assert!(futures::poll!(&mut dropped).is_pending() && futures::poll!(&mut waits).is_pending());
         drop(front);
         assert!(futures::poll!(&mut waits).is_pending(), "the second is before it");

@@ -321,7 +321,8 @@ impl ProducerBuilder {
             named,
             transactional_id,
         };
-        let (mut policies, now) = (cluster.policies.watch(), cluster.env.now());
+        let mut policies = cluster.policies.watch();
+        let now = cluster.env.now();
         let settings =
             Arc::new(Settings::resolve(&cluster, &topic.name, &options, &policies.borrow_and_update(), None));
         let transactional = role == Role::Transactional;

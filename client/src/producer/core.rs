@@ -161,7 +161,8 @@ impl Core {
         let partitions = self.topic.view().partitions();
         if partitions > self.partitions() {
             let options = self.queue_options.lock();
-            let (limit, now) = (self.batch_bytes_max(), self.cluster.env.now());
+            let limit = self.batch_bytes_max();
+            let now = self.cluster.env.now();
             self.buffer.grow(partitions);
             self.partitioner.grow(partitions);
             self.scheduler.grow(partitions);
@@ -185,7 +186,8 @@ impl Core {
     pub(crate) fn refresh_batch_limit(&self) -> usize {
         let limit = self.topic.view().batch_bytes_max;
         if self.batch_bytes_max.swap(limit, Ordering::Relaxed) != limit {
-            let (_no_growth, now) = (self.queue_options.lock(), self.cluster.env.now());
+            let _no_growth = self.queue_options.lock();
+            let now = self.cluster.env.now();
             for queue in self.queues.iter() {
                 queue.lock().limit(self.options.batch_bytes.min(limit), limit, now);
             }
@@ -200,7 +202,8 @@ impl Core {
 
     /// Puts the policies in force. A sweep must follow, which sets the timers.
     pub(super) fn apply_policies(&self, policies: &ClientPolicies) {
-        let (mut options, now) = (self.queue_options.lock(), self.cluster.env.now());
+        let mut options = self.queue_options.lock();
+        let now = self.cluster.env.now();
         let settings =
             Settings::resolve(&self.cluster, &self.topic.name, &self.options, policies, Some(&options.settings));
         self.pacer.set_rates(&settings.rates, now);
@@ -315,7 +318,8 @@ impl Core {
 
     /// Puts the partition's next batch on the stream to `node`.
     fn send(self: &Arc<Self>, queue: &mut PartitionQueue, node: NodeId, now: Instant) {
-        let (stream, partition) = (self.stream_of(queue, node), queue.partition);
+        let stream = self.stream_of(queue, node);
+        let partition = queue.partition;
         let Some(entry) = queue.send(stream.id, node, now) else { return };
         self.counters.sent(entry.attempts);
         let correlation = Correlation { partition, attempt: entry.attempt_id() };
@@ -440,7 +444,8 @@ impl Core {
         reason: &AbortReason,
         applies: impl FnOnce(&PartitionQueue) -> bool,
     ) {
-        let (clock, mut finished) = (self.clock(self.cluster.env.now()), Vec::new());
+        let clock = self.clock(self.cluster.env.now());
+        let mut finished = Vec::new();
         {
             let mut queue = queue.lock();
             if applies(&queue) {

@@ -274,7 +274,8 @@ impl Enqueue<'_> {
             Ok(appended) => appended,
             Err(too_large) => {
                 self.core.update_stuck_bytes(&mut queue, self.core.cluster.env.now());
-                let (bytes, limit) = (too_large.bytes, too_large.limit);
+                let bytes = too_large.bytes;
+                let limit = too_large.limit;
                 return Err(SendError::TooLarge { topic: self.core.topic.name.to_string(), bytes, limit });
             }
         };
@@ -295,7 +296,8 @@ impl Enqueue<'_> {
 
     /// Adds the record to the batcher, and a duplicate if a policy injects one.
     fn push(&self, queue: &mut PartitionQueue, times: Times, held_bytes: usize) -> Result<Appended, TooLarge> {
-        let (PartitionQueue { batcher, settings, .. }, env) = (queue, &self.core.cluster.env);
+        let PartitionQueue { batcher, settings, .. } = queue;
+        let env = &self.core.cluster.env;
         let faults = settings.faults.as_ref().filter(|_| self.core.options.role.allows_duplicates());
         let duplicate = faults.and_then(|faults| Some((faults.draw_duplicate(env, self.record)?, &faults.policy)));
         if let Some((copy, _)) = &duplicate {
@@ -332,7 +334,8 @@ impl Enqueue<'_> {
         let view = self.core.topic.view();
         let env = &self.core.cluster.env;
         let has_leader = |partition| view.leader(partition).is_some();
-        let (partitions, batch_bytes) = (self.core.partitions(), self.core.options.batch_bytes);
+        let partitions = self.core.partitions();
+        let batch_bytes = self.core.options.batch_bytes;
         self.core.partitioner.move_on(partitions, batch_bytes, env.now(), env.random(), has_leader)
     }
 }

@@ -89,13 +89,15 @@ impl Failures<'_> {
         error: impl FnOnce(DeliveryReport) -> DeliveryError,
     ) -> FinishedBatch {
         let PendingBatch { builder, completion, held_bytes, begun, effects, .. } = pending;
-        let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
+        let records = builder.record_count();
+        let attempt_log = AttemptLog::new(begun);
         self.finish(Remains { completion, held_bytes, records, attempt_log, effects }, error)
     }
 
     fn finish(&self, remains: Remains, error: impl FnOnce(DeliveryReport) -> DeliveryError) -> FinishedBatch {
         let Remains { completion, held_bytes, records, mut attempt_log, mut effects } = remains;
-        let (queue, clock) = (self.queue, self.clock);
+        let queue = self.queue;
+        let clock = self.clock;
         if let Some((_, since)) = queue.parked {
             attempt_log.parked(since, clock.now);
         }

@@ -117,7 +117,8 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
     if core.identity.allocating.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (tasks, core) = (&core.tasks, core.clone());
+    let tasks = &core.tasks;
+    let core = core.clone();
     tasks.spawn(Kind::Identify, async move {
         let identity = allocate(&core).await;
         // Cleared before the loop, so that a partition that needs an identity later starts another task.
@@ -183,7 +184,9 @@ pub(super) fn start_fencing(core: &Arc<Core>, queue: &mut PartitionQueue, next_i
     if std::mem::replace(&mut queue.is_fencing, true) {
         return;
     }
-    let (tasks, core, partition) = (&core.tasks, core.clone(), queue.partition);
+    let tasks = &core.tasks;
+    let core = core.clone();
+    let partition = queue.partition;
     tasks.spawn(Kind::Identify, async move {
         let fenced = fence_before(&core, partition, next_identity).await;
         let now = core.cluster.env.now();

@@ -80,7 +80,8 @@ mod tests {
         routing.begin(3);
         for released in 0..=2 {
             for key in (0..100_u8).map(|key| [key]) {
-                let (before, after) = (partition_of_key(&key, 2), partition_of_key(&key, 3));
+                let before = partition_of_key(&key, 2);
+                let after = partition_of_key(&key, 3);
                 let may_go = before == after || before.get() < released;
                 assert_eq!(routing.route(&key, routing.count()), may_go.then_some(after));
             }

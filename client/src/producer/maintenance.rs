@@ -33,7 +33,8 @@ pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicie
 /// Tells the scheduler which partitions of a wide topic share Raft groups. That only affects speed, so a failure is not
 /// retried until the metadata changes.
 async fn follow_sharing(core: &Core) {
-    let (mut metadata, mut known) = (core.topic.subscribe(), 0);
+    let mut metadata = core.topic.subscribe();
+    let mut known = 0;
     let placement = Placement::new(core.cluster.clone());
     loop {
         let partitions = core.topic.view().partitions() as usize;

@@ -238,7 +238,8 @@ impl Producer {
             Ok(None) => {
                 span.undo(&mut record);
                 record.headers.truncate(as_given.0);
-                (record.deliver_at, record.expires_at) = (as_given.1, as_given.2);
+                record.deliver_at = as_given.1;
+                record.expires_at = as_given.2;
                 Err(TrySendError::Full(Box::new(record)))
             }
             Err(error) => {
@@ -310,7 +311,8 @@ impl Producer {
     /// includes the brokers of the client's other producers with those defaults. If the topics of a split have
     /// different breakers, an open one is shown.
     pub fn brokers(&self) -> Vec<BrokerStats> {
-        let (mut by_node, now) = (BTreeMap::new(), self.handle.core.cluster.env.now());
+        let mut by_node = BTreeMap::new();
+        let now = self.handle.core.cluster.env.now();
         for broker in self.handle.router.cores().iter().flat_map(|core| core.settings().broker_health.stats(now)) {
             let shown = by_node.entry(broker.node).or_insert(broker);
             if shown.breaker == BreakerState::Closed && broker.breaker != BreakerState::Closed {

@@ -59,7 +59,8 @@ pub(super) fn send<'a>(
         {
             growth::find_partition(core, highest).await;
         }
-        let (id, count) = (producer_id(key, records), core.partitions());
+        let id = producer_id(key, records);
+        let count = core.partitions();
         let mut members: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for (index, record) in records.iter().enumerate() {
             let by_key = || partition_of_key(record.key.as_deref().unwrap_or(&id.get().to_be_bytes()), count).get();
@@ -142,7 +143,8 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
 
 /// Retries until the deadline. The error is `OUTCOME_UNKNOWN` if any attempt may have stored the batch.
 async fn deliver(core: &Core, request: v1::PublishRequest, deadline: Instant) -> Outcome {
-    let (mut delay, mut may_be_stored) = (RETRY_DELAY_MIN, false);
+    let mut delay = RETRY_DELAY_MIN;
+    let mut may_be_stored = false;
     loop {
         let limit = deadline.min(core.cluster.env.now() + core.options.response_timeout);
         let silent = |_| Err(Refusal::new(Reason::OutcomeUnknown, "the partition's leader did not respond"));
@@ -170,7 +172,8 @@ async fn deliver(core: &Core, request: v1::PublishRequest, deadline: Instant) ->
 }
 
 async fn attempt(core: &Core, request: &v1::PublishRequest) -> Outcome {
-    let (partition, pool) = (request.partition, &core.cluster.pool);
+    let partition = request.partition;
+    let pool = &core.cluster.pool;
     let no_leader = || Refusal::new(Reason::NoLeader, format!("partition {partition} has no leader now"));
     let node = core.topic.view().leader(PartitionId::new(partition)).ok_or_else(no_leader)?;
     let address = core.cluster.address_of(node).ok_or_else(no_leader)?;

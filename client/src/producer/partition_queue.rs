@@ -142,7 +142,8 @@ impl PartitionQueue {
     /// Adopts the settings after a change of policies. A shorter timeout also applies to the unfinished batches.
     pub(crate) fn apply(&mut self, settings: &Arc<Settings>, now: Instant) {
         let before = std::mem::replace(&mut self.settings, settings.clone());
-        let (timeout, by) = (settings.delivery_timeout, settings.timeouts_by.as_ref());
+        let timeout = settings.delivery_timeout;
+        let by = settings.timeouts_by.as_ref();
         let faults_changed = before.faults_by() != settings.faults_by();
         self.batcher.set_timeout(timeout, by);
         for entry in self.window.entries_mut() {
@@ -211,7 +212,8 @@ impl PartitionQueue {
 
     /// The node for the next batch, if there is one, and whether the batch was sent to that node before.
     pub(crate) fn destination(&self, now: Instant) -> Option<(NodeId, bool)> {
-        let (node, entry) = (self.leader?, self.window.next_waiting(now)?);
+        let node = self.leader?;
+        let entry = self.window.next_waiting(now)?;
         Some((node, entry.batch.attempt_log.was_sent_to(node)))
     }
 
@@ -366,13 +368,15 @@ impl PartitionQueue {
             breaker.succeeded(clock.now);
         }
         let entry = self.window.acknowledged(attempt, clock.now)?;
-        (self.last, self.stuck) = (None, false);
+        self.last = None;
+        self.stuck = false;
         self.held_by.clear();
         let SealedBatch { completion, held_bytes, records, attempt_log, effects, .. } = entry.batch;
         let (effects, records) = effects.finish(records);
         let retried = attempt_log.is_retry(None);
         let report = attempt_log.stored(base.get(), duplicate, ReportContext { effects, ..self.report_context(clock) });
-        let (partition, latency) = (self.partition, report.attempts().last().map(|last| last.took));
+        let partition = self.partition;
+        let latency = report.attempts().last().map(|last| last.took);
         let stored = Stored { partition, base, duplicate, report };
         Some(FinishedBatch { partition, latency, retried, completion, outcome: Ok(stored), held_bytes, records })
     }
@@ -412,7 +416,8 @@ impl PartitionQueue {
 
     /// Fails the batches whose deadline has passed, oldest first.
     pub(crate) fn expired(&mut self, clock: Clock, finish: &mut Vec<FinishedBatch>) {
-        let (entries, unsent) = (self.window.expired(clock.now), self.batcher.expired(clock.now));
+        let entries = self.window.expired(clock.now);
+        let unsent = self.batcher.expired(clock.now);
         let failures = Failures { queue: self, clock };
         finish.extend(entries.into_iter().map(|entry| failures.expired(entry)));
         finish.extend(unsent.into_iter().map(|pending| failures.expired_unsent(pending)));

@@ -120,7 +120,8 @@ impl PublishStream {
             abort: CancellationToken::new(),
             last_response_at: last_response_at.clone(),
         });
-        let (core, abort) = (core.clone(), stream.abort.clone());
+        let core = core.clone();
+        let abort = stream.abort.clone();
         core.tasks.clone().spawn(Kind::PublishStream, async move {
             let end = tokio::select! {
                 biased;

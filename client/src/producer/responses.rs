@@ -140,7 +140,8 @@ impl ResponseHandler<'_> {
         core.streams.remove(id, node);
         let now = core.cluster.env.now();
         // A lost stream is one failure, however many partitions it carried. Count it before anything is resent.
-        let (mut lost, mut unsent_retries) = (Vec::new(), 0);
+        let mut lost = Vec::new();
+        let mut unsent_retries = 0;
         for queue in core.queues.iter() {
             let mut locked = queue.lock();
             if matches!(end, StreamEnd::Denied { was_open: false, .. }) {

@@ -36,10 +36,12 @@ pub(crate) struct SealedBatch {
 impl SealedBatch {
     pub(crate) fn seal(pending: PendingBatch, producer: ProducerState, transactional: bool) -> Self {
         let PendingBatch { builder, digest, keys, completion, held_bytes, begun, effects, .. } = pending;
-        let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
+        let records = builder.record_count();
+        let attempt_log = AttemptLog::new(begun);
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
         let bytes = if transactional { builder.build_transactional(producer) } else { builder.build(producer) };
-        let (digest, send_state) = (digest.build(), SendState::default());
+        let digest = digest.build();
+        let send_state = SendState::default();
         Self {
             bytes,
             digest,

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_request_is_either_sent_or_cancelled() {
-        let (cancelled, sent) = (SendState::default(), SendState::default());
+        let cancelled = SendState::default();
+        let sent = SendState::default();
         assert!(!cancelled.cancel() && !cancelled.mark_sent() && !cancelled.was_sent());
         assert!(sent.mark_sent() && sent.cancel() && sent.was_sent());
     }

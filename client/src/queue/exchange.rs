@@ -44,7 +44,8 @@ pub(crate) fn by_leader(topics: &[Arc<TopicWatch>]) -> BTreeMap<NodeId, Vec<ops:
 
 pub(super) fn wire_partition((topic, partition): PartitionKey) -> ops::QueuePartition {
     let mut wire = ops::QueuePartition::default();
-    (wire.topic_id, wire.partition) = (Bytes::copy_from_slice(topic.as_bytes()), partition.get());
+    wire.topic_id = Bytes::copy_from_slice(topic.as_bytes());
+    wire.partition = partition.get();
     wire
 }
 
@@ -65,7 +66,8 @@ impl Queue {
         request.group = self.name().to_owned();
         request.worker = options.worker.clone().unwrap_or_default();
         request.version = options.version.clone().unwrap_or_default();
-        (request.max_records, request.max_bytes) = (options.max_records, options.max_bytes);
+        request.max_records = options.max_records;
+        request.max_bytes = options.max_bytes;
         (request.start, request.start_time_ms) = match options.start {
             StartAt::Earliest => (QueueStart::Earliest as i32, 0),
             StartAt::Latest => (QueueStart::Latest as i32, 0),
@@ -129,7 +131,8 @@ impl Queue {
 
     /// Separates the leases in a response of `node` from the error that matters most.
     pub(crate) fn leases(&self, node: NodeId, leased: Vec<ops::LeasedPartition>) -> (Leases, Option<ClientError>) {
-        let (mut partitions, mut failure) = (Vec::new(), None);
+        let mut partitions = Vec::new();
+        let mut failure = None;
         for (key, leased) in leased.into_iter().filter_map(|leased| Some((key_of(&leased)?, leased))) {
             match &leased.error {
                 Some(error) => {
@@ -173,9 +176,11 @@ impl Leases {
         leased: &ops::LeasedPartition,
         records: &mut Vec<LeasedRecord>,
     ) -> Result<(), ClientError> {
-        let (env, mut wanted) = (&self.queue.cluster.env, leased.records.iter().peekable());
+        let env = &self.queue.cluster.env;
+        let mut wanted = leased.records.iter().peekable();
         for bytes in &leased.batches {
-            let (header, mut opener) = (batch::verify_stored(bytes).map_err(invalid)?, BatchOpener::default());
+            let header = batch::verify_stored(bytes).map_err(invalid)?;
+            let mut opener = BatchOpener::default();
             let first = Offset::new(wanted.peek().map_or(0, |lease| lease.offset));
             spans::received(&topic, Some(self.queue.name()), key.1, bytes, first);
             let views = loop {

@@ -225,7 +225,8 @@ impl Queue {
         request.group = self.name().to_owned();
         for (name, value) in settings {
             let mut setting = ops::QueueSetting::default();
-            (setting.name, setting.value) = (name, value);
+            setting.name = name;
+            setting.value = value;
             request.settings.push(setting);
         }
         self.call("change the queue's settings", request).await.map(drop)

@@ -89,7 +89,8 @@ impl Pull<'_> {
             if let Some(topic) = self.topics.iter().find(|topic| topic.view().gone) {
                 return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", topic.name)).into());
             }
-            let (now, partitions) = (cluster.env.now(), exchange::by_leader(&self.topics));
+            let now = cluster.env.now();
+            let partitions = exchange::by_leader(&self.topics);
             let has_response = self.leaders.values().any(|leader| leader.has_served);
             let is_asked = partitions.keys().all(|node| self.leaders.contains_key(node));
             if now >= self.deadline && has_response && is_asked && !self.awaits_response(now) {
@@ -116,7 +117,8 @@ impl Pull<'_> {
 
     /// Starts the calls that are due. `is_asked` says that each leader has had one.
     fn ask(&mut self, partitions: BTreeMap<NodeId, Vec<ops::QueuePartition>>, is_asked: bool, now: Instant) {
-        let (count, is_first_round) = (partitions.len(), self.leaders.values().all(|leader| !leader.has_served));
+        let count = partitions.len();
+        let is_first_round = self.leaders.values().all(|leader| !leader.has_served);
         let mut partitions = Vec::from_iter(partitions);
         partitions.rotate_left(self.rotation % count.max(1));
         let wait = self.deadline.saturating_duration_since(now).min(if count > 1 { SHARED_WAIT } else { WAIT_MAX });
@@ -144,8 +146,11 @@ impl Pull<'_> {
     fn call(&mut self, node: NodeId, partitions: Vec<ops::QueuePartition>, wait: Duration, now: Instant) {
         let new = Leader { slow_at: None, has_served: false, retry_at: now, backoff: RETRY_BACKOFF };
         self.leaders.entry(node).or_insert(new).slow_at = Some(now + wait + HEDGE_DELAY);
-        let (queue, outcomes, mut request) = (self.queue.clone(), self.outcomes.clone(), self.request.clone());
-        (request.partitions, request.wait_ms) = (partitions, wait.as_micros().div_ceil(1000) as u32);
+        let queue = self.queue.clone();
+        let outcomes = self.outcomes.clone();
+        let mut request = self.request.clone();
+        request.partitions = partitions;
+        request.wait_ms = wait.as_micros().div_ceil(1000) as u32;
         self.queue.cluster.tasks.spawn(Kind::QueueCall, async move {
             let response = queue.exchange(node, request, wait + RESPONSE_TIMEOUT).await;
             drop(outcomes.send((node, response.map(|response| queue.leases(node, response.leased)))).await);
@@ -164,7 +169,8 @@ impl Pull<'_> {
         };
         let env = &self.queue.cluster.env;
         let Some(leader) = self.leaders.get_mut(&node) else { return Ok(None) };
-        (leader.slow_at, leader.has_served) = (None, error.is_none());
+        leader.slow_at = None;
+        leader.has_served = error.is_none();
         match error {
             Some(error) if !exchange::is_transient(&error) => return Err(error),
             Some(error) => {

@@ -32,7 +32,9 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
         Settle::Extend { by } => (SettlementKind::Extend, *by, ""),
     };
     let mut wire = ops::Settlement::default();
-    (wire.offset, wire.lease_id, wire.kind) = (receipt.offset, receipt.lease_id, kind as i32);
+    wire.offset = receipt.offset;
+    wire.lease_id = receipt.lease_id;
+    wire.kind = kind as i32;
     wire.duration_ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].clone_into(&mut wire.reason);
     wire
@@ -40,7 +42,8 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
 
 pub(crate) fn of_partition(key: PartitionKey, settlements: Vec<ops::Settlement>) -> ops::PartitionSettlements {
     let mut wire = ops::PartitionSettlements::default();
-    (wire.partition, wire.settlements) = (Some(wire_partition(key)), settlements);
+    wire.partition = Some(wire_partition(key));
+    wire.settlements = settlements;
     wire
 }
 
@@ -71,11 +74,17 @@ pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_
 impl Queue {
     /// Returns one result for each settlement.
     async fn settle_in(&self, key: PartitionKey, all: Vec<ops::Settlement>) -> Result<Vec<Settled>, ClientError> {
-        let (cluster, watch, count) = (&self.cluster, self.known_watch(key.0), all.len());
+        let cluster = &self.cluster;
+        let watch = self.known_watch(key.0);
+        let count = all.len();
         let mut request = ops::LeaseRequest::default();
-        (request.group, request.settlements) = (self.name().to_owned(), vec![of_partition(key, all)]);
+        request.group = self.name().to_owned();
+        request.settlements = vec![of_partition(key, all)];
         let deadline = cluster.env.now() + cluster.request_timeout;
-        let (mut backoff, mut timeout, mut hint, mut unknown) = (RETRY_BACKOFF, FIRST_TIMEOUT, None, 0);
+        let mut backoff = RETRY_BACKOFF;
+        let mut timeout = FIRST_TIMEOUT;
+        let mut hint = None;
+        let mut unknown = 0;
         loop {
             let node = hint.or_else(|| watch.as_ref()?.view().leader(key.1));
             let known = node.and_then(|node| cluster.address_of(node));

@@ -214,7 +214,8 @@ impl Breaker {
     fn share_is_bad(&self) -> bool {
         let sum =
             |of: fn(&Responses) -> u32| self.responses.slots().iter().map(|slot| u64::from(of(slot))).sum::<u64>();
-        let (good, bad) = (sum(|slot| slot.good), sum(|slot| slot.bad));
+        let good = sum(|slot| slot.good);
+        let bad = sum(|slot| slot.bad);
         let all = good + bad;
         all >= u64::from(self.policy.min_answers.max(1)) && bad * 100 >= all * u64::from(self.policy.failure_percent)
     }

@@ -160,7 +160,9 @@ mod tests {
             let policy = RetryBudget::new(3, 20);
             let zero = Instant::now();
             let mut budget = Budget::new(policy, zero);
-            let (mut now, mut sent, mut again) = (zero, Vec::new(), Vec::new());
+            let mut now = zero;
+            let mut sent = Vec::new();
+            let mut again = Vec::new();
             for (ms, first) in steps {
                 now += Duration::from_millis(ms);
                 if first {

@@ -110,8 +110,9 @@ impl Tasks {
 
     /// Starts a task; it may be called from any thread.
     pub(crate) fn spawn(&self, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
         // Box the task: each enclosing future would otherwise hold two copies of it.
-        let (stop, task) = (self.stop.clone(), Box::pin(task));
+        let task = Box::pin(task);
         let until_stopped = async move {
             tokio::select! {
                 biased;

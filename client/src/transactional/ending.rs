@@ -64,7 +64,8 @@ impl Ending {
         drop(report.send(outcome));
         // An open transaction holds back readers, and the partitions of its acknowledgements, until its timeout.
         let env = self.session.cluster.env.clone();
-        let (deadline, mut backoff) = (env.now() + self.session.timeout, RETRY_BACKOFF);
+        let deadline = env.now() + self.session.timeout;
+        let mut backoff = RETRY_BACKOFF;
         while self.session.is_in_transaction() && env.now() < deadline && self.must_retry_abort().await {
             tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;
         }
@@ -98,7 +99,8 @@ impl Ending {
         self.work.producers.iter().for_each(Producer::expedite);
         let batches: FuturesUnordered<Delivery> = self.work.batches.drain(..).collect();
         let stored = batches.map_err(TransactionError::Delivery).try_for_each(|_| ready(Ok(())));
-        let (name, waited) = (self.session.name(self.session.token), self.session.timeout);
+        let name = self.session.name(self.session.token);
+        let waited = self.session.timeout;
         let sent = async {
             for acks in acks {
                 acks.freeze().await?;

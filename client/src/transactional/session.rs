@@ -34,7 +34,8 @@ pub(super) struct Session {
 impl Session {
     /// Takes over an id. An empty one stands for a new temporary id.
     pub(super) async fn open(cluster: Arc<Cluster>, id: String, timeout: Duration) -> Result<Self, ClientError> {
-        let (instance, coordinator) = (cluster.env.random().max(1), NodeId::default());
+        let instance = cluster.env.random().max(1);
+        let coordinator = NodeId::default();
         let token = TransactionToken { producer_id: -1, epoch: -1 };
         let mut session = Self { cluster, id, timeout, instance, coordinator, token, unused_since: None };
         session.init(None).await?;
@@ -99,13 +100,16 @@ impl Session {
     pub(super) fn name(&self, token: TransactionToken) -> ops::TransactionName {
         let mut name = ops::TransactionName::default();
         name.transactional_id.clone_from(&self.id);
-        (name.producer_id, name.producer_epoch) = (token.producer_id, token.epoch.into());
+        name.producer_id = token.producer_id;
+        name.producer_epoch = token.epoch.into();
         name
     }
 
     async fn init(&mut self, current: Option<ops::TransactionName>) -> Result<(), ClientError> {
         let mut request = ops::InitTransactionsRequest::default();
-        (request.transactional_id, request.instance, request.current) = (self.id.clone(), self.instance, current);
+        request.transactional_id = self.id.clone();
+        request.instance = self.instance;
+        request.current = current;
         request.timeout_ms = self.timeout.as_millis().try_into().unwrap_or(u64::MAX);
         let next = self.call("run transactions", &request).await?;
         self.adopt(next)
@@ -113,7 +117,8 @@ impl Session {
 
     async fn end(&mut self, commit: bool) -> Result<(), ClientError> {
         let mut request = ops::EndTransactionRequest::default();
-        (request.transaction, request.commit) = (Some(self.name(self.token)), commit);
+        request.transaction = Some(self.name(self.token));
+        request.commit = commit;
         let next = self.call("end a transaction", &request).await?;
         self.adopt(next)
     }
@@ -126,7 +131,9 @@ impl Session {
         if token.producer_id == self.token.producer_id && epoch <= self.token.epoch {
             return Err(invalid());
         }
-        (self.id, self.token, self.coordinator) = (name.transactional_id, token, NodeId::new(next.coordinator));
+        self.id = name.transactional_id;
+        self.token = token;
+        self.coordinator = NodeId::new(next.coordinator);
         self.unused_since = Some(self.cluster.env.now());
         Ok(())
     }

@@ -60,7 +60,9 @@ impl Search {
             let is_newest =
                 || self.by_group.get(&metadata.group).is_none_or(|(_, known)| known.last_ms <= metadata.last_ms);
             if is_wanted(metadata) && is_newest() {
-                let (partition, offset, replayed) = (letter.partition(), letter.offset(), letter.was_replayed());
+                let partition = letter.partition();
+                let offset = letter.offset();
+                let replayed = letter.was_replayed();
                 let location = DeadLetterLocation { topic: topic.to_owned(), partition, offset, replayed };
                 self.by_group.insert(metadata.group.clone(), (location, metadata.clone()));
             }

@@ -73,7 +73,8 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
         }
         _ => describe(stage),
     };
-    (delivery.state, delivery.detail) = (state, detail.to_owned());
+    delivery.state = state;
+    delivery.detail = detail.to_owned();
     if let Some(offset) = inspection.blocking_offset
         && state == DeliveryState::Waiting
         && stage != RecordStage::BreakerOpen
@@ -116,7 +117,8 @@ pub(super) fn explain_kafka(
         Some(_) => (DeliveryState::Waiting, "the group has not committed it yet; the owner may have read it"),
         None => (DeliveryState::Waiting, "the group has no commit in its partition, and may start behind it"),
     };
-    (delivery.state, delivery.detail) = (state, detail.to_owned());
+    delivery.state = state;
+    delivery.detail = detail.to_owned();
     delivery.unknown = vec!["Kafka clients report only offsets, not whether a record was processed".to_owned()];
 }
 

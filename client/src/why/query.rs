@@ -137,7 +137,8 @@ impl RecordQuery {
                 OffsetVisibility::Aborted => report.presence = RecordPresence::Aborted,
                 OffsetVisibility::Marker => report.presence = RecordPresence::Marker,
                 OffsetVisibility::Unstable => {
-                    (report.presence, report.held_by) = (RecordPresence::HeldBack, stable.open.into_iter().next());
+                    report.presence = RecordPresence::HeldBack;
+                    report.held_by = stable.open.into_iter().next();
                 }
                 _ => {}
             },
@@ -219,7 +220,8 @@ impl RecordQuery {
         };
         match answer.and_then(|response| Ok((response.member_id, response.inspection.ok_or(silent)?))) {
             Ok((member_id, mut inspection)) => {
-                (delivery.is_live, delivery.owner) = (true, owner(&described, member_id));
+                delivery.is_live = true;
+                delivery.owner = owner(&described, member_id);
                 let dead_letter_topic = inspection.dead_letter_topic.take();
                 explain(&mut delivery, inspection, record);
                 return Ok((delivery, dead_letter_topic));
@@ -254,8 +256,10 @@ impl RecordQuery {
         let address = self.cluster.address_of(NodeId::new(described.leader));
         let address = address.ok_or("the address of the group's coordinator is not known")?;
         let mut request = InspectRecordRequest::default();
-        (request.group, request.topic) = (described.group.clone(), self.topic.clone());
-        (request.partition, request.offset) = (self.partition, self.offset);
+        request.group = described.group.clone();
+        request.topic = self.topic.clone();
+        request.partition = self.partition;
+        request.offset = self.offset;
         let send = |channel| {
             let request = request.clone();
             async move {
@@ -294,7 +298,8 @@ impl RecordQuery {
 
     /// Tells the records that are done from those that are dead letters.
     async fn with_dead_letters(&self, answers: Vec<Answer>, record: &StoredRecord) -> Vec<GroupDelivery> {
-        let (mut searches, mut deliveries) = (BTreeMap::new(), Vec::new());
+        let mut searches = BTreeMap::new();
+        let mut deliveries = Vec::new();
         for (mut delivery, owners_topic) in answers {
             let named = self.dead_letter_topic.clone().or(owners_topic);
             let topic = named.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| format!("{}.dlq", self.topic));

@@ -46,7 +46,9 @@ struct Seen {
 
 /// Samples the broker and the breaker every few milliseconds.
 async fn watch(cluster: &Cluster, producer: &Producer) -> Seen {
-    let (started, mut seen, mut counted) = (Instant::now(), Seen::default(), 0);
+    let started = Instant::now();
+    let mut seen = Seen::default();
+    let mut counted = 0;
     let mut looked = started;
     while started.elapsed() < OUTAGE {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -79,11 +81,13 @@ async fn ten_seconds_of(reason: Reason, opens: bool) {
         .map(|(number, producer)| tokio::spawn(publish(number, producer, until)))
         .collect();
     tokio::time::sleep(before).await;
-    let (first_before, again_before) = (sum(&producers, |stats| stats.batches), sum(&producers, |stats| stats.retries));
+    let first_before = sum(&producers, |stats| stats.batches);
+    let again_before = sum(&producers, |stats| stats.retries);
     cluster.edit_all(|state| (state.refuse_with, state.publishes) = (Some(reason), 0));
     let seen = watch(&cluster, &producers[0]).await;
     let attempts = cluster.edit_all(|state| state.publishes);
-    let (first, again) = (sum(&producers, |stats| stats.batches), sum(&producers, |stats| stats.retries));
+    let first = sum(&producers, |stats| stats.batches);
+    let again = sum(&producers, |stats| stats.retries);
     let parked = sum(&producers, |stats| stats.records - stats.acknowledged);
     let opened = sum(&producers, |stats| stats.breakers_opened);
     let healed = Instant::now();

@@ -140,7 +140,8 @@ async fn a_failing_source_is_an_error_at_first_and_an_outage_later() {
 
 #[tokio::test(start_paused = true)]
 async fn a_token_file_is_read_again() {
-    let ((cluster, builder), file) = (start().await, tempfile::NamedTempFile::new().expect("a file"));
+    let (cluster, builder) = start().await;
+    let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, "0\r\n").expect("written");
     let client = builder.token_file(file.path()).build().await.expect("a client");
     std::fs::write(&file, "1\n").expect("written");

@@ -18,7 +18,8 @@ const LETTERS: usize = 40;
 async fn publish_dead_letters(client: &Client, topic: impl Fn(usize) -> &'static str) {
     let producer = client.producer("t.dlq").build().await.expect("a producer");
     for number in 0..LETTERS {
-        let (topic, number) = (topic(number), number.to_string());
+        let topic = topic(number);
+        let number = number.to_string();
         let letter = Record::new(number.clone()).key(number.clone()).header("busbar-dlq-group", "billing");
         let letter = letter.header("busbar-dlq-topic", topic).header("busbar-dlq-partition", "0");
         drop(producer.send(letter.header("busbar-dlq-offset", number)).await.expect("accepted"));

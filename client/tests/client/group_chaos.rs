@@ -87,7 +87,8 @@ fn expel_all(cluster: &Cluster) {
 
 async fn run(seed: u64) {
     let (cluster, client) = Cluster::with_topic(PARTITIONS).await;
-    let (random, acks) = (SeededEntropy::new(seed), Acks::default());
+    let random = SeededEntropy::new(seed);
+    let acks = Acks::default();
     let mut workers = Vec::new();
     for number in 0..3 {
         workers.push(Worker::start(&client, &acks, seed * 100 + number).await);
@@ -95,7 +96,8 @@ async fn run(seed: u64) {
     let mut losses = 0;
     for step in 0..STEPS {
         (0..PARTITIONS).for_each(|partition| cluster.fill(partition, 2, 10));
-        let (choice, which) = (random.next_u64() % 8, random.next_u64());
+        let choice = random.next_u64() % 8;
+        let which = random.next_u64();
         match choice {
             0 => {
                 losses += 1;

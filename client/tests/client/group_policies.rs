@@ -24,7 +24,8 @@ const SHORT: Duration = Duration::from_millis(10);
 async fn apply(cluster: &Cluster, consumer: &GroupConsumer, sections: Option<Value>) {
     let before = consumer.settings("t");
     let document = sections.map(|mut document| {
-        (document["name"], document["groups"]) = (json!("p"), json!([GROUP]));
+        document["name"] = json!("p");
+        document["groups"] = json!([GROUP]);
         document
     });
     cluster.set_policies(document).await;

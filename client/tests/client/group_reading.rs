@@ -58,7 +58,8 @@ async fn a_consumer_stops_at_an_undecodable_batch_and_reads_other_partitions() {
         let error = soon("next", consumer.next()).await.expect_err("the batch is undecodable");
         assert_eq!((stops_at(&error), error.is_retryable()), (Some((0, stop, 4)), false));
         cluster.fill(1, 1, 1);
-        let (mut repeated, mut other) = (false, false);
+        let mut repeated = false;
+        let mut other = false;
         while !(repeated && other) {
             match soon("next", consumer.next()).await {
                 Ok(record) => other = record.inspect(|record| assert_eq!(record.partition(), 1)).is_some(),

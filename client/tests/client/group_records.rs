@@ -102,7 +102,9 @@ async fn a_duplicate_waits_and_is_delivered_if_the_first_copy_is_rejected() {
     publish(&client, [1, 1, 2, 2, 3].map(event)).await;
     let builder = member(&client).dedup(Dedup::by_event()).dead_letter(DeadLetterPolicy::Default);
     let mut consumer = joined(builder).await;
-    let (one, two, three) = (next(&mut consumer).await, next(&mut consumer).await, next(&mut consumer).await);
+    let one = next(&mut consumer).await;
+    let two = next(&mut consumer).await;
+    let three = next(&mut consumer).await;
     assert_eq!([&one, &two, &three].map(position), [(0, 0), (0, 2), (0, 4)]);
     nothing_comes(&mut consumer).await;
     one.nack(None).expect("the delivery is current");
@@ -240,7 +242,8 @@ async fn a_member_without_heartbeat_responses_stops_delivering_when_its_session_
     work(&mut consumer, 1).await;
     // Refuse joins too, in case the member looks for another coordinator.
     cluster.edit_all(|state| {
-        (state.coordinator.withhold_heartbeats, state.coordinator.closed) = (true, Some(Reason::NoLeader))
+        state.coordinator.withhold_heartbeats = true;
+        state.coordinator.closed = Some(Reason::NoLeader);
     });
     let started = Instant::now();
     while started.elapsed() < session * 2 {

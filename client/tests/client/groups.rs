@@ -96,7 +96,8 @@ async fn leases_and_settling() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 4);
     let mut consumer = joined(member(&client).lease(Duration::from_millis(200))).await;
-    let (late, extended) = (next(&mut consumer).await, next(&mut consumer).await);
+    let late = next(&mut consumer).await;
+    let extended = next(&mut consumer).await;
     assert_eq!((late.attempt(), extended.attempt(), extended.value().as_ref()), (1, 1, &b"1"[..]));
     extended.extend(Duration::from_secs(60)).expect("the delivery is current");
     drop(next(&mut consumer).await);
@@ -222,7 +223,8 @@ async fn members_share_and_rebalance_partitions_without_duplicates() {
 #[tokio::test(start_paused = true)]
 async fn a_member_releases_claims_that_it_never_received() {
     let (cluster, client) = Cluster::with_topic(6).await;
-    let (mut first, mut second) = (joined(member(&client)).await, joined(member(&client)).await);
+    let mut first = joined(member(&client)).await;
+    let mut second = joined(member(&client)).await;
     until("a share", &cluster, |cluster| {
         let held = cluster.edit_all(|state| state.group(GROUP).held.clone());
         held.values().map(|(member, _)| *member).collect::<BTreeSet<_>>().len() == 2
@@ -248,7 +250,8 @@ async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
     const POISON: u64 = 7;
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 4, 5);
-    let (mut crashes, mut handed) = (0, BTreeMap::<u64, u32>::new());
+    let mut crashes = 0;
+    let mut handed = BTreeMap::<u64, u32>::new();
     loop {
         let builder = member(&client).dead_letter(DeadLetterPolicy::Default).max_deliveries(3);
         let mut consumer = joined(builder).await;
@@ -450,7 +453,8 @@ async fn concurrent_keys_keep_their_order_and_a_poison_record_blocks_only_its_ke
     }
     producer.flush().await.expect("stored");
     let mut consumer = joined(member(&client).max_deliveries(2)).await;
-    let (running, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let running = AtomicUsize::new(0);
+    let most = AtomicUsize::new(0);
     let done = Mutex::new(BTreeMap::<u64, Vec<u64>>::new());
     let handle = async |record: Received| {
         most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);

@@ -121,7 +121,8 @@ async fn a_relay_resumes_with_the_count_that_its_predecessor_sent_with() {
 #[tokio::test(start_paused = true)]
 async fn a_relay_that_crashes_at_every_step_while_its_topic_grows_stores_each_row_once() {
     let (cluster, client) = Cluster::with_topic(2).await;
-    let (outbox, mut rows) = (MemoryOutbox::new(), 0);
+    let outbox = MemoryOutbox::new();
+    let mut rows = 0;
     for round in 0..60 {
         for _ in 0..12 {
             let record = if rows % 5 == 0 { Record::new(rows.to_string()) } else { keyed(rows) };

@@ -174,7 +174,8 @@ async fn stored_but_unmarked_rows_are_marked_and_not_resent() {
 async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
     let (cluster, client) = Cluster::with_topic(2).await;
     // Each relay has its own outbox, as if both had fetched the same rows.
-    let (mine, theirs) = (MemoryOutbox::new(), MemoryOutbox::new());
+    let mine = MemoryOutbox::new();
+    let theirs = MemoryOutbox::new();
     for number in 0..10 {
         push(&mine, number);
         push(&theirs, number);

@@ -58,7 +58,8 @@ fn new_rows(count: usize) -> MemoryOutbox {
 async fn a_restore_under_an_idle_relay_stops_it_before_it_marks_a_row() {
     for count in [1, 10, 11] {
         let (cluster, client) = Cluster::with_topic(1).await;
-        let (before, after) = (outbox_of(numbers(10)), new_rows(count));
+        let before = outbox_of(numbers(10));
+        let after = new_rows(count);
         let database = Restorable::new(&before);
         let mut relay = relay(&client, database.clone());
         let restore = async {

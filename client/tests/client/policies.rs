@@ -94,7 +94,8 @@ async fn policies_outlast_an_outage_and_a_node_with_older_ones() {
     cluster.kill(1);
     cluster.kill(2);
     let requests = cluster.edit_all(|state| {
-        (state.policies.revision, state.policies.in_force) = (0, Vec::new());
+        state.policies.revision = 0;
+        state.policies.in_force = Vec::new();
         state.policies.requests
     });
     cluster.restart(1);

@@ -92,7 +92,8 @@ async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
         cluster.kill(1);
         cluster.edit_all(|state| {
             for topic in state.topics.values_mut() {
-                (topic.partitions[0].leader, topic.partitions[0].epoch) = (2, 2);
+                topic.partitions[0].leader = 2;
+                topic.partitions[0].epoch = 2;
             }
         });
         let _delivery = first.reply(first.value().clone()).await.expect("accepted");
@@ -353,7 +354,10 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         };
         let future_bytes = std::mem::size_of_val(&ask());
         let mut asked: FuturesUnordered<_> = (0..REQUESTS).map(|_| ask()).collect();
-        let (mut ended, mut statuses, mut peak, mut last) = (0, [0_usize; 4], before, Duration::ZERO);
+        let mut ended = 0;
+        let mut statuses = [0_usize; 4];
+        let mut peak = before;
+        let mut last = Duration::ZERO;
         // Within a task's budget, each poll would visit all requests and advance only a few.
         while let Some(reply) = soon("the next one ends", unconstrained(asked.next())).await {
             let Err(RequestError::Deadline(report)) = reply else { panic!("{reply:?}") };
@@ -370,7 +374,8 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
             ended += 1;
             last = last.max(report.took());
         }
-        let (all, stats) = (started.elapsed(), requester.stats());
+        let all = started.elapsed();
+        let stats = requester.stats();
         let grown = peak.zip(before).map(|(peak, before)| peak.saturating_sub(before) >> 20);
         println!(
             "frozen {frozen}: {ended} requests ended after {all:?}, the last {last:?} after its call; buffer full, in flight, \

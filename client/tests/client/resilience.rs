@@ -55,7 +55,8 @@ async fn a_parked_record_uses_no_attempts_and_its_report_says_so() {
     let (cluster, client) = Cluster::with_topic(1).await;
     // The breaker stays open until after the deadline.
     let mut breaker = CircuitBreaker::after(1);
-    (breaker.open_min, breaker.open_max) = (Duration::from_secs(3), Duration::from_secs(3));
+    breaker.open_min = Duration::from_secs(3);
+    breaker.open_max = Duration::from_secs(3);
     let builder = client.producer("t").delivery_timeout(Duration::from_millis(700)).circuit_breaker(breaker);
     let producer = builder.build().await.expect("a producer");
     soon("healthy", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
@@ -105,7 +106,8 @@ async fn retries_stay_within_the_budget() {
 async fn a_brokers_breaker_and_budget_are_shared_by_the_whole_client() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let build = || client.producer("t");
-    let (first, second) = (build().build().await.expect("a producer"), build().build().await.expect("a producer"));
+    let first = build().build().await.expect("a producer");
+    let second = build().build().await.expect("a producer");
     // One producer from a clone of the client, and one with its own settings.
     let third = client.clone().producer("t").build().await.expect("a producer");
     let own = build().circuit_breaker(CircuitBreaker::after(50)).build().await.expect("a producer");

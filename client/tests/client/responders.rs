@@ -36,7 +36,8 @@ fn group_stats(responder: &Responder) -> busbar_client::GroupStats {
 #[tokio::test(start_paused = true)]
 async fn each_request_is_handled_by_one_responder_of_the_group() {
     let (_cluster, client) = Cluster::with_topic(2).await;
-    let (mut first, mut second) = (responder(&client).await, responder(&client).await);
+    let mut first = responder(&client).await;
+    let mut second = responder(&client).await;
     until("both have a partition", || {
         [&first, &second].iter().all(|member| member.group().expect("a group").assignment().len() == 1)
     })
@@ -74,8 +75,10 @@ async fn each_request_is_handled_by_one_responder_of_the_group() {
 async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = client.responder("t").build().await.expect("a responder");
-    let (requester, producer) = (requester(&client).await, client.producer("t").build().await.expect("a producer"));
-    let (started, may_end) = (Notify::new(), Notify::new());
+    let requester = requester(&client).await;
+    let producer = client.producer("t").build().await.expect("a producer");
+    let started = Notify::new();
+    let may_end = Notify::new();
     let handler = |request: Request| {
         started.notify_one();
         let may_end = &may_end;

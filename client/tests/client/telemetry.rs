@@ -35,7 +35,8 @@ struct Telemetry {
 
 impl Telemetry {
     fn install() -> Self {
-        let (spans, metrics) = (InMemorySpanExporter::default(), InMemoryMetricExporter::default());
+        let spans = InMemorySpanExporter::default();
+        let metrics = InMemoryMetricExporter::default();
         let tracer = SdkTracerProvider::builder().with_simple_exporter(spans.clone()).build();
         let meter = SdkMeterProvider::builder().with_reader(PeriodicReader::builder(metrics.clone()).build()).build();
         let propagators: [Box<dyn opentelemetry::propagation::TextMapPropagator + Send + Sync>; 2] =
@@ -224,7 +225,8 @@ async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
             _ => received.reject("no use"),
         }
         .expect("in time");
-        let (sent, read) = (telemetry.find("send g"), telemetry.find("receive g"));
+        let sent = telemetry.find("send g");
+        let read = telemetry.find("receive g");
         let settled = telemetry.span(&format!("{operation} g"));
         assert_eq!(read.links.links[0].span_context.span_id(), sent.span_context.span_id());
         assert_eq!(text(&read, "messaging.consumer.group.name"), "billing");
@@ -272,8 +274,9 @@ async fn request_and_reply(telemetry: &Telemetry, client: &Client) {
         soon("a reply", ask).await.expect("a reply")
     };
     let reply = tokio::select! { reply = asking => reply, ended = serving => panic!("{ended:?}") };
-    let (asked, processed, replied) =
-        (telemetry.find("send t"), telemetry.find("process t"), telemetry.span("send t.replies"));
+    let asked = telemetry.find("send t");
+    let processed = telemetry.find("process t");
+    let replied = telemetry.span("send t.replies");
     assert_eq!(processed.parent_span_id, asked.span_context.span_id());
     assert_eq!(replied.parent_span_id, processed.span_context.span_id());
     assert_eq!(reply.traceparent().map(|parent| parent.trace_id()), Some(asked.span_context.trace_id().to_bytes()));

@@ -92,7 +92,8 @@ async fn a_slow_commit_outlasts_its_call_and_the_lease_and_no_other_commit_inter
     let (cluster, client, _) = start(2).await;
     let mut producer = client.transactional_producer().timeout(SECOND).build().await.expect("a producer");
     let mut consumer = joined(member(&client).lease(SECOND)).await;
-    let (first, second) = (next(&mut consumer).await, next(&mut consumer).await);
+    let first = next(&mut consumer).await;
+    let second = next(&mut consumer).await;
     let transaction = acking(&mut producer, first).await;
     stall(&cluster, true);
     assert!(tokio::time::timeout(SECOND / 2, transaction.commit()).await.is_err());

@@ -265,7 +265,8 @@ impl BatchBuilder {
 /// The control batch with which a broker commits or aborts a producer's transaction in a partition.
 pub fn marker(id: ProducerId, epoch: ProducerEpoch, commits: bool, time_ms: i64) -> Bytes {
     // Both start with a 16-bit version. The key has the outcome, and the value a coordinator epoch, which is unused.
-    let (key, value) = ([0, 0, 0, u8::from(commits)], [0_u8; 6]);
+    let key = [0, 0, 0, u8::from(commits)];
+    let value = [0_u8; 6];
     let mut builder = BatchBuilder::new(BatchOptions::default());
     builder.push(time_ms, Some(&key[..]), Some(&value[..]), NO_HEADERS).expect("an empty batch has room for 10 bytes");
     let producer = ProducerState { id, epoch, ..ProducerState::NONE };

@@ -184,7 +184,8 @@ impl Records {
         }
         if self.index == self.header.record_count {
             self.ended = true;
-            let (bytes, count) = (self.section.len() - self.at, self.header.record_count);
+            let bytes = self.section.len() - self.at;
+            let count = self.header.record_count;
             return (bytes > 0).then_some(Err(BatchError::UnreadRecords { bytes, count }));
         }
         let index = self.index;
@@ -208,7 +209,8 @@ impl Records {
             0 => {}
             bytes => return Err(RecordFault::Unread { bytes }),
         }
-        (self.at, self.next_delta) = (body.at, offset_delta + 1);
+        self.at = body.at;
+        self.next_delta = offset_delta + 1;
         Ok(Fields {
             offset: self.header.base_offset.advance(offset_delta.into()),
             timestamp_ms: match self.header.attributes.is_log_append_time() {
@@ -227,7 +229,9 @@ impl Records {
         let max = (body.left() / 2).min(self.headers_max);
         let count = usize::try_from(found).ok().filter(|&count| count <= max);
         let count = count.ok_or(RecordFault::Length { field: "header count", found: found.into(), min: 0, max })?;
-        let (start, is_packed, mut headers) = (body.at, count > self.listed_max, Vec::new());
+        let start = body.at;
+        let is_packed = count > self.listed_max;
+        let mut headers = Vec::new();
         for _ in 0..count {
             let length = body.length("header key length", 0)?.unwrap_or(0);
             let key = body.skip(length);
@@ -247,7 +251,8 @@ impl Records {
 
     /// Deltas must increase, so that offsets are unique and a reader can skip within a batch.
     fn offset_delta(&self, found: i32) -> Result<u32, RecordFault> {
-        let (min, max) = (self.next_delta, self.header.last_offset_delta);
+        let min = self.next_delta;
+        let max = self.header.last_offset_delta;
         let delta = u32::try_from(found).ok().filter(|delta| (min..=max).contains(delta));
         delta.ok_or(RecordFault::OffsetDelta { found, min, max })
     }

@@ -51,7 +51,8 @@ pub(super) fn decompress(section: &[u8], limit: usize) -> Result<Vec<u8>, Snappy
 
 /// Decompresses one raw block and appends it to `out`.
 fn decompress_block(block: &[u8], limit: usize, out: &mut Vec<u8>) -> Result<(), SnappyError> {
-    let (start, declared) = (out.len(), snap::raw::decompress_len(block)?);
+    let start = out.len();
+    let declared = snap::raw::decompress_len(block)?;
     if declared > block.len().saturating_mul(RATIO_MAX) {
         return Err(SnappyError::Ratio { bytes: block.len(), declared });
     }

@@ -25,7 +25,8 @@ pub fn signature_problem(mut certificate: &[u8]) -> Option<String> {
     let mut fields = take(&mut certificate, SEQUENCE)?;
     take(&mut fields, SEQUENCE)?;
     let algorithm = take(&mut fields, SEQUENCE)?;
-    let (oid, len) = (oid_of(algorithm), take(&mut fields, BIT_STRING)?.len().saturating_sub(1));
+    let oid = oid_of(algorithm);
+    let len = take(&mut fields, BIT_STRING)?.len().saturating_sub(1);
     let supported = provider().signature_verification_algorithms.all;
     if oid.starts_with(ECDSA) && len > ECDSA_SIGNATURE_BYTES_MAX {
         Some(describe_ca_key("a key on a curve above 384 bits, such as P-521"))

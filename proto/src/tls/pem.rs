@@ -182,7 +182,9 @@ fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
     }
     // A block that was copied out of JSON has its line ends escaped.
     let text = decode_text(file).replace("\r\n", "\n").replace('\r', "\n").replace("\\r", " ").replace("\\n", " ");
-    let (mut blocks, mut line, mut is_comment) = (Vec::new(), 1, false);
+    let mut blocks = Vec::new();
+    let mut line = 1;
+    let mut is_comment = false;
     for (index, part) in text.split(BEGIN).enumerate() {
         if index > 0 && !is_comment {
             let (label, rest) = part.split_once(DASHES).ok_or(PemError::Damaged(line))?;

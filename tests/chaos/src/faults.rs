@@ -61,7 +61,8 @@ pub(crate) async fn run_step(step: &Step, nodes: &mut impl Nodes, recorder: &Rec
 /// stored once the fault ends.
 async fn require_progress(recorder: &Recorder) -> anyhow::Result<()> {
     sleep(DETECTION).await;
-    let (open, acknowledged) = (recorder.open_sends(), recorder.acknowledged());
+    let open = recorder.open_sends();
+    let acknowledged = recorder.acknowledged();
     sleep(AVAILABILITY_LIMIT).await;
     let stuck = recorder.open_sends().intersection(&open).count();
     ensure!(stuck == 0, "{stuck} records have had no outcome for {AVAILABILITY_LIMIT:?}, although there is a quorum");
@@ -163,7 +164,8 @@ fn silence_peers(node: u64, peers: &[u64], nodes: &impl Nodes) {
 fn disrupt_links(fault: Fault, node: u64, nodes: &impl Nodes) {
     let others = nodes.ids().into_iter().filter(|id| *id != node).map(Endpoint::Node).chain([Endpoint::Clients]);
     for other in others {
-        let (here, net) = (Endpoint::Node(node), nodes.net());
+        let here = Endpoint::Node(node);
+        let net = nodes.net();
         let (out, back) = match fault {
             Fault::Cut => (LinkFault::Cut, Some(LinkFault::Cut)),
             Fault::OneWay => (LinkFault::Silent, None),

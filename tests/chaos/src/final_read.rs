@@ -49,9 +49,11 @@ pub(crate) async fn read_all<F: Future<Output = anyhow::Result<Vec<(u64, Hashes)
 /// Publishes one more record to each partition. This checks that every partition accepts writes again, and it brings
 /// each leader's high watermark up to date.
 async fn publish_markers(clients: &impl Clients, recorder: &Recorder, partitions: u32) -> anyhow::Result<()> {
-    let (publisher, process) = (clients.publisher().await?, recorder.process());
+    let publisher = clients.publisher().await?;
+    let process = recorder.process();
     for partition in 0..partitions {
-        let (key, value) = (Key::new("chaos", partition), recorder.value());
+        let key = Key::new("chaos", partition);
+        let value = recorder.value();
         recorder.record(process, Kind::Invoke, Op::Send { key: key.clone(), value, offset: None });
         let outcome = publisher.publish(partition, value).await?.await;
         ensure!(matches!(outcome, SendOutcome::Stored(_)), "{outcome:?} in partition {partition}");

@@ -70,7 +70,8 @@ impl Monitor {
         let partition = self.partitions.entry(key.clone()).or_default();
         partition.longest_pause = partition.longest_pause.max(event.time - partition.last_delivery);
         partition.moved |= partition.member.is_some_and(|member| member != event.process);
-        (partition.last_delivery, partition.member) = (event.time, Some(event.process));
+        partition.last_delivery = event.time;
+        partition.member = Some(event.process);
         for &(offset, value) in records {
             match self.undelivered.get_mut(value as usize).map(Option::take) {
                 Some(Some(sent)) => {

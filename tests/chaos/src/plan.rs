@@ -162,7 +162,8 @@ impl Plan {
         if let Some(alone) = faults.iter().find(|(fault, _)| is_alone(*fault)).copied() {
             faults = vec![alone];
         }
-        let (hold, recovery) = (rng.random_range(HOLD_MS), rng.random_range(RECOVERY_MS));
+        let hold = rng.random_range(HOLD_MS);
+        let recovery = rng.random_range(RECOVERY_MS);
         Step { faults, hold: Duration::from_millis(hold), recovery: Duration::from_millis(recovery) }
     }
 

@@ -159,7 +159,8 @@ async fn run_on<N: Nodes, C: Clients>(
     let mut load = Load::start(clients, &recorder, options);
     sleep(WARM_UP).await;
     let policies = nodes.policies().filter(|_| options.fault_policy);
-    let (disrupted, mut injected) = (disrupt(&mut nodes, &recorder, print), None);
+    let disrupted = disrupt(&mut nodes, &recorder, print);
+    let mut injected = None;
     let faulted = match &policies {
         Some(policies) => fault_policy::during(policies, disrupted).await.map(|counts| injected = Some(counts)),
         None => disrupted.await,
@@ -191,7 +192,9 @@ async fn inject_faults(
     print: Print<'_>,
 ) -> anyhow::Result<()> {
     let mut plan = Plan::new(seed, &options.faults());
-    let (started, mut kills, mut last_progress) = (Instant::now(), 0, Instant::now());
+    let started = Instant::now();
+    let mut kills = 0;
+    let mut last_progress = Instant::now();
     while started.elapsed() < options.duration() || kills < options.kills {
         let mut step = plan.next().stretched(options.stretch);
         if options.single {
@@ -200,7 +203,8 @@ async fn inject_faults(
         kills += faults::run_step(&step, nodes, recorder).await?;
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
-            let (seconds, acknowledged) = (started.elapsed().as_secs(), recorder.acknowledged());
+            let seconds = started.elapsed().as_secs();
+            let acknowledged = recorder.acknowledged();
             print(&format!("{seconds} s: {acknowledged} acknowledged, {kills} processes killed"));
         }
     }

@@ -56,7 +56,8 @@ impl Upgrade {
             "--upgrade-from needs at least two nodes and one partition per node, so that both versions lead"
         );
         let resolve = |path: &Path| path.canonicalize().with_context(|| format!("find {}", path.display()));
-        let (old, new) = (resolve(old)?, resolve(&busbar())?);
+        let old = resolve(old)?;
+        let new = resolve(&busbar())?;
         ensure!(old != new, "--upgrade-from names the current binary, {}: no node would be upgraded", new.display());
         let phase_duration = options.duration() / u32::try_from(options.nodes + 1)?;
         Ok(Self { old, new, phase_duration, upgraded: BTreeSet::new() })
@@ -109,7 +110,8 @@ impl Upgrade {
     /// Lets the load run in the current state. Returns the number of records acknowledged meanwhile.
     async fn run_phase(&self, nodes: &BusbarNodes, recorder: &Recorder) -> anyhow::Result<u64> {
         for id in nodes.ids() {
-            let (running, expected) = (nodes.cluster.node(id)?.running_binary()?, self.binary_of(id));
+            let running = nodes.cluster.node(id)?.running_binary()?;
+            let expected = self.binary_of(id);
             ensure!(running == expected, "node {id} runs {} instead of {}", running.display(), expected.display());
         }
         nodes.cluster.in_sync(&nodes.client, TOPIC).await?;

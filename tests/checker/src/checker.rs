@@ -140,7 +140,8 @@ impl Checker {
         let partition = &mut self.partitions[number];
         if event.kind == Kind::Invoke {
             let index = (partition.sends.len(), event.time);
-            let (process, lowest) = (event.process, partition.next);
+            let process = event.process;
+            let lowest = partition.next;
             partition.sends.push(Send { value, offset: None, lowest, process, outcome: Outcome::Unknown });
             self.in_flight.insert((number, value), index);
             self.transactions.sent(process, number, index.0);
@@ -153,7 +154,8 @@ impl Checker {
         let send = &mut partition.sends[index];
         match event.kind {
             Kind::Ok => {
-                (send.outcome, send.offset) = (Outcome::Acknowledged, offset);
+                send.outcome = Outcome::Acknowledged;
+                send.offset = offset;
                 offset.into_iter().for_each(|offset| partition.record_stored(offset));
                 self.outages.acknowledged(number, sent_at, event.time);
             }

@@ -44,7 +44,9 @@ impl fmt::Display for HashedReport {
 /// # Errors
 /// Reading fails, or a line is not an event.
 pub fn check_lines(mut input: impl BufRead) -> io::Result<HashedReport> {
-    let (mut checker, mut hash, mut line) = (Checker::default(), 0, Vec::new());
+    let mut checker = Checker::default();
+    let mut hash = 0;
+    let mut line = Vec::new();
     for number in 1.. {
         line.clear();
         if input.read_until(b'\n', &mut line)? == 0 {

@@ -56,7 +56,8 @@ impl Unavailable {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| self.within_ms(share));
-        let (count, open) = (self.ended_ms.len() + self.open, self.open);
+        let count = self.ended_ms.len() + self.open;
+        let open = self.open;
         write!(
             f,
             "p50 {p50:.0} ms, p99 {p99:.0} ms, max {max:.0} ms ({count} partitions, {open} still unavailable at the end)"

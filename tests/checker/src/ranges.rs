@@ -33,7 +33,8 @@ impl Ranges {
         {
             // Merge overlapping and adjacent ranges.
             self.ends.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
+            start = start.min(from);
+            end = end.max(to);
         }
         self.ends.insert(start, end);
     }

@@ -102,7 +102,8 @@ impl Transaction {
         read: &[HashMap<u64, u64>],
         findings: &mut Findings,
     ) -> Outcome {
-        let (mut seen, mut missing) = (None, None);
+        let mut seen = None;
+        let mut missing = None;
         for &(number, index) in &self.sends {
             let partition = &mut partitions[number];
             let send = &partition.sends[index];
@@ -115,7 +116,8 @@ impl Transaction {
                 missing = Some((partition.key.clone(), send.value));
             }
             let send = &mut partition.sends[index];
-            (send.offset, send.outcome) = (None, if self.is_aborted { Outcome::Failed } else { Outcome::Unknown });
+            send.offset = None;
+            send.outcome = if self.is_aborted { Outcome::Failed } else { Outcome::Unknown };
         }
         match (&seen, &missing) {
             (Some((key, value, offset)), _) if self.is_aborted => findings.add(Class::AbortedRead, key, || {

@@ -115,7 +115,8 @@ fn work(vfs: &SimVfs) -> bool {
     for id in engine.groups().into_iter().take(8) {
         let Ok(log) = engine.group(id) else { continue };
         let state = log.state();
-        let (first, last) = (state.first.unwrap_or(0), state.last.map_or(0, |at| at.index));
+        let first = state.first.unwrap_or(0);
+        let last = state.last.map_or(0, |at| at.index);
         let mut next = first;
         for _ in 0..400 {
             if next > last {
@@ -130,7 +131,8 @@ fn work(vfs: &SimVfs) -> bool {
         let _ = now(log.find_time(100));
         let _ = now(log.term_of(last));
         let _ = now(log.scrub(None, 1 << 20));
-        let (_, _) = (log.size_bytes(), log.oldest_segments());
+        let _ = log.size_bytes();
+        let _ = log.oldest_segments();
         let mut more = entry(last.saturating_add(1), state.last.map_or(1, |at| at.term), 700);
         more.mark = state.last_mark.unwrap_or(0);
         if log.append(vec![more], Box::new(|_| ())).is_ok() {

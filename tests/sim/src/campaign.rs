@@ -39,7 +39,9 @@ impl Campaign {
     /// # Errors
     /// This executable cannot be started.
     pub fn run(&self, on_done: impl Fn(&Summary) + Sync) -> io::Result<Vec<Summary>> {
-        let (started, next, done) = (Instant::now(), AtomicU64::new(0), Mutex::new(Vec::new()));
+        let started = Instant::now();
+        let next = AtomicU64::new(0);
+        let done = Mutex::new(Vec::new());
         let is_found = AtomicBool::new(false);
         let is_over = || is_found.load(Ordering::Relaxed) || self.limit.is_some_and(|limit| started.elapsed() >= limit);
         let work = || -> io::Result<()> {
@@ -89,7 +91,8 @@ pub fn shrink(summary: &Summary, arguments: &[String]) -> io::Result<Vec<usize>>
             again.exit_code == 1 && again.anomalies.keys().any(|class| summary.anomalies.contains_key(class)),
         )
     };
-    let (started, mut kept) = (Instant::now(), (0..summary.planned).collect::<Vec<usize>>());
+    let started = Instant::now();
+    let mut kept = (0..summary.planned).collect::<Vec<usize>>();
     let mut chunk = kept.len().div_ceil(2);
     while chunk > 0 {
         let mut at = 0;

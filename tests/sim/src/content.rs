@@ -45,7 +45,8 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica) && !is_of_probe(replica)) {
         let partition = number_of(&replica);
         let content = loop {
-            let (remote, end) = (replica.remote_only(), replica.bounds().1);
+            let remote = replica.remote_only();
+            let end = replica.bounds().1;
             let known = replica.read_state(|state| state.remote());
             let content = async {
                 let content = read(&replica, remote.start, remote.end, READ_BYTES, |batches| batches).await;
@@ -86,7 +87,8 @@ async fn learns_of_a_manifest(replica: &Replica, knew: Option<RemoteState>) -> b
 /// A reader returns a damaged batch. It may fail or wait instead.
 pub async fn read_damaged(node: u64, engine: LogEngine, replicas: Vec<Arc<Replica>>) -> Result<(), String> {
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
-        let (start, end) = (replica.remote_only().end, replica.bounds().1);
+        let start = replica.remote_only().end;
+        let end = replica.bounds().1;
         // Half of the readers take one entry at a time, because joined sections are copies and have no file.
         let bytes = if (node + u64::from(number_of(&replica))).is_multiple_of(2) { 1 } else { READ_BYTES };
         let reading = read(&replica, start, end, bytes, |batches| as_sent(&engine, batches));
@@ -150,7 +152,8 @@ async fn read(
     if from == end {
         return Ok(Vec::new());
     }
-    let (mut reader, mut found) = (replica.reader(from)?, Vec::new());
+    let mut reader = replica.reader(from)?;
+    let mut found = Vec::new();
     while reader.next_offset() < end {
         let before = reader.next_offset();
         for run in reader.next(max_bytes).await? {
@@ -167,7 +170,9 @@ async fn read(
 
 /// Finds the partition's batches by reading every entry, and checks that they have all offsets from `start` to `end`.
 async fn scan(replica: &Replica, start: Offset, end: Offset) -> anyhow::Result<Content> {
-    let (group, mut found, mut next) = (replica.group(), Vec::new(), start);
+    let group = replica.group();
+    let mut found = Vec::new();
+    let mut next = start;
     // Skip the entries that may be purged. Other replicas may have deleted them, so damage there is never repaired.
     let needed = replica.set().purgeable().await?.map(|last| last.next().get());
     let mut from = LogIndex::new(needed.max(group.log().state().first).unwrap_or(0));

@@ -196,7 +196,8 @@ impl NodeDisk {
         let Some((files, pairs)) = &state.copy else { return };
         let store = SimStateStore::default();
         pairs.iter().for_each(|(key, value)| drop(store.inner.put(key, value)));
-        (state.files, state.state) = (recorded(files.fork()), Arc::new(store));
+        state.files = recorded(files.fork());
+        state.state = Arc::new(store);
         state.restores += 1;
     }
 
@@ -208,7 +209,8 @@ impl NodeDisk {
     /// Replaces the disk with an empty one.
     pub fn lose_all(&self) {
         let state = &mut *self.0.lock();
-        (state.files, state.state) = (recorded(SimVfs::new()), Arc::default());
+        state.files = recorded(SimVfs::new());
+        state.state = Arc::default();
     }
 }
 
@@ -252,7 +254,8 @@ impl Disk for NodeDisk {
         };
         let (engine, report) = LogEngine::open(self.files(), dir, options)?;
         let state = &mut *self.0.lock();
-        (state.engine, state.maintenance_delay) = (Some(engine.clone()), MAINTENANCE_INTERVAL);
+        state.engine = Some(engine.clone());
+        state.maintenance_delay = MAINTENANCE_INTERVAL;
         Ok((engine, report))
     }
 

@@ -59,7 +59,8 @@ impl History {
 
     /// Records that a reader has received a record.
     pub fn note_poll(&self, process: u32, partition: u32, offset: u64, value: u64) {
-        let (key, records) = (Workload::key(partition), vec![(offset, value)]);
+        let key = Workload::key(partition);
+        let records = vec![(offset, value)];
         let event = self.event(process, Kind::Ok, Op::Poll { key, records, watermark: None });
         let state = &mut *self.state.lock();
         state.unmarked.push((state.waiting.len(), partition));

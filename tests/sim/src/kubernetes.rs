@@ -44,18 +44,22 @@ struct OneCluster {
 pub fn configure(machines: &mut [Machine]) {
     let seeds: Vec<_> = machines.iter().take(SEEDS).map(|machine| machine.peer_address().clone()).collect();
     for config in machines.iter_mut().map(Machine::config_mut) {
-        (config.node.id, config.node.stop_wait_ms) = (None, STOP_WAIT);
+        config.node.id = None;
+        config.node.stop_wait_ms = STOP_WAIT;
         config.cluster.initial_nodes.clear();
-        (config.cluster.seeds, config.cluster.replace_dead_node) = (seeds.clone(), true);
+        config.cluster.seeds = seeds.clone();
+        config.cluster.replace_dead_node = true;
     }
 }
 
 /// Starts the empty nodes under crashes and cut links, and wipes one of them now and then. All must end up in one cluster.
 pub fn found(world: &mut World, rng: &mut SimRng, timeline: &mut Timeline) -> Result<(), Failure> {
-    let (mut seen, weak) = (OneCluster::default(), any_machine(world, rng));
+    let mut seen = OneCluster::default();
+    let weak = any_machine(world, rng);
     let until = world.now() + rng.ms(FAULTS_MS);
     while world.now() < until {
-        let (one, other) = (any_machine(world, rng), any_machine(world, rng));
+        let one = any_machine(world, rng);
+        let other = any_machine(world, rng);
         let what = match rng.within(0..10) {
             0 => {
                 world.machine(one).crash(Loss::Some(rng.draw()));
@@ -104,7 +108,8 @@ pub fn found(world: &mut World, rng: &mut SimRng, timeline: &mut Timeline) -> Re
 /// Wipes all machines but one, which must keep them from founding another cluster. A seed does that even while it is
 /// down. Any other node must reach them.
 pub fn wipe_all_but_one(world: &mut World, rng: &mut SimRng, timeline: &mut Timeline) -> Result<(), Failure> {
-    let (mut seen, survivor) = (OneCluster::default(), any_machine(world, rng));
+    let mut seen = OneCluster::default();
+    let survivor = any_machine(world, rng);
     seen.check(&world.machines)?;
     let is_down = usize::from(survivor.0) <= SEEDS && rng.percent(70);
     timeline.note(format!(
@@ -143,7 +148,8 @@ pub fn is_complete(machines: &[Machine]) -> bool {
     let ids = ids(machines);
     let lists_all = |machine: &Machine| {
         machine.node().is_some_and(|node| {
-            let (catalog, (voters, _)) = (node.broker().catalog(), node.broker().catalog().group().members());
+            let catalog = node.broker().catalog();
+            let (voters, _) = node.broker().catalog().group().members();
             catalog.read(|catalog| catalog.nodes().ids().eq(ids.iter().copied()))
                 && catalog.read(|catalog| catalog.placement().sets().all(|set| set.moving_to.is_none()))
                 && voters.iter().filter(|voter| ids.contains(voter)).count() == ((ids.len() - 1) | 1)

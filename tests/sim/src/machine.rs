@@ -152,7 +152,8 @@ impl Machine {
     /// Makes the node compact, and remove tombstones, within seconds. Takes effect at its next start.
     pub fn compact_often(&mut self) {
         let compaction = &mut self.config.compaction;
-        (compaction.check_interval_ms, compaction.delete_retention_ms) = (Millis::new(500), Millis::new(2_000));
+        compaction.check_interval_ms = Millis::new(500);
+        compaction.delete_retention_ms = Millis::new(2_000);
         compaction.dirty_percent = 10;
     }
 
@@ -186,8 +187,10 @@ impl Machine {
             net: Arc::new(self.network.interface(self.machine_id)),
             blocking: Blocking::Inline,
         };
-        let (tasks, state) = (Tasks::default(), Arc::new(Mutex::new(ProcessState::Starting)));
-        let (config, shared_state) = (self.config.clone(), state.clone());
+        let tasks = Tasks::default();
+        let state = Arc::new(Mutex::new(ProcessState::Starting));
+        let config = self.config.clone();
+        let shared_state = state.clone();
         let id: Arc<OnceLock<NodeId>> = Arc::default();
         let named = id.clone();
         let (stop, stopped) = oneshot::channel();

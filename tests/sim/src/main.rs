@@ -265,7 +265,8 @@ impl RunArgs {
     /// one node's fault affect the others, which a topic that acknowledges from memory does not survive.
     fn draw_lasting_fault(&self, load: &mut Load, mut rng: SimRng) -> Option<LastingFault> {
         if self.availability.is_some() {
-            (load.has_policies, load.durability) = (false, Durability::Fsync);
+            load.has_policies = false;
+            load.durability = Durability::Fsync;
             return self.availability;
         }
         let is_checked =
@@ -339,7 +340,9 @@ fn commit() -> String {
 
 /// A hash of this executable. A seed only repeats with the same one.
 fn program_hash() -> std::io::Result<String> {
-    let (mut program, mut part, mut hash) = (File::open(std::env::current_exe()?)?, Vec::new(), 0);
+    let mut program = File::open(std::env::current_exe()?)?;
+    let mut part = Vec::new();
+    let mut hash = 0;
     while program.by_ref().take(1 << 20).read_to_end(&mut part)? > 0 {
         hash = XxHash3_128::oneshot_with_seed(hash as u64, &part);
         part.clear();

@@ -51,7 +51,8 @@ thread_local! {
 pub fn begin(seed: u64) {
     RNG.set(Some(SimRng::new(seed)));
     ELAPSED.set(Some(Duration::ZERO));
-    let (now, first) = (Instant::now(), rand::random::<u64>());
+    let now = Instant::now();
+    let first = rand::random::<u64>();
     let calendar = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     assert!(calendar.as_secs() as i64 == CALENDAR_START_S, "the system's clock is not the simulation's");
     assert!(now.elapsed() == Duration::ZERO, "time passes by itself");

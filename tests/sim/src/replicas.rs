@@ -86,7 +86,8 @@ pub fn describe(machines: &[Machine]) -> String {
         for replica in node.broker().partitions() {
             let leader = replica.group().leadership();
             let leads = leader.leader.map_or_else(|| "no node".to_owned(), |leader| leader.to_string());
-            let (members, end) = (replica.group().members(), replica.bounds().1);
+            let members = replica.group().members();
+            let end = replica.bounds().1;
             let _ = write!(
                 text,
                 " [{} to {end} led by {leads} in {} of {members:?}]",

@@ -83,7 +83,8 @@ impl Length {
 impl Round {
     fn draw(rng: &mut SimRng, profile: &FaultProfile) -> Self {
         let idle_ms = if rng.percent(LONG_IDLE_PERCENT) { LONG_IDLE_MS } else { IDLE_MS };
-        let (idle, fault_phase) = (rng.ms(idle_ms), rng.ms(FAULT_PHASE_MS));
+        let idle = rng.ms(idle_ms);
+        let fault_phase = rng.ms(FAULT_PHASE_MS);
         let skipped_days = if rng.percent(CLOCK_SKIP_PERCENT) { CLOCK_SKIP_DAYS } else { 0 };
         let is_busy = rng.percent(BUSY_PERCENT);
         Self { idle, skipped_days, fault_phase, plan: profile.plan(rng, fault_phase), is_busy }
@@ -97,7 +98,8 @@ mod tests {
     #[test]
     fn hours_are_filled_and_mostly_quiet() {
         let mut rng = SimRng::new(7);
-        let (profile, hours) = (FaultProfile::draw(&mut rng, 3, 2), Duration::from_secs(100 * 3600));
+        let profile = FaultProfile::draw(&mut rng, 3, 2);
+        let hours = Duration::from_secs(100 * 3600);
         let rounds = Length::Long(hours).rounds(&mut rng, &profile);
         let fault_phase: Duration = rounds.iter().map(|round| round.fault_phase).sum();
         let idle: Duration = rounds.iter().map(|round| round.idle).sum();

@@ -126,8 +126,8 @@ fn run_here(options: &Options) -> Outcome {
     if let Some(failure) = &failure {
         run.timeline.note(format!("{failure:?}"));
     }
-    let (report, transactions) =
-        (run.workload.history.finish(), std::mem::take(&mut *run.workload.transactions.lock()));
+    let report = run.workload.history.finish();
+    let transactions = std::mem::take(&mut *run.workload.transactions.lock());
     if failure.is_some() || report.verdict != Verdict::Clean {
         transactions.explain(&report).into_iter().for_each(|steps| run.timeline.note(steps));
     }
@@ -259,7 +259,9 @@ impl Run {
 
     /// The safety phase: injects and clears the planned faults.
     fn fault_phase(&mut self, round: Round) -> Result<(), Failure> {
-        let (from, mut plan, mut injector) = (self.world.now(), round.plan, FaultInjector::default());
+        let from = self.world.now();
+        let mut plan = round.plan;
+        let mut injector = FaultInjector::default();
         let until = from + round.fault_phase;
         while self.world.now() < until {
             let now = self.world.now();
@@ -308,7 +310,8 @@ impl Run {
         self.world.network.heal();
         self.workload.bucket.iter().for_each(SimBucket::heal);
         self.workload.open(true);
-        let (load, healed) = (self.workload.load, self.workload.progress.sent());
+        let load = self.workload.load;
+        let healed = self.workload.progress.sent();
         let partitions = load.all_partitions();
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
@@ -426,7 +429,8 @@ impl Run {
             self.watermarks.update(&self.world.machines);
             self.workload.history.mark_polls(|partition| self.watermarks.of(partition));
         }
-        let (now, changes) = (self.world.now(), self.world.trace.changes());
+        let now = self.world.now();
+        let changes = self.world.trace.changes();
         let pause = if changes == self.last_check.1 { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
         if now < self.last_check.0 + pause {
             return Ok(());

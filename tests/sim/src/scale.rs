@@ -102,7 +102,8 @@ impl Cluster {
         self.until("all nodes are ready", |world| world.machines.iter().all(Machine::is_ready))?;
         let dialer = Arc::new(self.world.network.interface(CLIENTS));
         let env = Env::new(Arc::new(SystemClock), Arc::new(SeededEntropy::new(SEED))).with_dialer(dialer);
-        let (server, groups) = (self.world.machines[1].address().to_string(), self.groups);
+        let server = self.world.machines[1].address().to_string();
+        let groups = self.groups;
         let starting = self.world.clients.spawn(async move {
             let client = Client::builder().servers(server).env(env).build().await?;
             workload::create(&client, TOPIC, topic_options(groups), groups).await;
@@ -111,7 +112,8 @@ impl Cluster {
         let client = self.finish(starting)??;
         let broker = self.world.machines[0].node().context("the first node has stopped")?.broker().clone();
         let finding = self.world.machines[0].spawn(async move {
-            let (context, group) = (anonymous(), "readers".parse::<GroupName>()?);
+            let context = anonymous();
+            let group = "readers".parse::<GroupName>()?;
             broker.groups.find_coordinator(&context, &group).await?;
             anyhow::Ok(())
         });
@@ -137,9 +139,11 @@ impl Cluster {
 
     /// Returns the real CPU time of the nodes, without that of the clients and of the search for the next event.
     fn run_for(&mut self, time: Duration) -> Duration {
-        let (end, mut cpu) = (self.world.now() + time, Duration::ZERO);
+        let end = self.world.now() + time;
+        let mut cpu = Duration::ZERO;
         while self.world.now() < end {
-            let (now, before) = (self.world.now(), cpu_time());
+            let now = self.world.now();
+            let before = cpu_time();
             self.world.machines.iter_mut().filter(|it| it.due().is_some_and(|due| due <= now)).for_each(Machine::step);
             cpu += cpu_time() - before;
             self.world.step(end);
@@ -174,7 +178,8 @@ async fn create_topics(client: Client) {
 /// Publishes a record each second to each partition.
 async fn publish(client: Client, partitions: u32) -> anyhow::Result<()> {
     let producer = client.producer(TOPIC).build().await?;
-    let (mut ticks, mut sent) = (tokio::time::interval(Duration::from_secs(1) / partitions), Vec::new());
+    let mut ticks = tokio::time::interval(Duration::from_secs(1) / partitions);
+    let mut sent = Vec::new();
     for partition in (0..PHASE.as_secs()).flat_map(|_| 0..partitions) {
         ticks.tick().await;
         let mut record = Record::new(partition.to_string());

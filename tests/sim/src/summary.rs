@@ -125,7 +125,8 @@ impl fmt::Display for Summary {
         };
         writeln!(f, "acknowledged {} records in {:.2} simulated hours", self.acknowledged, self.seconds / 3600.0)?;
         let hours = self.seconds.max(1.0) / 3600.0;
-        let (struck, kinds) = (self.faults.values().sum::<u64>(), self.faults.len());
+        let struck = self.faults.values().sum::<u64>();
+        let kinds = self.faults.len();
         writeln!(f, "faults       {struck} of {kinds} kinds, {:.0} in a simulated hour", struck as f64 / hours)?;
         writeln!(f, "             {}", list(&self.faults))?;
         writeln!(

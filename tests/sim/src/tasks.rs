@@ -112,7 +112,8 @@ mod tests {
     #[test]
     fn due_reports_the_next_timer() {
         simulated(|| {
-            let (mut tasks, (sender, receiver)) = (Tasks::default(), channel());
+            let mut tasks = Tasks::default();
+            let (sender, receiver) = channel();
             for ms in [300, 5, 7_000] {
                 let sender = sender.clone();
                 tasks.spawn(async move {
@@ -121,7 +122,8 @@ mod tests {
                 });
             }
             assert_eq!(tasks.due(), Some(Duration::ZERO), "new tasks wait to be run");
-            let (mut seen, mut wake_ups) = (Vec::new(), 0);
+            let mut seen = Vec::new();
+            let mut wake_ups = 0;
             loop {
                 tasks.run(|| {});
                 seen.extend(all(&receiver).into_iter().map(|ms| (ms, os::elapsed().as_millis() as u32)));
@@ -138,7 +140,8 @@ mod tests {
     #[test]
     fn an_outside_wake_makes_a_task_due() {
         simulated(|| {
-            let (mut tasks, (sender, receiver)) = (Tasks::default(), channel());
+            let mut tasks = Tasks::default();
+            let (sender, receiver) = channel();
             let (wake, woken) = oneshot::channel::<()>();
             tasks.spawn(async move {
                 woken.await.expect("the sender exists");

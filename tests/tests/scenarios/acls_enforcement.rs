@@ -70,7 +70,9 @@ async fn a_publish_stream_is_denied_by_topic_and_by_producer() -> anyhow::Result
     }
     // Batches without a named producer belong to nobody, so they can't be read back.
     let mut read = ReadProducerBatchesRequest::default();
-    (read.topic_id, read.producer_id, read.to) = (wire::topic_id(&admin.client, "a").await?, -1, 1);
+    read.topic_id = wire::topic_id(&admin.client, "a").await?;
+    read.producer_id = -1;
+    read.to = 1;
     assert!(AclsClient::new(channel).read_producer_batches(read).await.is_err());
     cluster.finish().await
 }
@@ -82,8 +84,10 @@ async fn a_node_that_lags_or_restarts_decides_by_the_latest_rules() -> anyhow::R
     let leader = admin.client.admin().describe_cluster().await?.catalog_leader;
     let follower = cluster.ids().into_iter().find(|id| *id != leader).context("no follower")?;
     let acls = cluster.admin().connect(&cluster.node(leader)?.address).await?.admin().acls();
-    let (app, address) = (cluster.certificates()?.client("app").await?, cluster.node(follower)?.address.clone());
-    let (channel, right) = (app.channel(&address).await?, || [Permission::Subscribe("t".into())]);
+    let app = cluster.certificates()?.client("app").await?;
+    let address = cluster.node(follower)?.address.clone();
+    let channel = app.channel(&address).await?;
+    let right = || [Permission::Subscribe("t".into())];
     assert!(is_denied(describe(&channel, "t").await?.as_ref()));
 
     // The follower gets the request before or with the rule.

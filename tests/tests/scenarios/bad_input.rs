@@ -41,7 +41,8 @@ impl SingleNode {
         let client = cluster.client().await?;
         let options = TopicOptions { replicas: 1, max_batch_bytes: Some(64 << 10), ..TopicOptions::default() };
         client.admin().create_topic(TOPIC, options).await?;
-        let (address, topic_id) = (cluster.node(1)?.address.clone(), wire::topic_id(&client, TOPIC).await?);
+        let address = cluster.node(1)?.address.clone();
+        let topic_id = wire::topic_id(&client, TOPIC).await?;
         Ok(Self { cluster, client, address, topic_id, stored: 0 })
     }
 
@@ -239,7 +240,9 @@ async fn a_node_does_not_start_on_a_busy_port_or_a_foreign_directory() -> anyhow
     let mut single = SingleNode::start().await?;
     single.still_serves("the start").await?;
     let node = single.cluster.node(1)?;
-    let (config, data, address) = (text(&node.config_file())?, text(&node.data())?, node.address.clone());
+    let config = text(&node.config_file())?;
+    let data = text(&node.data())?;
+    let address = node.address.clone();
     let [free, free_peer] = free_addresses()?;
     let elsewhere = ["--listen.address", &free, "--listen.peer_address", &free_peer];
     let on_same_dir = [&["--config", &config][..], &elsewhere].concat();

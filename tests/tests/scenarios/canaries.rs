@@ -46,13 +46,16 @@ async fn wait_for(busbar: &Busbar, state: &str, held: [u64; 2]) -> anyhow::Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_canary_loses_its_share_until_the_rollback_is_lifted() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, &[("groups.shards", "1")]).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     client.admin().create_topic("orders", TopicOptions { partitions: 10, replicas: 1, ..Default::default() }).await?;
     apply(&client, 20).await?;
-    let (mut members, done) = (JoinSet::new(), Arc::new(Mutex::new(BTreeSet::new())));
+    let mut members = JoinSet::new();
+    let done = Arc::new(Mutex::new(BTreeSet::new()));
     for version in ["v1", "v2"] {
         let builder = client.group("billing").topics(["orders"]).max_deliveries(1);
-        let (mut consumer, done) = (builder.version(version).build().await?, done.clone());
+        let mut consumer = builder.version(version).build().await?;
+        let done = done.clone();
         members.spawn(async move {
             while let Some(received) = consumer.next().await? {
                 // Dropping a delivery fails it.
@@ -116,7 +119,8 @@ struct Rollout {
 impl Rollout {
     async fn start(rollback: &str) -> anyhow::Result<Self> {
         let cluster = ProcessCluster::start_with(1, &[("groups.shards", "1")]).await?;
-        let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+        let client = cluster.client().await?;
+        let busbar = Busbar::new(cluster.servers());
         client
             .admin()
             .create_topic("orders", TopicOptions { partitions: 2, replicas: 1, ..Default::default() })

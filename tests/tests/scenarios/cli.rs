@@ -97,7 +97,8 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
 /// Only the given settings change, and 0 removes a limit.
 async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()> {
     let bytes = ["topic", "set", "orders", "--retention-bytes", "1000000", "--max-batch-bytes", "2000000"];
-    (topic["retention_bytes"], topic["max_batch_bytes"]) = (json!(1_000_000), json!(2_000_000));
+    topic["retention_bytes"] = json!(1_000_000);
+    topic["max_batch_bytes"] = json!(2_000_000);
     assert_eq!(busbar.json(&bytes).await?, topic);
     topic["retention_ms"] = Value::Null;
     assert_eq!(busbar.json(&["topic", "set", "orders", "--retention-ms", "0"]).await?, topic);
@@ -309,7 +310,8 @@ async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ephemeral_cluster_leaves_nothing() -> anyhow::Result<()> {
-    let (base, owner) = (free_base_port()?.to_string(), std::process::id().to_string());
+    let base = free_base_port()?.to_string();
+    let owner = std::process::id().to_string();
     let flags = ["-n", "2", "--ephemeral", "--base-port", &base, "--owner", &owner, "-o", "json"];
     // If it were killed on drop, it would leave its nodes running.
     let mut up = command(&["dev", "up"]).args(flags).kill_on_drop(false).spawn()?;

@@ -52,7 +52,8 @@ impl Clocks {
     }
 
     fn wrap(&self, node: &mut ServerNode) -> anyhow::Result<()> {
-        let (library, shift) = (self.path("shift.so"), self.path(&format!("shift-{}", node.id)));
+        let library = self.path("shift.so");
+        let shift = self.path(&format!("shift-{}", node.id));
         let script = self.path(&format!("busbar-{}", node.id));
         let variables = format!("LD_PRELOAD={library:?} CLOCK_SHIFT_FILE={shift:?}");
         fs::write(&script, format!("#!/bin/sh\n{variables} exec {:?} \"$@\"\n", busbar()))?;
@@ -69,7 +70,8 @@ impl Clocks {
 
 /// Creates `kept` and `short`, each with a partition for every node, and a group that has read one of two jobs.
 async fn prepare(cluster: &ProcessCluster) -> anyhow::Result<Client> {
-    let (client, nodes) = (cluster.client().await?, cluster.ids().len() as u32);
+    let client = cluster.client().await?;
+    let nodes = cluster.ids().len() as u32;
     for (topic, retention_ms) in [("kept", 86_400_000), ("short", 300)] {
         let retention_ms = Some(retention_ms);
         let options = TopicOptions { partitions: nodes, replicas: nodes, retention_ms, ..TopicOptions::default() };

@@ -123,7 +123,8 @@ async fn clients_avoid_a_second_cluster_among_their_servers() -> anyhow::Result<
             ensure!(fresh.cluster_id() == Some(id) && has_topic(&fresh).await?, "used: {is_used}");
         }
     }
-    let (first, servers) = (&cluster.node(1)?.address, cluster.servers());
+    let first = &cluster.node(1)?.address;
+    let servers = cluster.servers();
     let expecting = |servers: &str| Client::builder().servers(servers).cluster_id(id).build();
     ensure!(has_topic(&expecting(&servers).await?).await?);
     assert_eq!(expecting(first).await.err().and_then(|error| error.reason()), Some(Reason::WrongCluster));

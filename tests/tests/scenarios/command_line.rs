@@ -105,7 +105,8 @@ fn completions_know_the_commands_and_their_flags() {
 async fn a_local_cluster_from_up_to_down() {
     let cluster = DevCluster::new().unwrap();
     cluster.up(&["-n", "1"]).await.unwrap().success().unwrap();
-    let (dir, server) = (cluster.dir.clone(), cluster.server());
+    let dir = cluster.dir.clone();
+    let server = cluster.server();
     let pid = || cluster.nodes().unwrap()[0]["pid"].clone();
     let on_server = |args: &[&str]| done(&[args, &["--server", &server]].concat());
     let created: Value =

@@ -115,7 +115,8 @@ fn apply(table: &mut Table, record: &ConsumedRecord) -> anyhow::Result<()> {
 async fn read(states: &States, from: ReadFrom, at: StartAt) -> anyhow::Result<(Table, u64)> {
     let end = states.end().await?;
     let mut consumer = states.client.consumer(TOPIC).read_from(from).from(at).build().await?;
-    let (mut table, mut records) = (Table::new(), 0);
+    let mut table = Table::new();
+    let mut records = 0;
     within(LIMIT, "everything that is left", async {
         loop {
             let record = consumer.next().await?.context("the consumer was closed")?;
@@ -191,7 +192,8 @@ async fn shrunk(cluster: &ProcessCluster, states: &States, nodes: &[u64], most: 
 async fn replica_content(cluster: &ProcessCluster, states: &States, node: u64) -> anyhow::Result<(Table, Vec<String>)> {
     let id = wire::topic_id(&states.client, TOPIC).await?;
     let stored = wire::replica_bytes(&cluster.node(node)?.address, &id, 0, states.end().await?).await?;
-    let (mut table, mut keys) = (Table::new(), Vec::new());
+    let mut table = Table::new();
+    let mut keys = Vec::new();
     for one in batch::split(stored) {
         let (_, bytes) = one.map_err(|fault| anyhow::anyhow!("{fault}"))?;
         for record in batch::records(bytes)? {
@@ -255,7 +257,8 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
     one.push(b"k", false);
     let mut two = one.clone();
     two.push(b"l", false);
-    let (one, two) = (one.build(), two.build());
+    let one = one.build();
+    let two = two.build();
     for (keys, values, expected) in [
         (Bytes::new(), &["v"][..], "each record needs a key"),
         (two.clone(), &["v"], "has 2 keys for a batch of 1 records"),
@@ -264,7 +267,8 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
         (two, &["v", "w"], ""),
     ] {
         let envelope = Some(v1::Envelope { keys, ..Default::default() });
-        let (topic_id, batch) = (topic_id.clone(), wire::batch(values));
+        let topic_id = topic_id.clone();
+        let batch = wire::batch(values);
         let request = v1::PublishRequest { topic_id, batch, envelope, ..Default::default() };
         match wire::publish(&cluster.node(1)?.address, request).await? {
             Outcome::Acknowledged(_) => ensure!(expected.is_empty(), "stored, but expected the error {expected:?}"),

@@ -59,7 +59,9 @@ async fn read_as_old_consumer(address: &str, topic_id: &Bytes, end: u64) -> anyh
         any_replica: true,
         ..Default::default()
     };
-    let (mut subscription, mut next, mut rows) = (wire::subscribe(address, open).await?, 0, Vec::new());
+    let mut subscription = wire::subscribe(address, open).await?;
+    let mut next = 0;
+    let mut rows = Vec::new();
     while next < end {
         match subscription.next().await? {
             Event::Batches(batches) => {
@@ -83,7 +85,8 @@ async fn read_as_old_consumer(address: &str, topic_id: &Bytes, end: u64) -> anyh
 }
 
 async fn wait_until_compacted(cluster: &ProcessCluster, client: &Client, written: &[Row]) -> anyhow::Result<()> {
-    let (topic_id, want) = (wire::topic_id(client, TOPIC).await?, compacted(written));
+    let topic_id = wire::topic_id(client, TOPIC).await?;
+    let want = compacted(written);
     let end = written.last().context("nothing was written")?.0 + 1;
     for id in cluster.ids() {
         eventually(LIMIT, &format!("node {id} has one record of each key"), || async {
@@ -99,7 +102,8 @@ async fn wait_until_compacted(cluster: &ProcessCluster, client: &Client, written
 /// Reads `count` records with the native consumer. Also returns how many have a header with a null value.
 async fn consume(client: &Client, count: usize) -> anyhow::Result<(Vec<Row>, usize)> {
     let mut consumer = client.consumer(TOPIC).from(StartAt::Earliest).build().await?;
-    let (mut rows, mut null_headers) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut null_headers = 0;
     while rows.len() < count {
         let record = within(LIMIT, "a record", async { consumer.next().await?.context("closed") }).await?;
         rows.push(row(record.offset(), record.key(), (!record.is_null()).then(|| record.value())));
@@ -139,9 +143,11 @@ async fn one_record_of_each_key_remains_on_every_replica() -> anyhow::Result<()>
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     create_topic(&client, 3).await?;
-    let (producer, mut sent) = (client.producer(TOPIC).build().await?, Vec::new());
+    let producer = client.producer(TOPIC).build().await?;
+    let mut sent = Vec::new();
     for number in 0..100 {
-        let (key, value) = (format!("native-{}", number * number % 41), number.to_string());
+        let key = format!("native-{}", number * number % 41);
+        let value = number.to_string();
         sent.push((producer.send(Record::new(value.clone()).key(key.clone())).await?, key, value));
     }
     let mut written = Vec::new();
@@ -155,7 +161,8 @@ async fn one_record_of_each_key_remains_on_every_replica() -> anyhow::Result<()>
         builder.push(1_000, Some(key.as_bytes()), value.as_deref().map(str::as_bytes), NO_HEADERS)?;
         written.push((offset, key, value));
     }
-    let (id, epoch) = (ProducerId::new(1 << 40), ProducerEpoch::new(0));
+    let id = ProducerId::new(1 << 40);
+    let epoch = ProducerEpoch::new(0);
     let batch = builder.build(ProducerState { id, epoch, sequence: Sequence::new(0) });
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     let store = async |cluster: &ProcessCluster| {
@@ -202,7 +209,8 @@ async fn a_kafka_client_writes_and_reads_a_compacted_topic_in_every_codec() -> a
     let read = confluent_kafka(&cluster, "read").await?;
     assert_eq!(read["records"], json!(want));
     // Each record has the timestamp 1,000 plus its offset. The first and the last record are removed.
-    let (first, last) = (want.first().context("no record")?.0, want.last().context("no record")?.0);
+    let first = want.first().context("no record")?.0;
+    let last = want.last().context("no record")?.0;
     assert!(first > 0 && last + 1 < written.len() as u64);
     assert_eq!(read["at_time_zero"], json!([first, 1_000 + first]));
     assert_eq!(read["max_timestamp"], json!([last, 1_000 + last]));

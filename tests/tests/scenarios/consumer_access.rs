@@ -33,7 +33,8 @@ async fn denials_end_consumers_and_lose_no_record() -> anyhow::Result<()> {
         admin.admin().create_topic(topic, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     }
     admin.producer("orders").build().await?.send(Record::new("a")).await?.await?;
-    let (subscribe, group) = (Permission::Subscribe("orders".into()), Permission::Group("billing".into()));
+    let subscribe = Permission::Subscribe("orders".into());
+    let group = Permission::Group("billing".into());
     let lost = Permission::Publish("lost".into());
     let (billing, credentials) = user(&cluster, "billing", &[subscribe, group.clone(), lost.clone()]).await?;
     let (shop, _) = user(&cluster, "shop", &[Permission::Publish("orders".into()), group.clone()]).await?;

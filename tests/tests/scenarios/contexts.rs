@@ -46,8 +46,11 @@ async fn contexts_are_added_chosen_and_removed() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Result<()> {
-    let (cluster, temp) = (ProcessCluster::start(1).await?, tempfile::tempdir()?);
-    let (live, dead, config) = (cluster.servers(), free_address()?, temp.path());
+    let cluster = ProcessCluster::start(1).await?;
+    let temp = tempfile::tempdir()?;
+    let live = cluster.servers();
+    let dead = free_address()?;
+    let config = temp.path();
     run(config, &[], &["context", "add", "live", "--server", &live, "--use"]).await?.success()?;
     run(config, &[], &["context", "add", "dead", "--server", &dead]).await?.success()?;
     for (variables, flags, code) in [

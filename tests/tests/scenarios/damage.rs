@@ -54,7 +54,8 @@ async fn check_intact(cluster: &ProcessCluster, client: &Client, mut published: 
     let totals = verify(&published, &read)?;
     ensure!(totals.acknowledged > RECORDS, "{totals:?}");
     cluster.caught_up(client, TOPIC).await?;
-    let (topic_id, end) = (wire::topic_id(client, TOPIC).await?, topic::end(client, TOPIC, 0).await?);
+    let topic_id = wire::topic_id(client, TOPIC).await?;
+    let end = topic::end(client, TOPIC, 0).await?;
     let mut first = None;
     for id in cluster.ids() {
         let address = &cluster.node(id)?.address;
@@ -128,7 +129,8 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     let node = cluster.ids()[0];
     cluster.stop(node).await?;
     let data = cluster.node(node)?.data();
-    let (verify, dump) = (["verify".as_ref(), data.as_os_str()], ["dump".as_ref(), data.as_os_str()]);
+    let verify = ["verify".as_ref(), data.as_os_str()];
+    let dump = ["dump".as_ref(), data.as_os_str()];
     let (intact, text) = run(&verify)?;
     ensure!(intact && text.contains("nothing is damaged"), "{text}");
     let hits = rot(cluster.node(node)?, |number| number % 50 == 7)?;

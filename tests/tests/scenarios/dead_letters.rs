@@ -101,7 +101,8 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     let dry = busbar.json(&["replay", "orders.dlq", "--dry-run"]).await?;
     assert_eq!((&dry["replayed"], &dry["dry_run"]), (&json!(4), &json!(true)));
     // Replay one dead letter, then the rest; a third replay finds nothing.
-    let (partition, offset) = (shown[0]["partition"].to_string(), shown[0]["offset"].to_string());
+    let partition = shown[0]["partition"].to_string();
+    let offset = shown[0]["offset"].to_string();
     let location = ["replay", "orders.dlq", "--partition", &partition, "--offset", &offset];
     assert_eq!(busbar.json(&location).await?["replayed"], json!(1));
     let refused = busbar.ran(&location).await?;
@@ -184,7 +185,10 @@ async fn an_interrupted_replay_resumes_without_duplicates() -> anyhow::Result<()
     let dead = client.dead_letters("orders.dlq");
     let dead_once = dead.clone();
     let replay = || dead.replay(DeadLetterFilter::waiting(), None);
-    let (mut replayed, mut taken_up, mut crashes, mut steps) = (0, 0, 0, 1);
+    let mut replayed = 0;
+    let mut taken_up = 0;
+    let mut crashes = 0;
+    let mut steps = 1;
     let report = loop {
         match crash_after(steps, replay()).await {
             None => crashes += 1,

@@ -80,7 +80,8 @@ async fn a_configuration_file_overrides_the_image() -> anyhow::Result<()> {
 #[tokio::test]
 async fn an_upgraded_container_does_not_leave_its_data_behind() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (used, configured) = (dir.path().join("used"), dir.path().join("configured"));
+    let used = dir.path().join("used");
+    let configured = dir.path().join("configured");
     fs::create_dir(&used)?;
     fs::write(used.join("node.json"), "{}")?;
     let file = dir.path().join("node.toml");

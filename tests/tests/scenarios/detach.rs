@@ -70,7 +70,8 @@ async fn a_cluster_that_cannot_start_leaves_nothing_running() -> anyhow::Result<
 async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     let mut owner = Command::new("cat").stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
-    let (pid, port) = (owner.id().context("no pid")?.to_string(), cluster.port.to_string());
+    let pid = owner.id().context("no pid")?.to_string();
+    let port = cluster.port.to_string();
     let flags = ["up", "--detach", "-n", "1", "--base-port", &port, "--owner", &pid, "-o", "json"];
     let ready: Value = cluster.dev(&flags).await?.success()?.json()?;
     ensure!(ready["ready"] == true && ready["nodes"][0]["address"] == cluster.server(), "{ready}");
@@ -90,7 +91,8 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_demo_leaves_no_process_and_no_file() -> anyhow::Result<()> {
-    let (temporary, port) = (tempfile::tempdir()?, free_base_port()?.to_string());
+    let temporary = tempfile::tempdir()?;
+    let port = free_base_port()?.to_string();
     let dir = temporary.path().display().to_string();
     let mut demo =
         command(&["demo", "--rate", "1", "--seconds", "600", "--base-port", &port]).env("TMPDIR", &dir).spawn()?;

@@ -111,7 +111,8 @@ impl Containers {
         docker(&["network", "create", NETWORK]).await?;
         let nodes = (1..=3).map(|id| format!("{id}={}/node{id}:7500", address(id))).collect::<Vec<_>>().join(",");
         for id in 1..=3 {
-            let (host, volume) = (format!("node{id}"), format!("{PROJECT}_data{id}:/var/lib/busbar"));
+            let host = format!("node{id}");
+            let volume = format!("{PROJECT}_data{id}:/var/lib/busbar");
             let settings = [
                 "BUSBAR_CLUSTER__NAME=compose".to_owned(),
                 format!("BUSBAR_CLUSTER__INITIAL_NODES={nodes}"),

@@ -107,7 +107,8 @@ async fn the_segments_of_a_compacted_partition_stay_few() -> anyhow::Result<()> 
     let options = TopicOptions { replicas: 1, cleanup: Cleanup::Compact, ..TopicOptions::default() };
     client.admin().create_topic("compacted", options).await?;
     for n in 1..=6 {
-        let (old, new) = (format!("value-{}", n - 1), format!("value-{n}"));
+        let old = format!("value-{}", n - 1);
+        let new = format!("value-{n}");
         let updates = [Record::new("lasting").key(n.to_string()), Record::new(new.clone()).key("updated")];
         store(&client, "compacted", updates).await?;
         wait_until_erased(&cluster, &old, &new).await?;

@@ -47,7 +47,8 @@ async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> any
     cluster.caught_up(client, TOPIC).await?;
     let id = wire::topic_id(client, TOPIC).await?;
     for state in topic::partitions(client, TOPIC).await? {
-        let (partition, end) = (state.partition, state.high_watermark);
+        let partition = state.partition;
+        let end = state.high_watermark;
         let mut first = None;
         for node in state.replicas {
             let address = &cluster.node(node)?.address;

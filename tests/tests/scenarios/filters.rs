@@ -124,7 +124,8 @@ async fn batches_without_a_match_are_not_sent() -> anyhow::Result<()> {
         filter: filter.to_owned(),
     };
     let mut subscription = wire::subscribe(&address, open(EU, 1 << 20)).await?;
-    let (mut offsets, mut passed) = (Vec::new(), 0);
+    let mut offsets = Vec::new();
+    let mut passed = 0;
     loop {
         match subscription.next().await? {
             Event::Batches(batches) => {

@@ -64,7 +64,8 @@ async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
     );
     let described = busbar.json(&["describe", "billing"]).await?;
     assert_eq!((&described["lag"], described["members"].as_array().map(Vec::len)), (&json!(25), Some(1)));
-    let [one, two] = [&described["partitions"][0], &described["partitions"][1]];
+    let one = &described["partitions"][0];
+    let two = &described["partitions"][1];
     assert_eq!((&one["committed"], &one["high_watermark"], &one["lag"]), (&json!(15), &json!(20), &json!(5)));
     assert!(one["lag_seconds"].as_f64().is_some_and(|seconds| seconds > 1e6), "the record is from 1970: {one}");
     assert_eq!((&two["committed"], &two["lag"], &two["lag_seconds"]), (&Value::Null, &json!(20), &Value::Null));

@@ -137,8 +137,11 @@ async fn a_named_member_keeps_its_partitions_and_fences_older_instances() -> any
     let mut other = Member::join(&cluster, join(GROUP, &["orders"], "other")).await?;
     one.holds(2).await?;
     other.holds(2).await?;
-    let (had, others, old_claim) = (one.held(), other.held(), one.claims()[0].clone());
-    let (id, address) = (one.joined.member_id, cluster.node(find(&cluster, GROUP).await?.leader)?.address.clone());
+    let had = one.held();
+    let others = other.held();
+    let old_claim = one.claims()[0].clone();
+    let id = one.joined.member_id;
+    let address = cluster.node(find(&cluster, GROUP).await?.leader)?.address.clone();
     // A restart within the session timeout: the member leaves and rejoins as a new instance.
     one.leave().await?;
     let mut two = Member::join(&cluster, named("second")).await?;

@@ -60,7 +60,9 @@ impl DeliveryLog {
         self.pauses.sort();
         let at = |share: f64| self.pauses.get((self.pauses.len() as f64 * share) as usize).copied().unwrap_or_default();
         let again = self.records.values().map(|(deliveries, _)| deliveries - 1).sum::<u32>();
-        let (p50, p99, max) = (at(0.5), at(0.99), self.pauses.last().copied().unwrap_or_default());
+        let p50 = at(0.5);
+        let p99 = at(0.99);
+        let max = self.pauses.last().copied().unwrap_or_default();
         eprintln!(
             "{what}: {} records, {again} redeliveries; between two records of a partition: p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}",
             self.records.len()
@@ -191,7 +193,8 @@ async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Resu
     }
     load.stop().await?;
     drained(&client, &log).await?;
-    let (mut revoked, mut paused_max) = (0, Duration::ZERO);
+    let mut revoked = 0;
+    let mut paused_max = Duration::ZERO;
     for worker in stay {
         let stats = within(RESUME_LIMIT, "a member stops", worker.end()).await?;
         ensure!(stats.lost == 0, "{stats:?}");

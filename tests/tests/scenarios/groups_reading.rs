@@ -150,7 +150,8 @@ async fn a_running_command_keeps_its_record_through_a_rebalance_up_to_the_limit(
     let servers = node.cluster.servers();
     let run = async |group: &str, limit: &str| {
         let directory = tempfile::tempdir()?;
-        let (began, second) = (directory.path().join("began"), directory.path().join("second"));
+        let began = directory.path().join("began");
+        let second = directory.path().join("second");
         // The first command outlasts the revoke timeout of 10 s, unless the second member gets the record.
         let slow = format!("touch {began:?}; for _ in $(seq 130); do test -e {second:?} && break; sleep 0.1; done");
         let member = |command: &str| {

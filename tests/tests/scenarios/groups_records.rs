@@ -70,7 +70,8 @@ async fn progress(cluster: &ProcessCluster) -> anyhow::Result<(u64, u64)> {
     let request = v1::DescribeGroupRequest { group: GROUP.to_owned(), direct: false };
     let described = connect(address).await?.describe_group(request).await?.into_inner();
     ensure!(described.partitions.len() == PARTITIONS as usize, "{described:?}");
-    let (mut stored, mut committed) = (0, 0);
+    let mut stored = 0;
+    let mut committed = 0;
     for partition in described.partitions {
         stored += partition.high_watermark.context("no leader")?;
         committed += partition.committed.map_or(0, |committed| committed.offset);

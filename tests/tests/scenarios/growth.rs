@@ -28,7 +28,8 @@ use tokio::process::{Child, Command};
 const LIMIT: Duration = Duration::from_secs(60);
 
 async fn topic(cluster: &ProcessCluster, arguments: &str) -> anyhow::Result<CommandOutput> {
-    let (servers, arguments): (_, Vec<&str>) = (cluster.servers(), arguments.split(' ').collect());
+    let servers = cluster.servers();
+    let arguments: Vec<&str> = arguments.split(' ').collect();
     run(&[&["topic"], &arguments[..], &["--server", &servers]].concat()).await
 }
 
@@ -134,7 +135,8 @@ impl Entropy for OddNumbers {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_and_replies_use_new_partitions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
-    let (client, serving) = (cluster.client().await?, cluster.client().await?);
+    let client = cluster.client().await?;
+    let serving = cluster.client().await?;
     client.admin().create_topic("prices", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     let mut responder = serving.responder("prices").build().await?;
     let requester = client.requester("prices").build().await?;
@@ -233,7 +235,8 @@ async fn a_relay_that_is_killed_around_each_growth_stores_each_row_once() -> any
     relay.kill().await?;
 
     assert_eq!(topic::stored(&client, "orders").await?, ROWS);
-    let (mut consumer, mut rows) = (client.consumer("orders").build().await?, BTreeSet::new());
+    let mut consumer = client.consumer("orders").build().await?;
+    let mut rows = BTreeSet::new();
     for _ in 0..ROWS {
         let record = within(LIMIT, "a row", async { consumer.next().await?.context("closed") }).await?;
         let row = number_in(record.value())?;

@@ -63,7 +63,8 @@ async fn publish(client: &Client, to: impl IntoIterator<Item = u32>) -> anyhow::
 /// Checks that every partition holds `each` records.
 async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::Result<()> {
     for state in topic::partitions(client, TOPIC).await? {
-        let (partition, stored) = (state.partition, state.high_watermark);
+        let partition = state.partition;
+        let stored = state.high_watermark;
         ensure!(stored == each, "partition {partition} has {stored} records and not {each}");
     }
     let mut consumer = client.consumer(TOPIC).from(StartAt::Earliest).build().await?;
@@ -170,8 +171,10 @@ async fn partitions_hibernate_early_when_many_are_awake() -> anyhow::Result<()> 
     client.admin().placement().create_topic(TOPIC, options, options.partitions).await?;
     let enough_sleep = || async {
         let states = partitions(&client).await?;
-        let (leaderless, awake) = (states.iter().filter(|s| s.leader == 0), states.iter().filter(|s| !s.asleep));
-        let (leaderless, awake) = (leaderless.count(), awake.count());
+        let leaderless = states.iter().filter(|s| s.leader == 0);
+        let awake = states.iter().filter(|s| !s.asleep);
+        let leaderless = leaderless.count();
+        let awake = awake.count();
         ensure!(leaderless == 0 && awake <= 1_200, "{leaderless} have no leader, {awake} are awake");
         Ok(())
     };

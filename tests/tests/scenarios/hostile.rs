@@ -127,7 +127,8 @@ async fn peer_rpcs_reject_nodes_of_other_clusters() -> anyhow::Result<()> {
     let address = format!("http://{}", cluster.node(1)?.peer_address);
     let mut stranger = PeerClient::connect(address).await?;
     let hello = |cluster: &str, incarnation: &str| {
-        let (cluster, incarnation) = (cluster.to_owned(), incarnation.to_owned());
+        let cluster = cluster.to_owned();
+        let incarnation = incarnation.to_owned();
         Some(peer::Hello { cluster, incarnation, node: 9, protocol: 2, boot: 1, ..Default::default() })
     };
     for hello in [None, hello("another", ""), hello("test", "another of the same name")] {

@@ -60,7 +60,8 @@ async fn curl(url: &str, flags: &[&str], credentials: &Credentials) -> anyhow::R
 #[tokio::test(flavor = "multi_thread")]
 async fn openssl_verifies_the_certificates_strictly_and_connects_to_every_port() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let (node, certificates) = (cluster.node(1)?, cluster.certificates()?);
+    let node = cluster.node(1)?;
+    let certificates = cluster.certificates()?;
     let openssl = async |arguments: &[&str]| tool("openssl", arguments, &Credentials::default()).await;
     let [ca, peer_ca, admin, server, peer, peer_key] = [
         "ca.pem",
@@ -127,7 +128,9 @@ async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() ->
         ("rsa-sha512", "p521-ca", "has no CA with a supported key"),
         ("rsa-sha512", "rsa1024-ca", "has no CA with a supported key"),
     ] {
-        let [cert, key, ca] = [flag("cert_file", name), flag("key_file", name), flag("client_ca_file", client_ca)];
+        let cert = flag("cert_file", name);
+        let key = flag("key_file", name);
+        let ca = flag("client_ca_file", client_ca);
         let ran = run(&["check-config", &cert, &key, &ca]).await?;
         ensure!((ran.code == Some(0)) == cause.is_empty() && ran.stderr.contains(cause), "{name}: {}", ran.stderr);
     }
@@ -144,7 +147,8 @@ async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let (node, certificates) = (cluster.node(1)?, cluster.certificates()?);
+    let node = cluster.node(1)?;
+    let certificates = cluster.certificates()?;
     let token = create_user(&cluster.client().await?, "prometheus", &[Permission::Monitor]).await?;
     let empty_message = tempfile::NamedTempFile::new()?;
     fs::write(&empty_message, [0; 5])?;
@@ -188,7 +192,9 @@ async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn grpcio_gets_the_standard_status_codes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;
-    let (address, certificates, admin) = (cluster.servers(), cluster.certificates()?, cluster.client().await?);
+    let address = cluster.servers();
+    let certificates = cluster.certificates()?;
+    let admin = cluster.client().await?;
     let token = create_user(&admin, "shop", &[Permission::Manage("orders".into())]).await?;
     for (credentials, topic, principal, code, words) in [
         (Credentials::default(), "plain", None, "UNAVAILABLE", "requires TLS"),
@@ -210,7 +216,8 @@ async fn grpcio_gets_the_standard_status_codes() -> anyhow::Result<()> {
 
 /// Calls `method` on a secure cluster, and returns the responses.
 async fn grpcurl(cluster: &ProcessCluster, flags: &[&str], method: &str, request: Value) -> anyhow::Result<Vec<Value>> {
-    let (ca, address) = (cluster.certificates()?.file("ca.pem"), cluster.servers());
+    let ca = cluster.certificates()?.file("ca.pem");
+    let address = cluster.servers();
     let call = ["-cacert", &ca, "-emit-defaults", "-d", &request.to_string(), &address, method];
     let output = tool("grpcurl", &[flags, &call].concat(), &Credentials::default()).await?.success()?;
     Ok(serde_json::Deserializer::from_str(&output.stdout).into_iter().collect::<Result<_, _>>()?)
@@ -229,7 +236,8 @@ async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()>
     let call = async |method: &str, request| grpcurl(&cluster, &admin, method, request).await;
 
     let metadata = call("busbar.v1.Broker/Metadata", json!({"topics": ["orders"]})).await?;
-    let (id, batch) = (&metadata[0]["topics"][0]["id"], STANDARD.encode(wire::batch(&["paid"])));
+    let id = &metadata[0]["topics"][0]["id"];
+    let batch = STANDARD.encode(wire::batch(&["paid"]));
     let published = call("busbar.v1.Broker/Publish", json!({"topic_id": id, "batch": batch})).await?;
     assert_eq!(published[0]["acknowledged"]["baseOffset"], "0");
     let open = json!({"open": {"topic_id": id, "earliest": true, "credit": 1}});
@@ -249,8 +257,8 @@ async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()>
 async fn the_health_service_follows_readiness_and_needs_no_credentials() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_secure(3, FAST_FAILOVER).await?;
     let channel = cluster.certificates()?.anonymous().channel(&cluster.node(1)?.address).await?;
-    let (health, request) =
-        (HealthClient::new(channel), |service: &str| HealthCheckRequest { service: service.into() });
+    let health = HealthClient::new(channel);
+    let request = |service: &str| HealthCheckRequest { service: service.into() };
     let reaches = async |service: &str, wanted: ServingStatus| {
         eventually(LIMIT, &format!("{service:?} is {wanted:?}"), || async {
             let mut changes = health.clone().watch(request(service)).await?.into_inner();
@@ -287,8 +295,8 @@ impl Provider {
     }
 
     fn publish(&self, keys: &[&str]) -> anyhow::Result<()> {
-        let (keys, next): (Vec<_>, _) =
-            (keys.iter().map(|key| &self.made["keys"][key]).collect(), self.dir.path().join("next"));
+        let keys: Vec<_> = keys.iter().map(|key| &self.made["keys"][key]).collect();
+        let next = self.dir.path().join("next");
         fs::write(&next, json!({ "keys": keys }).to_string())?;
         Ok(fs::rename(next, self.file())?)
     }
@@ -352,8 +360,10 @@ async fn jwts_of_pyjwt_are_checked_against_a_file_whose_keys_rotate() -> anyhow:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn jwts_of_pyjwt_are_checked_against_a_url_whose_keys_rotate() -> anyhow::Result<()> {
-    let (provider, listener) = (Provider::new(&["rsa", "ec"]).await?, TcpListener::bind("127.0.0.1:0").await?);
-    let (url, file) = (format!("http://{}/jwks.json", listener.local_addr()?), provider.file());
+    let provider = Provider::new(&["rsa", "ec"]).await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}/jwks.json", listener.local_addr()?);
+    let file = provider.file();
     let scenario = async {
         let cluster = provider.start_node(("jwt.jwks_url", &url)).await?;
         provider.accepted(&cluster, &["rsa", "ec"]).await?;

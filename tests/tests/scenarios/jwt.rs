@@ -81,12 +81,14 @@ async fn start(nodes: u64, certificates: &Certificates, keys: &[(&str, &str)]) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()> {
-    let (certificates, key) = (Certificates::new().await?, Arc::new(Key::new("a")));
+    let certificates = Certificates::new().await?;
+    let key = Arc::new(Key::new("a"));
     let file = certificates.file("keys.json");
     fs::write(&file, key_set(&[&key]))?;
     let cluster = start(3, &certificates, &[("jwt.jwks_file", &file)]).await?;
     let issued = Arc::new(AtomicUsize::new(0));
-    let (counter, signer) = (issued.clone(), key.clone());
+    let counter = issued.clone();
+    let signer = key.clone();
     let source = move || {
         counter.fetch_add(1, Relaxed);
         std::future::ready(Ok::<_, Infallible>(signer.token(2.0)))
@@ -97,7 +99,8 @@ async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()>
     let mut consumer = client.consumer("t").from(StartAt::Earliest).build().await?;
     let group = client.group("g").topics(["t"]).from(StartAt::Earliest).dead_letter(DeadLetterPolicy::Off);
     let mut member = group.build().await?;
-    let (mut sent, last_token) = (0_u64, issued.load(Relaxed) + 3);
+    let mut sent = 0_u64;
+    let last_token = issued.load(Relaxed) + 3;
     within(LIMIT, "three tokens expire", async {
         while issued.load(Relaxed) < last_token {
             let numbers = sent..sent + 20;
@@ -106,8 +109,8 @@ async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()>
                 deliveries.push(producer.send(Record::new(number.to_string())).await?);
             }
             for (number, delivery) in numbers.zip(deliveries) {
-                let (read, received) =
-                    (consumer.next().await?.context("closed")?, member.next().await?.context("closed")?);
+                let read = consumer.next().await?.context("closed")?;
+                let received = member.next().await?.context("closed")?;
                 ensure!([delivery.await?.offset, read.offset(), received.offset()] == [number; 3]);
                 ensure!(*read.value() == number.to_string());
                 received.ack()?;
@@ -148,12 +151,14 @@ impl Provider {
         let key = PrivateKeyDer::from_pem_file(certificates.file("nodes/localhost/server.key"))?;
         let tls =
             TlsAcceptor::from(Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?));
-        let (listener, provider) = (TcpListener::bind("127.0.0.1:0").await?, self.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let provider = self.clone();
         let url = format!("https://{}/keys", listener.local_addr()?);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let exchange = async {
-                    let (mut stream, mut head) = (BufReader::new(tls.accept(stream).await?), String::new());
+                    let mut stream = BufReader::new(tls.accept(stream).await?);
+                    let mut head = String::new();
                     while stream.read_line(&mut head).await? > "\r\n".len() {}
                     provider.requests.fetch_add(1, Relaxed);
                     let body = provider.body.lock().expect("not poisoned").clone();
@@ -178,10 +183,14 @@ impl Provider {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<()> {
-    let (certificates, provider) = (Certificates::new().await?, Arc::new(Provider::default()));
-    let (old, new, started) = (Key::new("old"), Key::new("new"), Instant::now());
+    let certificates = Certificates::new().await?;
+    let provider = Arc::new(Provider::default());
+    let old = Key::new("old");
+    let new = Key::new("new");
+    let started = Instant::now();
     provider.serve(key_set(&[&old]));
-    let (url, ca_file) = (provider.start(&certificates).await?, certificates.file("ca.pem"));
+    let url = provider.start(&certificates).await?;
+    let ca_file = certificates.file("ca.pem");
     let cluster = start(1, &certificates, &[("jwt.jwks_url", &url), ("jwt.jwks_ca_file", &ca_file)]).await?;
     let builder = |key: &Key| certificates.token(&key.token(HOUR)).builder(&cluster.servers());
     let mut consumer = builder(&old).build().await?.consumer("t").build().await?;
@@ -211,8 +220,10 @@ async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_provider_has_its_own_keys_principals_and_bearer_token() -> anyhow::Result<()> {
-    let (certificates, provider) = (Certificates::new().await?, Arc::new(Provider::default()));
-    let (first, second) = (Key::new("a"), Key::new("a"));
+    let certificates = Certificates::new().await?;
+    let provider = Arc::new(Provider::default());
+    let first = Key::new("a");
+    let second = Key::new("a");
     let [keys, token, ca] = ["keys.json", "token", "ca.pem"].map(|name| certificates.file(name));
     fs::write(&keys, key_set(&[&first]).replace("Ed25519", "Ed448"))?;
     fs::write(&token, "old-secret\n")?;

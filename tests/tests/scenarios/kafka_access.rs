@@ -201,7 +201,8 @@ fn transaction_rows() -> Vec<(Allowed, Request)> {
 }
 
 fn admin_rows() -> Vec<(Allowed, Request)> {
-    let [topic, broker] = [2_i8, 4];
+    let topic = 2_i8;
+    let broker = 4;
     let described = |kind: i8, name: &str| {
         with!(describe_configs::DescribeConfigsResource { resource_type: kind, resource_name: name })
     };
@@ -261,7 +262,8 @@ async fn every_api_is_denied_without_its_right_and_allowed_with_it() -> anyhow::
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
-    let (address, tls) = (cluster.node(1)?.kafka_address()?, cluster.certificates()?.anonymous());
+    let address = cluster.node(1)?.kafka_address()?;
+    let tls = cluster.certificates()?.anonymous();
     let mut connections = Vec::new();
     for (name, rights) in principals() {
         let token = create_user(&client, name, &rights).await?;
@@ -275,9 +277,11 @@ async fn every_api_is_denied_without_its_right_and_allowed_with_it() -> anyhow::
         found.error_code.is_ok().then_some(()).context(found.error_code)
     })
     .await?;
-    let (mut unlisted, mut faults) = (ApiKey::ALL.to_vec(), Vec::new());
+    let mut unlisted = ApiKey::ALL.to_vec();
+    let mut faults = Vec::new();
     for (allowed, request) in rows() {
-        let (api, request) = (request.api_key(), &request);
+        let api = request.api_key();
+        let request = &request;
         unlisted.retain(|other| *other != api);
         let responses = connections.iter_mut().map(|(name, kafka)| async move {
             kafka.send_bytes(&request.encode(version_of(api), 0, None).into_bytes()).await?;

@@ -29,7 +29,9 @@ const WRITE: i8 = 4;
 
 /// An ACL on the topic `t`.
 fn acl(permission_type: i8, user: &str, operation: i8) -> AclCreation {
-    let (resource_name, principal, host) = ("t".to_owned(), format!("User:{user}"), "*".to_owned());
+    let resource_name = "t".to_owned();
+    let principal = format!("User:{user}");
+    let host = "*".to_owned();
     AclCreation {
         resource_type: 2,
         resource_name,
@@ -73,7 +75,8 @@ async fn create(cluster: &ProcessCluster, creations: &[AclCreation]) -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> anyhow::Result<()> {
-    let (certificates, key) = (Certificates::new().await?, Key::new("a"));
+    let certificates = Certificates::new().await?;
+    let key = Key::new("a");
     let file = certificates.file("keys.json");
     std::fs::write(&file, key_set(&[&key]))?;
     let own = [HTTP_PORT, ("jwt.issuer", "issuer"), ("jwt.audience", "busbar"), ("jwt.jwks_file", file.as_str())];
@@ -84,7 +87,8 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
     let dead_letters =
         AclCreation { resource_name: "t.dlq".into(), host: "127.0.0.1".into(), ..acl(ALLOW, "CN=till", ALL) };
     create(&cluster, &[acl(ALLOW, "*", WRITE), acl(ALLOW, "CN=till", READ), group, dead_letters]).await?;
-    let (certified, jwt) = (certificates.client("till").await?, certificates.token(&key.token(3600.0)));
+    let certified = certificates.client("till").await?;
+    let jwt = certificates.token(&key.token(3600.0));
     // One of the two nodes forwards each request.
     let workers = [Curl::new(cluster.node(1)?, &certified)?, Curl::new(cluster.node(2)?, &certified)?];
 
@@ -101,8 +105,10 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
     }
 
     // The member runs for 127.0.0.1, and workers at another host share it.
-    let (pull, body) = ("/v1/groups/g/pull", r#"{"topics":["t"],"wait_ms":30000,"lease_ms":600000}"#);
-    let (others, mut receipts) = (workers.each_ref().map(|worker| worker.at("127.0.0.2")), Vec::new());
+    let pull = "/v1/groups/g/pull";
+    let body = r#"{"topics":["t"],"wait_ms":30000,"lease_ms":600000}"#;
+    let others = workers.each_ref().map(|worker| worker.at("127.0.0.2"));
+    let mut receipts = Vec::new();
     for worker in [&workers[0], &others[1]] {
         receipts.push(worker.post(pull, &[], body).await?.json()?["deliveries"][0]["receipt"].take());
     }
@@ -125,7 +131,8 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_node_can_apply_them_and_the_command_removes_them() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;
-    let (admin, servers) = (cluster.client().await?.admin(), cluster.servers());
+    let admin = cluster.client().await?.admin();
+    let servers = cluster.servers();
     for name in ["t", "free"] {
         admin.create_topic(name, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     }

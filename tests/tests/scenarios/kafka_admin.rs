@@ -36,7 +36,8 @@ const APPEND: i8 = 2;
 
 async fn start(nodes: u64) -> anyhow::Result<(ProcessCluster, Client, KafkaClient)> {
     let cluster = ProcessCluster::start_kafka(nodes, &[("kafka.default_partitions", "2")]).await?;
-    let (client, mut kafka) = (cluster.client().await?, connect(&cluster, 1).await?);
+    let client = cluster.client().await?;
+    let mut kafka = connect(&cluster, 1).await?;
     // A stored config needs the newest feature level, which the cluster reaches when all nodes have reported.
     let acls = client.admin().acls();
     eventually(LIMIT, "the cluster takes rules", || async {
@@ -180,7 +181,8 @@ async fn partitions_are_assigned_added_moved_and_described() -> anyhow::Result<(
     let sizes = directory.topics.into_iter().find(|topic| topic.name == "t").context("no replica")?.partitions;
     ensure!(sizes.iter().map(|size| size.partition_index).eq([1, 2]) && directory.usable_bytes > 0, "{sizes:?}");
 
-    let (mut pages, mut cursor) = (Vec::new(), None);
+    let mut pages = Vec::new();
+    let mut cursor = None;
     while pages.is_empty() || cursor.is_some() {
         let page = other
             .call(0, DescribeTopicPartitionsRequest { topics: vec![], response_partition_limit: 2, cursor })
@@ -321,8 +323,14 @@ fn acl(name: &str, operation: i8, permission_type: i8) -> AclCreation {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
-    let [any, all, read, write, create, describe] = [1, 2, 3, 4, 5, 8];
-    let [deny, allow] = [2, 3];
+    let any = 1;
+    let all = 2;
+    let read = 3;
+    let write = 4;
+    let create = 5;
+    let describe = 8;
+    let deny = 2;
+    let allow = 3;
     let cluster = ProcessCluster::start_kafka(1, &[("cluster.feature_level_max", "4")]).await?;
     busbar_tests::secure::create_user(&cluster.client().await?, "ready", &[Permission::Monitor]).await?;
     let mut kafka = connect(&cluster, 1).await?;
@@ -359,7 +367,8 @@ async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> 
         anyhow::Ok(resources.map(|it| (it.resource_name, it.acls.len())).collect::<BTreeMap<_, _>>())
     };
     assert_eq!(listed(&mut kafka).await?, [("orders".into(), 1), ("orders.eu".into(), 6)].into());
-    let (none, invalid) = (ErrorCode::NONE, ErrorCode::INVALID_REQUEST);
+    let none = ErrorCode::NONE;
+    let invalid = ErrorCode::INVALID_REQUEST;
     for (name, operation, code, removed) in [
         (Some("orders.eu"), create, invalid, 0),
         (Some("orders.eu"), read, none, 1),

@@ -53,7 +53,8 @@ async fn store(client: &Client, records: &[Record]) -> anyhow::Result<()> {
 }
 
 async fn every_replica_has(cluster: &ProcessCluster, client: &Client, offsets: &[u64]) -> anyhow::Result<()> {
-    let (id, end) = (wire::topic_id(client, TOPIC).await?, topic::end(client, TOPIC, 1).await?);
+    let id = wire::topic_id(client, TOPIC).await?;
+    let end = topic::end(client, TOPIC, 1).await?;
     eventually(LIMIT, "every replica is compacted", || async {
         for node in cluster.ids() {
             let stored = wire::replica_bytes(&cluster.node(node)?.address, &id, 1, end).await?;

@@ -93,7 +93,8 @@ async fn many_small_elements_are_refused_or_get_a_bounded_response() -> anyhow::
         DescribeGroupsRequest { groups: vec!["g".into(); MANY], ..Default::default() }.into(),
     ];
     for request in requests {
-        let (api, mut kafka) = (request.api_key(), KafkaClient::connect(address).await?);
+        let api = request.api_key();
+        let mut kafka = KafkaClient::connect(address).await?;
         kafka.send_bytes(&request.encode(version_of(api), 0, None).into_bytes()).await?;
         let bytes = kafka.receive_frame().await?.map_or(0, |response| response.len() as u64);
         ensure!(bytes < 16 * MIB, "{api:?} was answered with {bytes} bytes");
@@ -115,7 +116,8 @@ async fn a_long_name_is_not_copied_for_each_of_many_partitions() -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_small_request_is_read_before_the_login() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
-    let (address, tls) = (cluster.node(1)?.kafka_address()?, cluster.certificates()?.anonymous());
+    let address = cluster.node(1)?.kafka_address()?;
+    let tls = cluster.certificates()?.anonymous();
     let mut kafka = KafkaClient::connect_with(address, &tls).await?;
     kafka.send_bytes(&(MIB as u32).to_be_bytes()).await?;
     ensure!(kafka.receive_frame().await?.is_none());

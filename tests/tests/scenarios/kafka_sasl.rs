@@ -49,7 +49,8 @@ impl Setup {
         let settings =
             [KAFKA, &[("jwt.issuer", ISSUER), ("jwt.audience", "busbar"), ("jwt.jwks_file", &keys)]].concat();
         let cluster = ProcessCluster::start_with_certificates(1, Some(certificates), &settings, |_| Ok(())).await?;
-        let (client, rights) = (cluster.client().await?, [Permission::Publish("orders".into())]);
+        let client = cluster.client().await?;
+        let rights = [Permission::Publish("orders".into())];
         client.admin().create_topic("orders", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
         let token = create_user(&client, "shop", &rights).await?;
         client.admin().acls().allow("jwt:alice", rights).await?;
@@ -114,8 +115,8 @@ async fn real_clients_log_in_with_every_mechanism() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::Result<()> {
     let setup = Setup::new().await?;
-    let (plain, bearer) =
-        (format!("\0shop\0{}", setup.token), |token: &str| format!("n,,\x01auth=Bearer {token}\x01\x01"));
+    let plain = format!("\0shop\0{}", setup.token);
+    let bearer = |token: &str| format!("n,,\x01auth=Bearer {token}\x01\x01");
     ensure!(!is_served(&mut setup.connect().await?).await, "a request without a login was served");
 
     let mut kafka = setup.connect().await?;
@@ -178,7 +179,8 @@ async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow
     let address = cluster.node(1)?.kafka_address()?;
     let mut kafka = KafkaClient::connect_with(address, &cluster.admin()).await?;
     let set = |iterations| {
-        let (salt, salted_password) = (Secret("salt".into()), Secret(SALTED.map(u128::to_be_bytes).concat().into()));
+        let salt = Secret("salt".into());
+        let salted_password = Secret(SALTED.map(u128::to_be_bytes).concat().into());
         let new = ScramCredentialUpsertion { name: "bank".into(), mechanism: 1, iterations, salt, salted_password };
         AlterUserScramCredentialsRequest { upsertions: vec![new], deletions: vec![] }
     };

@@ -118,7 +118,8 @@ async fn one_byte_of_credit_allows_exactly_one_batch() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_may_have_more_streams_than_fit_on_a_connection() -> anyhow::Result<()> {
     let (cluster, client, _) = single_node(&[("limits.streams_per_connection_max", "80")], single()).await?;
-    let (mut producers, mut members) = (Vec::new(), Vec::new());
+    let mut producers = Vec::new();
+    let mut members = Vec::new();
     for offset in 0..100 {
         let producer = client.producer(TOPIC).build().await?;
         assert_eq!(producer.send(Record::new("x")).await?.await?.offset, offset);
@@ -178,7 +179,8 @@ async fn five_thousand_idle_connections_use_little_memory_and_disturb_no_client(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
-    (limit.current, limit.maximum) = (Some(1_024), Some(1_024));
+    limit.current = Some(1_024);
+    limit.maximum = Some(1_024);
     setrlimit(Resource::Nofile, limit)?;
     let options = TopicOptions { partitions: 300, ..single() };
     let settings = [("log.segment_bytes", "1MiB"), ("raft.share_above_partitions", "300")];

@@ -104,7 +104,8 @@ fn without_delay_notices(output: &str) -> String {
 /// Whether `output` is `expected`, where `...` stands for any text and all white space is alike.
 fn matches(expected: &str, output: &str) -> bool {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (output, parts) = (words(output), expected.split("...").map(words).collect::<Vec<_>>());
+    let output = words(output);
+    let parts = expected.split("...").map(words).collect::<Vec<_>>();
     let [first, middle @ .., last] = &parts[..] else { return parts == [output] };
     let rest = output
         .strip_prefix(first)

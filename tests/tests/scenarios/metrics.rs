@@ -89,7 +89,8 @@ async fn group_lag_is_known_for_partitions_on_other_nodes() -> anyhow::Result<()
     const TOPICS: [&str; 3] = ["a", "b", "c"];
     let settings = [HTTP_PORT, ("groups.shards", "1"), ("raft.hibernate_after_ms", "300ms")];
     let cluster = ProcessCluster::start_with(3, &settings).await?;
-    let (client, servers) = (cluster.client().await?, cluster.servers());
+    let client = cluster.client().await?;
+    let servers = cluster.servers();
     let mut leaders = Vec::new();
     for topic in TOPICS {
         leaders.push(create(&cluster, &client, topic, 1).await?);

@@ -62,10 +62,13 @@ async fn a_client_waits_for_the_nodes_that_lack_its_listener() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_has_its_own_certificate_which_is_checked_and_reloaded() -> anyhow::Result<()> {
-    let (pki, public, [grpc, kafka]) = (Pki::new()?, Ca::new("public")?, free_addresses()?);
+    let pki = Pki::new()?;
+    let public = Ca::new("public")?;
+    let [grpc, kafka] = free_addresses()?;
     pki.write("public", public.pem())?;
     pki.write_pair("outside_", &public.issue("elsewhere.invalid", FUTURE)?)?;
-    let (cert, key) = (pki.path("outside_cert_file"), pki.path("outside_key_file"));
+    let cert = pki.path("outside_cert_file");
+    let key = pki.path("outside_key_file");
     let listener = format!(
         "[[listen.named]]\nname = 'outside'\naddress = {grpc:?}\nkafka_address = {kafka:?}\n\
          cert_file = {cert:?}\nkey_file = {key:?}\n"

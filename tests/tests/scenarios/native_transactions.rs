@@ -57,7 +57,8 @@ async fn readers_see_exactly_the_committed_transactions() -> anyhow::Result<()> 
 }
 
 async fn an_open_transaction_is_named_and_hides_its_records(client: &Client) -> anyhow::Result<()> {
-    let (admin, id) = (client.admin().transactions(), "caisse n°1");
+    let admin = client.admin().transactions();
+    let id = "caisse n°1";
     let mut producer = client.transactional_producer().id(id).build().await?;
     let transaction = write(&mut producer, "open").await?;
     let (described, stable) = admin.describe_stable("payments").await?;
@@ -101,7 +102,8 @@ async fn acknowledgements_follow_the_outcome(client: &Client) -> anyhow::Result<
     let orders = client.producer("orders").build().await?;
     orders.send("first").await?.await?;
     let member = || client.group("billing").topics(["orders"]).member_name("billing-1").commit_interval(LIMIT).build();
-    let (mut consumer, mut producer) = (member().await?, client.transactional_producer().build().await?);
+    let mut consumer = member().await?;
+    let mut producer = client.transactional_producer().build().await?;
     write(&mut producer, "dropped").await?.ack(next(&mut consumer).await?)?;
     let mut transaction = write(&mut producer, "billed").await?;
     // A redelivery waits until its failure is committed.

@@ -87,7 +87,8 @@ async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() ->
     let mut load = Load::start(&client, TOPIC, LIGHT).await?;
     load.acknowledged(STEADY, LIMIT).await?;
     cluster.add_node().await?;
-    let (servers, placement) = (cluster.servers(), client.admin().placement());
+    let servers = cluster.servers();
+    let placement = client.admin().placement();
 
     let plan = cluster_command(&servers, "rebalance --dry-run").await?;
     assert_eq!((&plan["copies"], of_nodes(&plan, "replicas_after")), (&json!(6), json!([6, 6, 6, 6])), "{plan}");

@@ -50,7 +50,8 @@ fn ensure_refused(output: &CommandOutput, words: &str) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_is_applied_changed_rolled_back_and_deleted() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     create_topics(&client, &["orders", "orders.v2"]).await?;
     ensure_refused(&apply(&busbar, ORDERS, &["--dry-run"]).await?, "there is no topic 'orders.shadow'")?;
     create_topics(&client, &["orders.shadow"]).await?;
@@ -98,7 +99,8 @@ async fn explain_names_the_source_of_each_value() -> anyhow::Result<()> {
     let file = "{name: shop, principals: [shop], retries: {backoff: 1s}, split: [{topic: orders.v2, percent: 5}]}\n---\n\
                 {name: billing, groups: [billing], redelivery: {lease: 2m}, fault: {delay: 1s, expires_after: 1ms}}";
     apply(&busbar, file, &[]).await?.success()?;
-    let (shop, billing) = (["--principal", "shop"], ["--group", "billing"]);
+    let shop = ["--principal", "shop"];
+    let billing = ["--group", "billing"];
     for (topic, scope, key, expected) in [
         ("orders", shop, "retries.backoff", json!(["1s", "shop", true])),
         ("orders", shop, "timeouts.delivery", json!(["30s", null, true])),

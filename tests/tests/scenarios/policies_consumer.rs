@@ -22,7 +22,8 @@ struct Setup {
 impl Setup {
     async fn start() -> anyhow::Result<Self> {
         let cluster = ProcessCluster::start(1).await?;
-        let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+        let client = cluster.client().await?;
+        let busbar = Busbar::new(cluster.servers());
         client.admin().create_topic("orders", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
         Ok(Self { cluster, client, busbar })
     }

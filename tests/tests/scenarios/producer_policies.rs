@@ -19,7 +19,8 @@ async fn with_topics(cluster: &ProcessCluster, topics: &[&str]) -> anyhow::Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn pub_reports_a_split_and_delivers_its_shadow() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
-    let (client, busbar) = (with_topics(&cluster, &TOPICS).await?, Busbar::new(cluster.servers()));
+    let client = with_topics(&cluster, &TOPICS).await?;
+    let busbar = Busbar::new(cluster.servers());
     let policy =
         "name: orders\ntopics: ['orders*']\nsplit: [{topic: orders.v2, percent: 20}]\nshadow: {topic: orders.shadow}";
     client.admin().policies().apply(policy).await?;
@@ -46,7 +47,8 @@ async fn pub_reports_a_split_and_delivers_its_shadow() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn pub_names_the_policy_that_made_it_fail() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
-    let (client, busbar) = (with_topics(&cluster, &["orders"]).await?, Busbar::new(cluster.servers()));
+    let client = with_topics(&cluster, &["orders"]).await?;
+    let busbar = Busbar::new(cluster.servers());
     let policy = "name: drill\ntimeouts: {delivery: 2s}\nfault: {abort_percent: 100, expires_after: 10m}";
     client.admin().policies().apply(policy).await?;
     let output = busbar.run(&["pub", "orders", "paid"]).await?;

@@ -97,7 +97,8 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
     let rules: Vec<&Value> = items(&loaded["groups"]).flat_map(|group| items(&group["rules"])).collect();
     assert_eq!(rules.len(), ALERTS.matches("- alert: ").count());
     for rule in rules {
-        let (name, query) = (rule["name"].as_str().context("no name")?, rule["query"].as_str().context("no query")?);
+        let name = rule["name"].as_str().context("no name")?;
+        let query = rule["query"].as_str().context("no query")?;
         // With `bool`, a comparison returns its series whether it holds or not.
         let comparisons = [" == ", " > ", " < "];
         let operator = comparisons.iter().find(|operator| query.contains(**operator)).context("no comparison")?;
@@ -115,14 +116,16 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
 async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyhow::Result<()> {
     // A certificate gives its alert a series. Permissive nodes still accept plaintext.
     let pki = Pki::new()?;
-    let (cert, key) = (pki.path("cert_file"), pki.path("key_file"));
+    let cert = pki.path("cert_file");
+    let key = pki.path("key_file");
     let tls =
         [("security.mode", "permissive"), ("tls.cert_file", path_text(&cert)?), ("tls.key_file", path_text(&key)?)];
     let bucket = tempfile::tempdir()?;
     let url = format!("file://{}", bucket.path().display());
     let settings = [HTTP_PORT, ("groups.shards", "1"), ("remote.url", &url)];
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &settings, &tls].concat()).await?;
-    let (dir, servers) = (tempfile::tempdir()?, cluster.servers());
+    let dir = tempfile::tempdir()?;
+    let servers = cluster.servers();
     let prometheus = Prometheus::start(dir.path(), &cluster.http_addresses())?;
     run(&["topic", "create", "orders", "--remote", "--server", &servers]).await?.success()?;
     run(&["pub", "orders", "a", "b", "--server", &servers]).await?.success()?;

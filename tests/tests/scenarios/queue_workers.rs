@@ -43,7 +43,9 @@ async fn shows(busbar: &Busbar, command: &[&str], texts: &[&str]) -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_share_a_partition_keep_keys_in_order_and_leave_dead_letters_to_replay() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("groups.shards", "1")]).await?;
-    let (client, busbar, dir) = (cluster.client().await?, Busbar::new(cluster.servers()), tempfile::tempdir()?);
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let dir = tempfile::tempdir()?;
     client.admin().create_topic("jobs", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     configure(&client, &[("busbar.key.order", "true"), ("share.delivery.count.limit", "2")]).await?;
     // The two `meet` jobs end only if two workers run them at once.
@@ -85,7 +87,8 @@ async fn commands_share_a_partition_keep_keys_in_order_and_leave_dead_letters_to
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_of_a_worker_and_of_a_pull_are_settled_at_the_next_leader() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("groups.shards", "1")]].concat()).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     client.admin().create_topic("jobs", TopicOptions::default()).await?;
     configure(&client, &[("share.record.lock.duration.ms", "3600000")]).await?;
     publish(&client, [Record::new("0")]).await?;

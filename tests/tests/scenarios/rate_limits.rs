@@ -25,7 +25,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Creates a topic without replication, and returns its id and the addresses of its partitions' leaders.
 async fn create(cluster: &ProcessCluster, topic: &str, partitions: u32) -> anyhow::Result<(Bytes, Vec<String>)> {
-    let (client, mut leaders) = (cluster.client().await?, Vec::new());
+    let client = cluster.client().await?;
+    let mut leaders = Vec::new();
     client.admin().create_topic(topic, TopicOptions { partitions, replicas: 1, ..TopicOptions::default() }).await?;
     for partition in 0..partitions {
         leaders.push(cluster.node(cluster.leader_of(&client, topic, partition).await?)?.address.clone());
@@ -66,9 +67,11 @@ fn ensure_within_limit(records: u64, start: Instant) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
-    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 3).await?);
+    let client = cluster.client().await?;
+    let (id, leaders) = create(&cluster, "orders", 3).await?;
     limit(&cluster, "publish_records_per_second: 1000").await?;
-    let (mut floods, mut producers) = (JoinSet::new(), Vec::new());
+    let mut floods = JoinSet::new();
+    let mut producers = Vec::new();
     for _ in 0..3 {
         producers.push(cluster.client().await?.producer("orders").build().await?);
     }
@@ -85,7 +88,8 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
     drop(floods);
     for producer in producers {
         producer.flush().await?;
-        let (stats, effects) = (producer.stats(), producer.policy_effects());
+        let stats = producer.stats();
+        let effects = producer.policy_effects();
         ensure!(stats.acknowledged > 0 && stats.failed + stats.breakers_opened == 0, "{stats:?}");
         let named = effects.iter().find(|effect| effect.action == PolicyAction::RateLimit);
         ensure!(named.is_some_and(|effect| &*effect.policy.name == "cap"), "{effects:?}");
@@ -99,7 +103,8 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
-    let (client, (orders, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    let client = cluster.client().await?;
+    let (orders, leaders) = create(&cluster, "orders", 1).await?;
     let (other, _) = create(&cluster, "other", 1).await?;
     let [first, second, third] = [0, 1_000, 2_000].map(|sequence| wire::batch_from(7, sequence, &["x"; 1_000]));
     wire::store(&leaders[0], &orders, 0, first.clone()).await?;
@@ -140,7 +145,8 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
 #[tokio::test(flavor = "multi_thread")]
 async fn the_broker_says_which_batches_it_has_delayed() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
-    let ((orders, leaders), (other, _)) = (create(&cluster, "orders", 1).await?, create(&cluster, "other", 1).await?);
+    let (orders, leaders) = create(&cluster, "orders", 1).await?;
+    let (other, _) = create(&cluster, "other", 1).await?;
     limit(&cluster, "publish_records_per_second: 1000").await?;
     for (topic_id, want) in [(orders, &[true, false][..]), (other, &[false][..])] {
         let publish = PublishRequest { topic_id, batch: wire::batch(&["x"; 1_000]), ..Default::default() };
@@ -161,13 +167,15 @@ async fn the_broker_says_which_batches_it_has_delayed() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
-    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    let client = cluster.client().await?;
+    let (id, leaders) = create(&cluster, "orders", 1).await?;
     let batches = (0..100).map(|at| wire::batch(&vec!["x"; if at == 50 { 510 } else { 10 }]));
     let requests = batches.map(|batch| PublishRequest { topic_id: id.clone(), batch, ..Default::default() });
     let requests = futures::stream::iter(requests.collect::<Vec<_>>());
     assert_eq!(wire::connect(&leaders[0]).await?.publish(requests).await?.into_inner().count().await, 100);
     limit(&cluster, "consume_records_per_second: 1000, consume_bytes_per_second: 1MiB").await?;
-    let (client, start) = (&client, Instant::now());
+    let client = &client;
+    let start = Instant::now();
     let read = |from| async move {
         let mut consumer = client.consumer("orders").from(StartAt::Offset(from)).build().await?;
         for offset in from..1_500 {
@@ -183,7 +191,8 @@ async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
-    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    let client = cluster.client().await?;
+    let (id, leaders) = create(&cluster, "orders", 1).await?;
     limit(&cluster, "connections: 1").await?;
     let producers = [client.producer("orders").build().await?, client.producer("orders").build().await?];
     for producer in &producers {

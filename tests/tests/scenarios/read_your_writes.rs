@@ -34,10 +34,12 @@ async fn a_node_that_lags_shows_a_finished_change_in_each_protocol() -> anyhow::
     let (cluster, admin) = start().await?;
     let leader = admin.describe_cluster().await?.catalog_leader;
     let follower = cluster.ids().into_iter().find(|id| *id != leader).context("no follower")?;
-    let (node, credentials) = (cluster.node(follower)?, cluster.admin());
+    let node = cluster.node(follower)?;
+    let credentials = cluster.admin();
     let admin = credentials.connect(&cluster.node(leader)?.address).await?.admin();
     let mut grpc = AdminClient::new(credentials.channel(&node.address).await?);
-    let (curl, busbar) = (Curl::new(node, &credentials)?, Busbar::new(node.address.clone()));
+    let curl = Curl::new(node, &credentials)?;
+    let busbar = Busbar::new(node.address.clone());
     let mut kafka = KafkaClient::connect(node.kafka_address()?).await?;
 
     for (bytes, protocol) in (1_000_000..).zip(["gRPC", "CLI", "HTTP", "Kafka"]) {
@@ -77,14 +79,17 @@ async fn a_node_that_lags_shows_a_finished_change_in_each_protocol() -> anyhow::
 async fn without_a_quorum_a_read_is_served_and_marked() -> anyhow::Result<()> {
     let (mut cluster, _) = start().await?;
     let address = cluster.node(1)?.address.clone();
-    let (admin, busbar) = (cluster.admin().connect(&address).await?.admin(), Busbar::new(address.clone()));
+    let admin = cluster.admin().connect(&address).await?.admin();
+    let busbar = Busbar::new(address.clone());
     // Without failover, so that it is this node that has the topic.
     AdminClient::new(cluster.admin().channel(&address).await?).list_topics(ListTopicsRequest {}).await?;
     let before = Staleness::default();
     assert_eq!((before.track(admin.list_topics()).await?.len(), before.is_possibly_stale()), (1, false));
     cluster.kill_together(&[2, 3]).await?;
 
-    let (listed, missing, allowed) = (Staleness::default(), Staleness::default(), Staleness::default());
+    let listed = Staleness::default();
+    let missing = Staleness::default();
+    let allowed = Staleness::default();
     assert_eq!(listed.track(admin.list_topics()).await?.len(), 1);
     let error = missing.track(admin.describe_topic("u")).await.err();
     assert_eq!(error.and_then(|error| error.reason()), Some(Reason::UnknownTopic));

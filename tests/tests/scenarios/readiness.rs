@@ -103,7 +103,9 @@ async fn nodes_start_one_after_another_and_the_last_ready_line_means_that_a_topi
         .map(|(key, value)| format!("{key} = {value:?}\n"))
         .collect();
     for node in &mut nodes {
-        let (id, data, initial) = (node.id, node.data(), initial.join(","));
+        let id = node.id;
+        let data = node.data();
+        let initial = initial.join(",");
         let ServerNode { address, peer_address, .. } = &*node;
         node.configure(&format!(
             "{common}node.id = {id}\nnode.data_dir = {data:?}\ncluster.initial_nodes = {initial:?}\n\
@@ -153,11 +155,14 @@ async fn a_draining_node_is_not_ready_and_http_is_off_by_default() -> anyhow::Re
 /// The node joins through an address that never responds, which keeps it in its start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_live_before_it_has_started() -> anyhow::Result<()> {
-    let (dir, http) = (tempfile::tempdir()?, free_address()?);
+    let dir = tempfile::tempdir()?;
+    let http = free_address()?;
     let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
     let mut node = ServerNode::new(0, dir.path().to_owned(), free_addresses()?)?;
     let small: String = SMALL_LOG.iter().map(|(key, value)| format!("{key} = {value:?}\n")).collect();
-    let (data, join, ServerNode { address, peer_address, .. }) = (node.data(), silent.local_addr()?, &node);
+    let data = node.data();
+    let join = silent.local_addr()?;
+    let ServerNode { address, peer_address, .. } = &node;
     node.configure(&format!(
         "{small}node.data_dir = {data:?}\ncluster.join = '{join}'\nlisten.http_address = {http:?}\n\
          listen.address = {address:?}\nlisten.peer_address = {peer_address:?}\n"

@@ -24,7 +24,8 @@ const MIB: u64 = 1 << 20;
 
 /// Creates a topic whose partitions share one group, with a replica on each node.
 async fn create(cluster: &ProcessCluster, options: TopicOptions) -> anyhow::Result<Client> {
-    let (client, replicas) = (cluster.client().await?, cluster.ids().len() as u32);
+    let client = cluster.client().await?;
+    let replicas = cluster.ids().len() as u32;
     client.admin().placement().create_topic(TOPIC, TopicOptions { replicas, ..options }, 1).await?;
     Ok(client)
 }
@@ -92,7 +93,8 @@ async fn a_quiet_partition_does_not_keep_the_space_that_retention_frees() -> any
     let mut cluster = ProcessCluster::start_with(1, &settings).await?;
     let options = TopicOptions { partitions: 2, retention_bytes: Some(MIB), ..TopicOptions::default() };
     let client = create(&cluster, options).await?;
-    let (quiet, busy) = (|n| format!("quiet-{n}"), |n| format!("{n:08}").repeat(16 << 10));
+    let quiet = |n| format!("quiet-{n}");
+    let busy = |n| format!("{n:08}").repeat(16 << 10);
     store(&client, (0..ROUNDS).map(|n| vec![(QUIET, quiet(n)), (BUSY, busy(n))])).await?;
 
     // 50 MiB were written, and the journal keeps at most 16 MiB of them.
@@ -126,7 +128,8 @@ async fn deleted_records_leave_every_disk(durability: Durability) -> anyhow::Res
     let settings = [("retention.check_interval_ms", "200"), ("retention.erase_within_ms", "2000")];
     let mut cluster = ProcessCluster::start_kafka(3, &settings).await?;
     let client = create(&cluster, TopicOptions { partitions: 2, durability, ..TopicOptions::default() }).await?;
-    let (quiet, busy) = (|n| format!("quiet-{n}."), |n| format!("secret-{n}."));
+    let quiet = |n| format!("quiet-{n}.");
+    let busy = |n| format!("secret-{n}.");
     // The second deletion reaches a segment that was rewritten before, and records that are still in the journal.
     for (rounds, start) in [(0..4, 2), (4..8, 7)] {
         store(&client, rounds.map(|n| vec![(QUIET, quiet(n)), (BUSY, busy(n))])).await?;

@@ -146,7 +146,8 @@ async fn level_5_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
 /// `level-6.sh` says what this fixture holds.
 #[tokio::test]
 async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<()> {
-    let (dir, topics) = (unpack("level-6.tar.xz").await?, ["own", "shared", "table"]);
+    let dir = unpack("level-6.tar.xz").await?;
+    let topics = ["own", "shared", "table"];
     let committed: Vec<Value> = (1..=6).map(|number| format!("kept-{number}").into()).collect();
     let values = |records: Vec<Value>| records.iter().map(|record| record["value"].clone()).collect::<Vec<_>>();
     let data = dir.path().join("node-1").display().to_string();
@@ -157,7 +158,8 @@ async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<
     }
 
     let _node = start_single_node(dir.path(), 27613).await?;
-    let (client, busbar) = (Client::connect("127.0.0.1:27613").await?, Busbar::new("127.0.0.1:27613".to_owned()));
+    let client = Client::connect("127.0.0.1:27613").await?;
+    let busbar = Busbar::new("127.0.0.1:27613".to_owned());
     let names = ["checkpointed", "replayed"];
     for name in names {
         client.transactional_producer().id(name).build().await?.close().await;
@@ -178,13 +180,17 @@ async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<
 async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()> {
     let dir = unpack("level-7.tar.xz").await?;
     let _node = start_single_node(dir.path(), 27614).await?;
-    let (client, busbar) = (Client::connect("127.0.0.1:27614").await?, Busbar::new("127.0.0.1:27614".to_owned()));
+    let client = Client::connect("127.0.0.1:27614").await?;
+    let busbar = Busbar::new("127.0.0.1:27614".to_owned());
     for name in ["checkpointed", "replayed"] {
-        let (queue, dead, mut options) = (client.queue(name), format!("{name}.dead"), PullOptions::default());
+        let queue = client.queue(name);
+        let dead = format!("{name}.dead");
+        let mut options = PullOptions::default();
         busbar.run(&["topic", "create", &dead, "--replicas", "1"]).await?.success()?;
         let receipt = fs::read_to_string(dir.path().join(format!("{name}.receipt")))?.trim().parse()?;
         assert_eq!(queue.settle(vec![(receipt, Settle::Ack)]).await.remove(0)?, Settled::Applied);
-        (options.max_records, options.wait) = (10, Duration::from_secs(30));
+        options.max_records = 10;
+        options.wait = Duration::from_secs(30);
         let leased = queue.pull(&["jobs"], options).await?;
         assert_eq!(leased.iter().map(|leased| &leased.record.value()[..]).collect::<Vec<_>>(), [b"behind"]);
         let letter = busbar.run(&["sub", &dead, "--count", "1", "-o", "json"]).await?.success()?.json()?;
@@ -208,7 +214,8 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 pub(super) async fn unpack(archive: &str) -> anyhow::Result<TempDir> {
-    let (dir, mut tar) = (tempfile::tempdir()?, Command::new("tar"));
+    let dir = tempfile::tempdir()?;
+    let mut tar = Command::new("tar");
     tar.arg("-C").arg(dir.path()).arg("-xJf").arg(fixture(archive));
     ensure!(tar.status().await?.success(), "tar can't unpack the fixture");
     Ok(dir)
@@ -277,7 +284,8 @@ fn kafka_address(node: u64) -> String {
 
 /// Starts a node of a three-node fixture, configured with the released names of the keys.
 fn spawn_node(dir: &Path, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
-    let (address, peer_address) = (format!("127.0.0.1:2760{id}"), format!("127.0.0.1:2770{id}"));
+    let address = format!("127.0.0.1:2760{id}");
+    let peer_address = format!("127.0.0.1:2770{id}");
     let bucket = dir.join("bucket");
     let url = format!("file://{}", bucket.display());
     let remote = if bucket.exists() { format!("remote = {{ url = {url:?} }}") } else { String::new() };
@@ -418,9 +426,11 @@ async fn digests_and_offsets(topics: &[&str], groups: &[&str]) -> anyhow::Result
 async fn kafka_rows(topic: &str) -> anyhow::Result<Vec<String>> {
     let mut rows = Vec::new();
     for state in topic::partitions(&Client::connect(SERVERS).await?, topic).await? {
-        let (mut kafka, mut next) = (KafkaClient::connect(&kafka_address(state.leader)).await?, state.log_start);
+        let mut kafka = KafkaClient::connect(&kafka_address(state.leader)).await?;
+        let mut next = state.log_start;
         while next < state.high_watermark {
-            let (partition, fetch_offset) = (state.partition.cast_signed(), next.cast_signed());
+            let partition = state.partition.cast_signed();
+            let fetch_offset = next.cast_signed();
             let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() };
             let topics = vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted], ..Default::default() }];
             let request = FetchRequest { topics, isolation_level: READ_COMMITTED, ..Default::default() };
@@ -447,6 +457,7 @@ fn kcat_line(partition: i32, record: &RecordView) -> String {
     let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let headers: Vec<_> =
         record.headers.iter().map(|it| format!("{}={}", it.key(), text(it.value.as_deref()))).collect();
-    let (key, value) = (text(record.key.as_deref()), text(record.value.as_deref()));
+    let key = text(record.key.as_deref());
+    let value = text(record.value.as_deref());
     format!("{partition} {} {} {key} {} {value}\n", record.offset.get(), record.timestamp_ms, headers.join(","))
 }

@@ -35,7 +35,8 @@ async fn everything_released_is_listed() -> anyhow::Result<()> {
 
 /// `busbar COMMAND.. --FLAG` for each flag in the help of each command. The flags of `serve` are the configuration keys.
 async fn flags() -> anyhow::Result<BTreeSet<String>> {
-    let (mut found, mut commands) = (BTreeSet::new(), vec!["busbar".to_owned()]);
+    let mut found = BTreeSet::new();
+    let mut commands = vec!["busbar".to_owned()];
     while let Some(command) = commands.pop() {
         let arguments: Vec<&str> = command.split(' ').skip(1).chain(["--help"]).collect();
         let help = cli::run(&arguments).await?.success()?.stdout;

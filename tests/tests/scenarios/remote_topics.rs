@@ -27,7 +27,8 @@ async fn wait_for(busbar: &Busbar, what: &str, holds: impl Fn(&Value) -> bool) -
 
 /// The earliest, the earliest local, the latest tiered and the earliest pending offset.
 async fn kafka_offsets(cluster: &ProcessCluster) -> anyhow::Result<Vec<i64>> {
-    let (mut kafka, mut offsets) = (KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?, Vec::new());
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    let mut offsets = Vec::new();
     for timestamp in [-2, -4, -5, -6] {
         let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
         let topics = vec![ListOffsetsTopic { name: "t".to_owned(), partitions }];
@@ -41,7 +42,8 @@ async fn kafka_offsets(cluster: &ProcessCluster) -> anyhow::Result<Vec<i64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_existing_topic_gets_remote_storage_and_shows_an_outage() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (bucket, away) = (dir.path().join("bucket"), dir.path().join("away"));
+    let bucket = dir.path().join("bucket");
+    let away = dir.path().join("away");
     fs::create_dir(&bucket)?;
     let url = format!("file://{}", bucket.display());
     let settings = [HTTP_PORT, ("remote.url", &url), ("retention.check_interval_ms", "100")];

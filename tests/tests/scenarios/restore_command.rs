@@ -35,8 +35,10 @@ async fn a_bucket_is_restored_exported_and_verified() -> anyhow::Result<()> {
     fs::write(bucket.path().join(".busbar-bucket"), "")?;
     let url = format!("file://{}", bucket.path().display());
     let settings = [("remote.url", url.as_str()), ("remote.upload_within_ms", "100"), ("groups.shards", "1")];
-    let (mut source, target) = (ProcessCluster::start_with(1, &settings).await?, ProcessCluster::start(1).await?);
-    let (old, new) = (Busbar::new(source.servers()), Busbar::new(target.servers()));
+    let mut source = ProcessCluster::start_with(1, &settings).await?;
+    let target = ProcessCluster::start(1).await?;
+    let old = Busbar::new(source.servers());
+    let new = Busbar::new(target.servers());
     for line in ["topic create t --remote --replicas 1", "pub t -k key a b c", "sub t --group g -n 2"] {
         run(&old, line).await?.success()?;
     }

@@ -183,13 +183,15 @@ async fn a_producer_is_known_after_its_records_are_gone() -> anyhow::Result<()> 
     let client = cluster.client().await?;
     let options = TopicOptions { replicas: 1, retention_bytes: Some(RETAINED_BYTES), ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
-    let (address, topic_id) = (cluster.node(1)?.address.clone(), wire::topic_id(&client, TOPIC).await?);
+    let address = cluster.node(1)?.address.clone();
+    let topic_id = wire::topic_id(&client, TOPIC).await?;
     let allocated =
         wire::connect(&address).await?.allocate_producer(busbar_proto::v1::AllocateProducerRequest::default()).await?;
     let producer = allocated.into_inner().producer_id;
     let store = |sequence| {
         let batch = wire::batch_from(producer, sequence, &["a", "b"]);
-        let (address, topic_id) = (address.clone(), topic_id.clone());
+        let address = address.clone();
+        let topic_id = topic_id.clone();
         async move { wire::store(&address, &topic_id, 0, batch).await }
     };
     ensure!(store(0).await? == (0, false), "the first batch");

@@ -71,7 +71,9 @@ async fn as_admin(dir: &str, arguments: &[&str]) -> anyhow::Result<CommandOutput
 async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     let dir = cluster.dir.as_str();
-    let (env_file, ca, server) = (format!("{dir}/admin.env"), format!("{dir}/certs/ca.pem"), cluster.server());
+    let env_file = format!("{dir}/admin.env");
+    let ca = format!("{dir}/certs/ca.pem");
+    let server = cluster.server();
     let dev = async |arguments: &[&str]| cluster.dev(arguments).await?.success();
     let is_admin = async || {
         let caller = as_admin(dir, &["whoami", "-o", "json"]).await?.success()?.json()?;
@@ -107,11 +109,15 @@ async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_come_from_flags_variables_and_the_context_of_the_cluster() -> anyhow::Result<()> {
-    let (cluster, home) = (ProcessCluster::start_secure(1, &[]).await?, tempfile::tempdir()?);
-    let (server, certificates, users) =
-        (cluster.servers(), cluster.certificates()?, cluster.client().await?.admin().users());
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let home = tempfile::tempdir()?;
+    let server = cluster.servers();
+    let certificates = cluster.certificates()?;
+    let users = cluster.client().await?.admin().users();
     let create = async |name| eventually(LIMIT, name, || async { Ok(users.create(name).await?.token) }).await;
-    let (saved, variable, flag) = (create("admin").await?, create("variable").await?, create("flag").await?);
+    let saved = create("admin").await?;
+    let variable = create("variable").await?;
+    let flag = create("flag").await?;
     let run = async |variables: &[(&str, &str)], arguments: &[&str]| {
         let mut command = command(arguments);
         command.env("XDG_CONFIG_HOME", home.path()).envs(variables.iter().copied()).current_dir(home.path());

@@ -54,8 +54,10 @@ fn logged(cluster: &ProcessCluster, words: &[&str]) -> anyhow::Result<bool> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Result<()> {
-    let (mut cluster, certificates) = (ProcessCluster::start(3).await?, Certificates::new().await?);
-    let (servers, plain) = (cluster.servers(), cluster.client().await?);
+    let mut cluster = ProcessCluster::start(3).await?;
+    let certificates = Certificates::new().await?;
+    let servers = cluster.servers();
+    let plain = cluster.client().await?;
     for topic in ["before", "after"] {
         plain.admin().create_topic(topic, TopicOptions { partitions: 3, ..TopicOptions::default() }).await?;
     }
@@ -89,7 +91,8 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_of_a_secure_cluster_administers_groups_that_another_leads() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[("groups.shards", "1")]).await?;
-    let (admin, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()).with(cluster.admin()));
+    let admin = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers()).with(cluster.admin());
     admin.admin().create_topic("orders", TopicOptions::default()).await?;
     busbar.text(&["pub", "orders", "first"]).await?;
     for id in cluster.ids() {

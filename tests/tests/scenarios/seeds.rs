@@ -23,7 +23,8 @@ async fn logged(node: &ServerNode, text: &str) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_waits_until_a_wiped_node_is_replaced() -> anyhow::Result<()> {
-    let (dir, mut nodes) = (tempfile::tempdir()?, Vec::new());
+    let dir = tempfile::tempdir()?;
+    let mut nodes = Vec::new();
     for number in 0..3 {
         nodes.push(ServerNode::new(0, dir.path().join(number.to_string()), free_addresses()?)?);
     }
@@ -31,7 +32,8 @@ async fn a_stop_waits_until_a_wiped_node_is_replaced() -> anyhow::Result<()> {
     let settings = [SMALL_LOG, FAST_FAILOVER].concat();
     let common: String = settings.iter().map(|(key, value)| format!("{key} = {value:?}\n")).collect();
     for node in &mut nodes {
-        let (data, ServerNode { address, peer_address, .. }) = (node.data(), &*node);
+        let data = node.data();
+        let ServerNode { address, peer_address, .. } = &*node;
         node.configure(&format!(
             "{common}cluster.seeds = {seeds:?}\ncluster.replace_dead_node = true\nnode.stop_wait_ms = 120000\n\
              node.data_dir = {data:?}\nlisten.address = {address:?}\nlisten.peer_address = {peer_address:?}\n"

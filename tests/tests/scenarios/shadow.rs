@@ -17,7 +17,8 @@ const LIMIT: Duration = Duration::from_secs(90);
 /// A cluster in which `orders` has more partitions than `copy` and `sample`.
 async fn start(nodes: u32) -> anyhow::Result<(ProcessCluster, Client, Busbar)> {
     let cluster = ProcessCluster::start(nodes.into()).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     for (name, partitions) in [("orders", 3), ("copy", 2), ("sample", 1)] {
         client.admin().create_topic(name, TopicOptions { partitions, replicas: nodes, ..Default::default() }).await?;
     }
@@ -36,7 +37,8 @@ async fn publish(client: &Client, numbers: Range<u32>) -> anyhow::Result<()> {
 
 async fn read(client: &Client, name: &str) -> anyhow::Result<Vec<ConsumedRecord>> {
     within(LIMIT, "the copies are read", async {
-        let (mut consumer, mut records) = (client.consumer(name).build().await?, Vec::new());
+        let mut consumer = client.consumer(name).build().await?;
+        let mut records = Vec::new();
         for _ in 0..topic::stored(client, name).await? {
             records.push(consumer.next().await?.context("the consumer is closed")?);
         }

@@ -29,7 +29,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 const RETENTION: &[(&str, &str)] = &[("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
 
 async fn create(cluster: &ProcessCluster, options: TopicOptions) -> anyhow::Result<Client> {
-    let (client, replicas) = (cluster.client().await?, cluster.ids().len() as u32);
+    let client = cluster.client().await?;
+    let replicas = cluster.ids().len() as u32;
     client
         .admin()
         .placement()
@@ -227,7 +228,8 @@ async fn kafka_fetch(kafka: &mut KafkaClient, partition: i32, fetch_offset: i64)
 }
 
 async fn kafka_values(kafka: &mut KafkaClient, partition: i32, offset: i64) -> anyhow::Result<Vec<String>> {
-    let (part, mut values) = (kafka_fetch(kafka, partition, offset).await?, Vec::new());
+    let part = kafka_fetch(kafka, partition, offset).await?;
+    let mut values = Vec::new();
     ensure!(part.error_code.is_ok(), "{part:?}");
     for batch in batch::split(part.records.context("no records")?.into_bytes()) {
         for record in batch::records(batch?.1)? {

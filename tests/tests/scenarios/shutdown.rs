@@ -16,7 +16,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn graceful_stops_under_load_log_no_error() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
-    let (admin, options) = (client.admin(), || TopicOptions { partitions: 8, ..TopicOptions::default() });
+    let admin = client.admin();
+    let options = || TopicOptions { partitions: 8, ..TopicOptions::default() };
     admin.create_topic("t", options()).await?;
     let mut load = Load::start(&client, "t", LoadOptions::default()).await?;
     let stops = async {

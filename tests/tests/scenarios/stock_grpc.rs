@@ -18,7 +18,8 @@ async fn single_node() -> anyhow::Result<(ProcessCluster, String, Bytes)> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
-    let (address, topic_id) = (cluster.node(1)?.address.clone(), wire::topic_id(&client, "t").await?);
+    let address = cluster.node(1)?.address.clone();
+    let topic_id = wire::topic_id(&client, "t").await?;
     client.producer("t").build().await?.send("first").await?.await?;
     Ok((cluster, address, topic_id))
 }

@@ -103,7 +103,8 @@ async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, SETTINGS).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     busbar.text(&["topic", "create", "t", "--replicas", "1", "--retention-bytes", "1048576"]).await?;
     busbar.text(&["topic", "create", "compacted", "--replicas", "1", "--cleanup", "compact"]).await?;
     // Records leave the journal only when more data follows them, so each attempt publishes more.

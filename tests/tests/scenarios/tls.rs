@@ -42,10 +42,12 @@ async fn each_mistake_with_tls_has_its_own_error() -> anyhow::Result<()> {
     use TlsErrorKind::*;
     use busbar_client::env::{Env, SystemEntropy};
 
-    let (pki, stranger) = (Pki::new()?, Ca::new("stranger")?);
+    let pki = Pki::new()?;
+    let stranger = Ca::new("stranger")?;
     let sections = pki.sections("open");
     let (node, plain) = tokio::try_join!(pki.start_node("tls", &sections), pki.start_node("plain", ""))?;
-    let (at, bare) = (node.address.as_str(), || Client::builder().without_environment());
+    let at = node.address.as_str();
+    let bare = || Client::builder().without_environment();
     pki.anonymous(at)
         .build()
         .await?
@@ -90,9 +92,11 @@ async fn each_mistake_with_tls_has_its_own_error() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result<()> {
-    let (pki, next) = (Pki::new()?, Ca::new("next")?);
+    let pki = Pki::new()?;
+    let next = Ca::new("next")?;
     let node = pki.start_node("node", &pki.sections("open")).await?;
-    let (admin, renewed) = (pki.clients.issue("admin", FUTURE)?, next.issue(HOST, FUTURE + 1)?);
+    let admin = pki.clients.issue("admin", FUTURE)?;
+    let renewed = next.issue(HOST, FUTURE + 1)?;
     let expiry =
         |seconds: u64| format!("busbar_tls_certificate_expiry_time_seconds{{file=\"tls.cert_file\"}} {seconds}\n");
     let metrics = https_get(&node, &pki.clients, &admin, "/metrics").await?;
@@ -219,7 +223,8 @@ async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
     let config = pki.configure_node("node", &pki.sections("enforced"))?.config_file();
     let check = ["check-config", "--config", path_text(&config)?];
     run(&check).await?.success()?;
-    let (expired, other) = (pki.clients.issue(HOST, PAST)?, pki.clients.issue(HOST, FUTURE)?);
+    let expired = pki.clients.issue(HOST, PAST)?;
+    let other = pki.clients.issue(HOST, FUTURE)?;
     let encrypted = other.key.replace("PRIVATE", "ENCRYPTED PRIVATE");
     for (files, key, words) in [
         (vec![("key_file", other.key.clone())], "key_file", "does not match"),

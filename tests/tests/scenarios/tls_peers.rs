@@ -57,7 +57,8 @@ async fn ride_out_a_wrong_certificate(cluster: &mut ProcessCluster, pki: &Pki, c
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Result<()> {
-    let (pki, mut cluster) = (Pki::new()?, ProcessCluster::start(3).await?);
+    let pki = Pki::new()?;
+    let mut cluster = ProcessCluster::start(3).await?;
     let mut client = cluster.client().await?;
     for mode in ["permissive", "enforced"] {
         client.admin().create_topic(mode, TopicOptions { partitions: 3, ..TopicOptions::default() }).await?;
@@ -113,7 +114,8 @@ async fn an_enforced_node_and_an_open_one_never_connect() -> anyhow::Result<()> 
     let enforced = pki.sections("enforced");
     let (secure, open) = tokio::try_join!(pki.start_node("secure", &enforced), pki.start_node("open", ""))?;
     let join = |address: &str| format!("[cluster]\njoin = [{address:?}]\n");
-    let (to_secure, to_open) = (join(&secure.peer_address), join(&open.peer_address) + &enforced);
+    let to_secure = join(&secure.peer_address);
+    let to_open = join(&open.peer_address) + &enforced;
     let (plain, encrypted) = tokio::join!(pki.start_node("plain", &to_secure), pki.start_node("encrypted", &to_open));
     for (outcome, words) in [(plain, "requires mutual TLS"), (encrypted, "the port does not use TLS")] {
         let error = format!("{:?}", outcome.map(drop));

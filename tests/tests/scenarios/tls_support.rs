@@ -71,7 +71,8 @@ impl Ca {
     }
 
     pub(crate) fn issue_until(&self, name: &str, expiry: SystemTime) -> anyhow::Result<Pair> {
-        let (mut params, key) = (CertificateParams::new([name.to_owned()])?, KeyPair::generate()?);
+        let mut params = CertificateParams::new([name.to_owned()])?;
+        let key = KeyPair::generate()?;
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_after = expiry.into();
         Ok(Pair { chain: params.signed_by(&key, &self.issuer)?.pem() + &self.chain, key: key.serialize_pem() })

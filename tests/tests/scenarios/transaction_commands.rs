@@ -64,7 +64,8 @@ async fn values(busbar: &Busbar, api: &Curl) -> anyhow::Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
-    let (busbar, api) = (Busbar::new(cluster.servers()), Curl::new(cluster.node(1)?, &cluster.admin())?);
+    let busbar = Busbar::new(cluster.servers());
+    let api = Curl::new(cluster.node(1)?, &cluster.admin())?;
     json(&busbar, "topic create t --replicas 1").await?;
     assert_eq!(json(&busbar, "transaction list").await?["transactions"], json!([]));
     assert_eq!(json(&busbar, "pub t --atomic a").await?["outcome"], "committed");
@@ -101,11 +102,13 @@ async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, SETTINGS).await?;
-    let (client, certificates) = (cluster.client().await?, cluster.certificates()?);
+    let client = cluster.client().await?;
+    let certificates = cluster.certificates()?;
     let token = certificates.token(&create_user(&client, "shop", &[Publish("t".into())]).await?);
     let admin = Busbar::new(cluster.servers()).with(cluster.admin());
     let monitor = admin.with(certificates.token(&create_user(&client, "watch", &[Monitor]).await?));
-    let (api, shop) = (Curl::new(cluster.node(1)?, &token)?, admin.with(token));
+    let api = Curl::new(cluster.node(1)?, &token)?;
+    let shop = admin.with(token);
     json(&admin, "topic create t --replicas 1 --partitions 2").await?;
 
     let open = begin(&shop, "--atomic", 0).await?;
@@ -157,7 +160,8 @@ async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish(
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
     let page = fs::read_to_string("../docs/guides/TRANSACTIONS.md")?;
-    let (cluster, dir) = (ProcessCluster::start(3).await?, tempfile::tempdir()?);
+    let cluster = ProcessCluster::start(3).await?;
+    let dir = tempfile::tempdir()?;
     manual::run_examples(&page, dir.path(), cluster.servers()).await?;
     cluster.finish().await
 }

@@ -45,7 +45,8 @@ async fn refused_everywhere(cluster: &ProcessCluster, token: &str) -> anyhow::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_works_until_it_is_rotated_or_its_user_deleted() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_secure(3, &[]).await?;
-    let (certificates, admin) = (cluster.certificates()?.clone(), cluster.client().await?);
+    let certificates = cluster.certificates()?.clone();
+    let admin = cluster.client().await?;
     let busbar = Busbar::new(cluster.servers()).with(certificates.admin());
     admin.admin().create_topic("t", TopicOptions::default()).await?;
     let first = create_user(&admin, "shop", &[Permission::Subscribe("t".into())]).await?;
@@ -122,7 +123,9 @@ async fn a_node_that_lags_never_calls_a_new_token_wrong() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_logins_reveal_no_user_and_lock_nobody_out() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let (certificates, admin, servers) = (cluster.certificates()?, cluster.client().await?, cluster.servers());
+    let certificates = cluster.certificates()?;
+    let admin = cluster.client().await?;
+    let servers = cluster.servers();
     let token = create_user(&admin, "prometheus", &[Permission::Monitor]).await?;
     let guesses = (0..20).map(|number| format!("busbar_{}_{number:064}", ["prometheus", "nobody"][number % 2]));
     let guesses: Vec<String> = guesses.collect();

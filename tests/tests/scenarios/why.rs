@@ -44,7 +44,8 @@ async fn expect(busbar: &Busbar, group: &str, offset: u64, want: Value) -> anyho
 #[tokio::test(flavor = "multi_thread")]
 async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_one() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     client.admin().create_topic("orders", TopicOptions::default()).await?;
     client.admin().create_topic("lost", TopicOptions::default()).await?;
     let records = (0..6).map(|number| Record::new(number.to_string()));
@@ -95,7 +96,8 @@ async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_on
 async fn why_says_what_does_not_exist_and_what_it_does_not_know() -> anyhow::Result<()> {
     let settings = [("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
     let cluster = ProcessCluster::start_with(1, &settings).await?;
-    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
     let options = TopicOptions { replicas: 1, retention_bytes: Some(2 << 20), ..TopicOptions::default() };
     client.admin().create_topic("orders", options).await?;
     publish(&client, (0..3).map(|_| Record::new("v"))).await?;

@@ -27,7 +27,8 @@ fn every_selection_of_crates_has_one_feature_set() {
     let packages = metadata["packages"].as_array().expect("a list").iter();
     let core = packages.filter(|package| !EXCLUDED.iter().any(|name| package["name"] == *name));
     let (own, others): (Vec<_>, Vec<_>) = core.partition(|package| package["name"] == "busbar-features");
-    let (named, needed) = (requested(own[0]), others.into_iter().flat_map(requested).collect());
+    let named = requested(own[0]);
+    let needed = others.into_iter().flat_map(requested).collect();
     let differences: Vec<_> = named.symmetric_difference(&needed).collect();
     assert!(differences.is_empty(), "add or remove in tests/features/Cargo.toml: {differences:?}");
 }

@@ -87,7 +87,8 @@ fn links_of_the_manual_resolve() {
 
 #[test]
 fn links_of_the_packaged_manual_resolve() {
-    let (root, package) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), tempfile::tempdir().expect("a directory"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let package = tempfile::tempdir().expect("a directory");
     let copied = Command::new(root.join("broker/cli/dist/manual.sh")).arg(package.path()).current_dir(&root).status();
     assert!(copied.expect("the script starts").success());
     check_links(package.path());

@@ -142,13 +142,15 @@ pub(crate) fn used_paths(tokens: &[Token]) -> Vec<(String, usize)> {
 
 fn flatten(tree: &[Token], prefix: &mut Vec<String>, found: &mut Vec<(String, usize)>) {
     let depth_at_start = prefix.len();
-    let (mut at, mut leaf) = (0, None);
+    let mut at = 0;
+    let mut leaf = None;
     while let Some(token) = tree.get(at) {
         match token.text.as_str() {
             "{" => {
                 let inner = token.to_close;
                 flatten(&tree[at + 1..at + inner], prefix, found);
-                (at, leaf) = (at + inner, None);
+                at += inner;
+                leaf = None;
             }
             "," => {
                 found.extend(leaf.take().map(|line| (prefix.join("::"), line)));

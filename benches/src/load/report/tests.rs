@@ -129,7 +129,9 @@ fn a_run_fails_exactly_when_a_record_went_wrong_or_none_arrived() {
         assert!(failure.contains(say), "{failure}");
     }
     let mut behind = report();
-    (behind.backlog, behind.retries, behind.errors) = (5, 9, 3);
+    behind.backlog = 5;
+    behind.retries = 9;
+    behind.errors = 3;
     assert_eq!(behind.failure(), None, "a slow run is not a failure");
     assert!(behind.text().contains("did not catch up"));
 }

@@ -14,7 +14,8 @@ fn options(line: &str) -> Options {
 }
 
 async fn run_quietly(target: &Loopback, line: &str) -> anyhow::Result<(Report, Vec<String>)> {
-    let (mut printed, mut marks) = (Vec::new(), Vec::new());
+    let mut printed = Vec::new();
+    let mut marks = Vec::new();
     let progress = Progress {
         print: &mut |text| printed.push(text.to_owned()),
         on_boundary: &mut |on_boundary| marks.push(on_boundary),

@@ -193,7 +193,8 @@ impl Producer for BusbarProducer {
             _ => None,
         };
         let mut record = client::Record::new(message.value);
-        (record.key, record.partition) = (message.key, message.partition);
+        record.key = message.key;
+        record.partition = message.partition;
         Ok(Sent { partition, ack: Ack(self.producer.send(record).await?) })
     }
 

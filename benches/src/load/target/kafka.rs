@@ -100,7 +100,8 @@ impl Kafka {
 
     /// Partitions and replicas of the topic; `None` without the topic, or while a partition has no leader.
     async fn find(&self) -> anyhow::Result<Option<(u32, u32)>> {
-        let (metadata_client, topic) = (Arc::clone(&self.metadata_client), self.topic.clone());
+        let metadata_client = Arc::clone(&self.metadata_client);
+        let topic = self.topic.clone();
         let metadata = spawn_blocking(move || metadata_client.fetch_metadata(Some(&topic), REQUEST_LIMIT)).await?;
         let metadata = metadata.with_context(|| format!("describe topic {}", self.topic))?;
         let found = metadata.topics().iter().find(|topic| topic.name() == self.topic && topic.error().is_none());
@@ -152,7 +153,8 @@ impl Kafka {
     async fn end(&self, partition: i32) -> anyhow::Result<i64> {
         let deadline = Instant::now() + READY_LIMIT;
         loop {
-            let (metadata_client, topic) = (Arc::clone(&self.metadata_client), self.topic.clone());
+            let metadata_client = Arc::clone(&self.metadata_client);
+            let topic = self.topic.clone();
             match spawn_blocking(move || metadata_client.fetch_watermarks(&topic, partition, REQUEST_LIMIT)).await? {
                 Ok((_, end)) => return Ok(end),
                 Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
@@ -226,7 +228,8 @@ impl Target for Kafka {
     async fn producer(&self) -> anyhow::Result<KafkaProducer> {
         let producer: FutureProducer = self.settings.create().context("create a Kafka producer")?;
         // Connect now, as the producers of the other brokers do, and not when the first record is due.
-        let (connecting, topic) = (producer.clone(), self.topic.clone());
+        let connecting = producer.clone();
+        let topic = self.topic.clone();
         let found = spawn_blocking(move || connecting.client().fetch_metadata(Some(&topic), REQUEST_LIMIT)).await?;
         found.with_context(|| format!("describe topic {}", self.topic))?;
         Ok(KafkaProducer {

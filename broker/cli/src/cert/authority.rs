@@ -138,7 +138,8 @@ fn params(name: &str, hosts: &[Host], lifetime: Duration) -> anyhow::Result<Cert
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     let now = OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now - BACKDATING, now + lifetime);
+    params.not_before = now - BACKDATING;
+    params.not_after = now + lifetime;
     Ok(params)
 }
 

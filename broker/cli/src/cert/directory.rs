@@ -100,7 +100,8 @@ impl CertDir {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
         created.with_context(|| format!("can't create the directory {}", self.0.display()))?;
         let _lock = self.lock()?;
-        let (client, peer) = (Pair::at(&self.0, CLIENT_CA), Pair::at(&self.0, PEER_CA));
+        let client = Pair::at(&self.0, CLIENT_CA);
+        let peer = Pair::at(&self.0, PEER_CA);
         if let Some(path) = first_existing(&[&client, &peer, &self.client(ADMIN)]).filter(|_| !options.force) {
             bail!("{} exists: use another --dir. --force would discard the CAs and their keys", path.display());
         }
@@ -122,9 +123,11 @@ impl CertDir {
     /// Issues a node's server and peer certificates, and copies the CAs beside them.
     pub(crate) fn issue_node(&self, name: &str, hosts: &[Host], options: IssueOptions) -> anyhow::Result<[Stored; 2]> {
         let _lock = self.lock()?;
-        let ((clients, client_bundle), (peers, peer_bundle)) = (self.authority(CLIENT_CA)?, self.authority(PEER_CA)?);
+        let (clients, client_bundle) = self.authority(CLIENT_CA)?;
+        let (peers, peer_bundle) = self.authority(PEER_CA)?;
         let dir = self.node_dir(name);
-        let (server, peer) = (Pair::at(&dir, "server"), Pair::at(&dir, "peer"));
+        let server = Pair::at(&dir, "server");
+        let peer = Pair::at(&dir, "peer");
         refuse_existing(&[&server, &peer], options)?;
         write(&Pair::at(&dir, CLIENT_CA).cert_file, &client_bundle, PUBLIC)?;
         write(&Pair::at(&dir, PEER_CA).cert_file, &peer_bundle, PUBLIC)?;
@@ -160,7 +163,8 @@ impl CertDir {
         let [bundle, key] = files
             .paths()
             .map(|path| private_file::read(path).with_context(|| format!("can't read {}", path.display())));
-        let (bundle, [cert_file, key_file]) = (bundle?, files.paths().map(Path::display));
+        let bundle = bundle?;
+        let [cert_file, key_file] = files.paths().map(Path::display);
         let authority = Authority::load(&bundle, &key?);
         Ok((authority.with_context(|| format!("can't sign with {cert_file} and {key_file}"))?, bundle))
     }

@@ -71,7 +71,8 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
         Err(error) => Err(error),
     };
     args.wait.until_done(format!("moving {topic}/{partition}"), poll).await?;
-    let (done, cancelled) = (args.wait.wait, args.cancel);
+    let done = args.wait.wait;
+    let cancelled = args.cancel;
     let moved = Moved { topic: topic.to_string(), partition, moves_along, to, done, cancelled };
     Ok(args.common.output.print(&moved, moved_text)?)
 }
@@ -118,7 +119,8 @@ async fn others_in_group(admin: &Admin, topic: &TopicName, partition: u32) -> Ve
 }
 
 fn moved_text(moved: &Moved) -> String {
-    let (name, to) = (format!("{}/{}", moved.topic, moved.partition), list(&moved.to));
+    let name = format!("{}/{}", moved.topic, moved.partition);
+    let to = list(&moved.to);
     let text = match (moved.cancelled, moved.done) {
         (false, true) => format!("moved {name} to {to}"),
         (false, false) => format!("moving {name} to {to}{PROGRESS_HINT}"),
@@ -165,7 +167,8 @@ mod tests {
         let mut lag_max = 0;
         let mut state = |replicas: &[u64], moving_to: &[u64], entries| {
             let lag = vec![v1::ReplicaLag { node: 2, entries: 900 }, v1::ReplicaLag { node: 4, entries }];
-            let (replicas, moving_to) = (replicas.to_vec(), moving_to.to_vec());
+            let replicas = replicas.to_vec();
+            let moving_to = moving_to.to_vec();
             let partition = v1::PartitionState { leader: 1, replicas, moving_to, lag, ..Default::default() };
             state_of(&partition, &[1, 2, 4], &mut lag_max)
         };

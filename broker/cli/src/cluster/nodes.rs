@@ -46,7 +46,8 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let poll = async || drain_state(&admin, node, &mut total).await;
     args.wait.until_done(format!("draining node {node}"), poll).await?;
     common.output.print(&Drained { node, moves, done: args.wait.wait }, |drained| {
-        let (node, moves) = (drained.node, count(drained.moves, "move"));
+        let node = drained.node;
+        let moves = count(drained.moves, "move");
         match drained.done {
             true => format!("drained node {node}: {moves}"),
             false => format!("draining node {node}: {moves}{PROGRESS_HINT}"),
@@ -99,7 +100,8 @@ pub(super) async fn undrain(args: NodeArgs) -> anyhow::Result<()> {
     let node = args.node.id(&admin).await?;
     let response = admin.placement().undrain_node(node).await?;
     args.common.output.print(&Undrained { node, cancelled_moves: response.cancelled }, |undrained| {
-        let (node, moves) = (undrained.node, count(undrained.cancelled_moves, "move"));
+        let node = undrained.node;
+        let moves = count(undrained.cancelled_moves, "move");
         format!("node {node} is in service, {moves} off it cancelled; `busbar cluster rebalance` gives it its share")
     })?;
     Ok(())

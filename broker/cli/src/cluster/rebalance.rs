@@ -121,7 +121,8 @@ pub(super) async fn run(args: RebalanceArgs) -> anyhow::Result<()> {
 
 /// The state of rebalance `number`, given the latest that a node knows.
 fn state_of(number: u64, latest: ops::RebalanceProgress) -> State {
-    let (done, left) = (u64::from(latest.done), u64::from(latest.moving) + u64::from(latest.waiting));
+    let done = u64::from(latest.done);
+    let left = u64::from(latest.moving) + u64::from(latest.waiting);
     match latest.state() {
         _ if latest.number < number => State::Running { done: 0, total: 0, unit: "moves" },
         ops::RebalanceState::Finished => State::Done,
@@ -186,7 +187,10 @@ mod tests {
     fn a_wait_follows_its_own_rebalance() {
         let latest = |number, state| {
             let mut progress = ops::RebalanceProgress::default();
-            (progress.number, progress.done, progress.moving, progress.waiting) = (number, 1, 2, 3);
+            progress.number = number;
+            progress.done = 1;
+            progress.moving = 2;
+            progress.waiting = 3;
             progress.set_state(state);
             state_of(2, progress)
         };

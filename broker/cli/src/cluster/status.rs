@@ -251,8 +251,10 @@ fn status_text(status: &Status) -> String {
             (true, true) => "draining",
             (true, false) => "up",
         };
-        let (leaders, replicas) = (node.leaders.to_string(), node.replicas.to_string());
-        let (version, level) = (list(node.version.as_slice()), list(node.supported_level.as_slice()));
+        let leaders = node.leaders.to_string();
+        let replicas = node.replicas.to_string();
+        let version = list(node.version.as_slice());
+        let level = list(node.supported_level.as_slice());
         nodes.row([
             node.id.to_string(),
             node.address.clone(),

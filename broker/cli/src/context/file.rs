@@ -176,7 +176,8 @@ mod tests {
     #[test]
     fn a_change_keeps_unknown_keys_and_links_and_makes_the_file_private() {
         let dir = tempfile::tempdir().unwrap();
-        let (target, link) = (dir.path().join("target"), dir.path().join("link"));
+        let target = dir.path().join("target");
+        let link = dir.path().join("link");
         fs::write(&target, SAMPLE).unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         add(&link, "b.1".to_owned());

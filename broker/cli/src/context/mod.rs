@@ -111,7 +111,8 @@ struct CredentialsView {
 
 impl CredentialsView {
     fn of(Credentials { token, token_file, tls, tls_ca, tls_cert, tls_key }: Credentials) -> Self {
-        let (has_token, tls) = (token.is_some() || token_file.is_some(), tls || tls_ca.is_some() || tls_cert.is_some());
+        let has_token = token.is_some() || token_file.is_some();
+        let tls = tls || tls_ca.is_some() || tls_cert.is_some();
         Self { has_token, token_file, tls, tls_ca, tls_cert, tls_key }
     }
 

@@ -116,7 +116,8 @@ impl ClusterFile {
         let _lock = Lock::wait(&layout.cluster_lock())?;
         let mut file = Self::load(layout)?;
         for node in file.nodes.iter_mut().filter(|node| node.id == id) {
-            (node.pid, node.removed) = (None, true);
+            node.pid = None;
+            node.removed = true;
         }
         file.replace(layout)
     }

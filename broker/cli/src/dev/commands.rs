@@ -41,7 +41,8 @@ struct NodeStatus {
 pub(super) async fn status(layout: &Layout, output: OutputArgs) -> anyhow::Result<ExitCode> {
     let file = ClusterFile::load(layout)?;
     let supervisor = supervisor(layout, &file)?.map(|process| process.pid);
-    let (secure, credentials) = (file.secure, &secure::credentials(layout, &file));
+    let secure = file.secure;
+    let credentials = &secure::credentials(layout, &file);
     let nodes = file.nodes.into_iter().map(|entry| async move {
         let state = match Process::of_node(layout, entry.id, entry.pid) {
             None if entry.removed => REMOVED,

@@ -197,7 +197,8 @@ impl Ports {
 
     /// Like [`Self::free_http_address`], for Kafka clients. A real Kafka may well have the default port.
     pub(super) fn free_kafka_address(self, id: u64) -> String {
-        let (client, beside) = (self.client_port(id), self.client_port(id) + KAFKA_PORT_OFFSET);
+        let client = self.client_port(id);
+        let beside = self.client_port(id) + KAFKA_PORT_OFFSET;
         match self.base {
             BASE_PORT_DEFAULT => first_free_address(&[KAFKA_PORT_DEFAULT + (client - self.base), beside]),
             _ => first_free_address(&[beside]),

@@ -78,7 +78,8 @@ impl LocalCluster {
                 formed = formed => return formed,
                 Some(exit) = children.join_next() => exit.context("can't watch a node")?.context("can't await a node")?,
             };
-            let (log, tail) = (layout.node_log(node), process::log_tail(layout, node));
+            let log = layout.node_log(node);
+            let tail = process::log_tail(layout, node);
             if !self.record_if_removed(node).await? {
                 bail!("node {node} exited ({status}) during startup; the end of {}:{tail}", log.display());
             }

@@ -49,7 +49,8 @@ fn trusting(layout: &Layout) -> Credentials {
 
 /// Writes `admin.env` with a token that every node accepts. The token of an earlier run is kept while it is valid.
 pub(super) async fn write_admin_env(layout: &Layout, cluster: &ClusterFile) -> anyhow::Result<()> {
-    let (path, servers) = (layout.admin_env(), cluster.servers());
+    let path = layout.admin_env();
+    let servers = cluster.servers();
     let token = match valid_saved_token(layout, &servers).await? {
         Some(token) => token,
         None => {

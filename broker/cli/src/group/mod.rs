@@ -191,8 +191,12 @@ fn description_text(group: &Group) -> String {
             partition.lag_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds:.1} s")),
         ]);
     }
-    let (name, generation, lag) = (&group.group, group.generation, number(group.lag));
-    let (size, shard, leader) = (count(group.members.len() as u64, "member"), group.shard, number(group.leader));
+    let name = &group.group;
+    let generation = group.generation;
+    let lag = number(group.lag);
+    let size = count(group.members.len() as u64, "member");
+    let shard = group.shard;
+    let leader = number(group.leader);
     let removed = match group.removed_records {
         0 => String::new(),
         records => format!(", {} lost to retention", count(records, "unread record")),

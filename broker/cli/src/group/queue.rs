@@ -14,7 +14,8 @@ use crate::{
 };
 
 pub(super) fn description_text(group: &Group, Queue { workers, counts }: &Queue) -> String {
-    let (name, size) = (&group.group, count(workers.len() as u64, "worker"));
+    let name = &group.group;
+    let size = count(workers.len() as u64, "worker");
     let mut head = format!("{name}: a queue with {size}; shard {} on node {}", group.shard, number(group.leader));
     let [waiting, leased, delayed, _, dead, dropped, oldest] = cells(counts);
     head += &format!("\n{waiting} waiting, {leased} leased, {delayed} delayed, {dead} dead, {dropped} dropped");
@@ -38,7 +39,8 @@ pub(super) fn description_text(group: &Group, Queue { workers, counts }: &Queue)
     let mut partitions =
         Table::new(["partition", "committed", "waiting", "leased", "delayed", "given up", "dead", "dropped", "oldest"]);
     for partition in &group.partitions {
-        let (name, committed) = (format!("{}/{}", partition.topic, partition.partition), number(partition.committed));
+        let name = format!("{}/{}", partition.topic, partition.partition);
+        let committed = number(partition.committed);
         let [waiting, leased, delayed, given_up, dead, dropped, oldest] =
             cells(&partition.queue.clone().unwrap_or_default());
         partitions.row([name, committed, waiting, leased, delayed, given_up, dead, dropped, oldest]);

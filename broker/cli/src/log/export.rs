@@ -40,7 +40,8 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
     let logs: Vec<_> = logs.filter(|(owner, _)| super::matches(owner, Some(&args.topic), args.partition)).collect();
     let found: Vec<u32> = logs.iter().flat_map(|(owner, _)| owner.partitions.iter().copied()).collect();
     check_partitions(args, dir, &offline, &found)?;
-    let (mut out, mut is_complete) = (BufWriter::new(io::stdout().lock()), true);
+    let mut out = BufWriter::new(io::stdout().lock());
+    let mut is_complete = true;
     for (owner, log) in &logs {
         let say = |text: &str| diagnose(format_args!("{owner}: {text}"));
         export(&offline, log, args.partition, |exported| {
@@ -94,7 +95,8 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
 
 /// Fails if there is nothing to export, and names the partitions that are on other nodes.
 fn check_partitions(args: &ExportArgs, dir: &Path, offline: &Offline, found: &[u32]) -> anyhow::Result<()> {
-    let (dir, topic) = (dir.display(), &args.topic);
+    let dir = dir.display();
+    let topic = &args.topic;
     let count = offline.partition_count(topic).map_err(|why| anyhow::anyhow!("can't export from {dir}: {why}"))?;
     let wanted = args.partition.map_or_else(|| (0..count.unwrap_or(0)).collect(), |only| vec![only]);
     let missing: Vec<u32> = wanted.into_iter().filter(|partition| !found.contains(partition)).collect();

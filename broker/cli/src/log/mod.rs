@@ -130,7 +130,9 @@ fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         ));
     };
     let offline = open(dir)?;
-    let (mut logs, mut lost, mut ranges) = (0, 0, 0);
+    let mut logs = 0;
+    let mut lost = 0;
+    let mut ranges = 0;
     for log in offline.inspection().groups() {
         logs += 1;
         for finding in offline.findings(&log) {
@@ -209,7 +211,8 @@ fn dump_log(args: &DumpArgs, owner: &Owner, log: &InspectedLog) -> anyhow::Resul
     if args.output.format == Format::Text {
         let index = |at: Option<busbar_storage::Position>| at.map_or("-".to_owned(), |at| at.index.to_string());
         let vote = log.vote().map_or("-".to_owned(), |vote| format!("node {} in term {}", vote.node, vote.term));
-        let (last, committed) = (index(state.last), index(log.committed()));
+        let last = index(state.last);
+        let committed = index(log.committed());
         line(format_args!("{owner}: last {last}, committed {committed}, purged {}, vote {vote}", index(state.purged)))?;
     }
     let (Some(first), Some(last)) = (state.first, state.last) else { return Ok(true) };
@@ -250,7 +253,8 @@ fn print_entry(args: &DumpArgs, owner: &Owner, entry: &Entry) -> std::io::Result
                 line(format_args!("  {index}  term {term}  {kind}{section}{end}  {bytes} bytes"))?;
             }
             Format::Json => {
-                let (topic, group) = (owner.topic.as_deref(), owner.group.get());
+                let topic = owner.topic.as_deref();
+                let group = owner.group.get();
                 json(&Stored { topic, partition, group, index, term, kind, next_offset, time_ms, bytes })?;
             }
         }

@@ -65,13 +65,17 @@ pub(super) async fn verify(
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let (source, groups) = args.open(topic, partition).await?;
-    let (mut manifests, mut backups, mut batches, mut faults) = (0, 0, 0_u64, 0_u64);
+    let mut manifests = 0;
+    let mut backups = 0;
+    let mut batches = 0_u64;
+    let mut faults = 0_u64;
     let mut print = |finding: &RemoteFinding| {
         faults += 1;
         match format {
             Format::Text => damage_lines(finding).try_for_each(line),
             Format::Json => finding.offsets.iter().try_for_each(|&(partition, offsets)| {
-                let (topic, place) = (finding.topic.as_deref(), &finding.cause);
+                let topic = finding.topic.as_deref();
+                let place = &finding.cause;
                 json(&Damage {
                     topic,
                     partition,
@@ -100,7 +104,8 @@ pub(super) async fn verify(
     }
     if format == Format::Text {
         let found = if faults == 0 { "nothing is damaged".to_owned() } else { count(faults, "fault") };
-        let (backups, manifests) = (count(backups as u64, "backup"), count(manifests as u64, "manifest"));
+        let backups = count(backups as u64, "backup");
+        let manifests = count(manifests as u64, "manifest");
         let noun = if batches == 1 { "batch" } else { "batches" };
         line(format_args!("{}: {backups}, {manifests}, {batches} intact {noun}: {found}", source.dir))?;
     }
@@ -110,7 +115,9 @@ pub(super) async fn verify(
 pub(super) async fn export(args: &RemoteArgs, topic: &str, partition: Option<u32>) -> anyhow::Result<ExitCode> {
     let (source, groups) = args.open(Some(topic), partition).await?;
     source.catalog.damage.iter().for_each(|damage| diagnose(format_args!("warning: {damage}")));
-    let (mut out, mut is_complete, mut manifests) = (BufWriter::new(io::stdout().lock()), true, 0);
+    let mut out = BufWriter::new(io::stdout().lock());
+    let mut is_complete = true;
+    let mut manifests = 0;
     for group in &groups {
         let each = |scanned| {
             let failures: Vec<String> = match scanned {

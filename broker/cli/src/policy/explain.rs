@@ -30,7 +30,8 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<()> {
         Some(principal) => principal.clone(),
         None => client.policies().await.context("can't find this command's principal")?.principal().to_string(),
     };
-    let (topic, group) = (args.topic.as_str(), args.group.as_ref().map(GroupName::as_str));
+    let topic = args.topic.as_str();
+    let group = args.group.as_ref().map(GroupName::as_str);
     let scope = Scope::new(topic, &principal, group);
     let explanation = Explanation::new(&listed, scope, args.principal.as_deref(), &policies).await;
     for name in &explanation.unreadable {

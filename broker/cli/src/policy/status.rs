@@ -50,7 +50,8 @@ fn status_text(status: &PolicyStatus) -> String {
                 (false, []) => format!("behind: revision {}", client.revision),
                 (false, skipped) => format!("{} can't read {}", client.library, ids(skipped)),
             };
-            let (address, principal) = (client.address.clone(), client.principal.clone());
+            let address = client.address.clone();
+            let principal = client.principal.clone();
             table.row([
                 address,
                 principal,

@@ -98,7 +98,8 @@ pub(crate) struct Args {
 impl Args {
     /// Refuses flags that do not fit the input format, which clap can't express.
     pub(super) fn check(&self) -> Result<(), UsageError> {
-        let (is_lines, is_json) = (self.input == InputFormat::Lines, self.input == InputFormat::Json);
+        let is_lines = self.input == InputFormat::Lines;
+        let is_json = self.input == InputFormat::Json;
         let rules = [
             (self.delimiter.is_some() && !is_lines, "--delimiter needs --input lines"),
             (self.key_separator.is_some() && !is_lines, "--key-separator needs --input lines"),
@@ -146,7 +147,9 @@ impl Args {
     }
 
     fn options(&self) -> impl Fn(ProducerBuilder) -> ProducerBuilder + Send + Sync + use<> {
-        let (compression, digest, timeout) = (self.compression, self.digest.clone(), self.timeout);
+        let compression = self.compression;
+        let digest = self.digest.clone();
+        let timeout = self.timeout;
         move |builder: ProducerBuilder| {
             let builder = builder.compression(compression).delivery_timeout(timeout.unwrap_or(Duration::MAX));
             if digest.is_empty() { builder } else { builder.digest(digest.iter().cloned()) }

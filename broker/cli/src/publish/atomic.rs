@@ -54,7 +54,8 @@ pub(super) async fn run(
     (input, partitions): (Input, u32),
     mut signals: ShutdownSignals,
 ) -> anyhow::Result<ExitCode> {
-    let (started, mut producer) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut producer = None;
     let mut run = Run { args, input, partitions, summary: Summary::default() };
     let published = tokio::select! {
         biased;
@@ -68,7 +69,8 @@ pub(super) async fn run(
         output::diagnose(format_args!("error: {}", outage_text(&output::explain(error))));
     }
     let summary = Summary { seconds: started.elapsed().as_secs_f64(), ..run.summary };
-    let (records, name) = (count(summary.records, "record"), run.input.name);
+    let records = count(summary.records, "record");
+    let name = run.input.name;
     match (args.output.format, summary.outcome) {
         (Format::Json, Outcome::Committed) => output::json(&summary)?,
         // A closed stdout must not turn a failure into a quiet success.

@@ -46,7 +46,8 @@ impl RecordParser {
             Content::KeyAndValue(separator) => {
                 let at = bytes.windows(separator.len()).position(|window| window == separator);
                 let at = at.with_context(|| format!("no key separator \"{}\"", separator.escape_ascii()))?;
-                let (key, value) = (bytes.slice(..at), bytes.slice(at + separator.len()..));
+                let key = bytes.slice(..at);
+                let value = bytes.slice(at + separator.len()..);
                 Ok(Some(Record { key: Some(key), value, ..self.template.clone() }))
             }
             Content::Json { .. } if bytes.trim_ascii().is_empty() => Ok(None),
@@ -62,7 +63,8 @@ impl RecordParser {
                 };
                 record.partition = self.template.partition.or(partition);
                 record.headers.extend_from_slice(&self.template.headers);
-                (record.deliver_at, record.expires_at) = (self.template.deliver_at, self.template.expires_at);
+                record.deliver_at = self.template.deliver_at;
+                record.expires_at = self.template.expires_at;
                 Ok(Some(record))
             }
         }
@@ -123,7 +125,8 @@ mod tests {
 
     #[test]
     fn a_key_chooses_the_partition_and_records_without_one_stay_together() {
-        let (keyed, keyless) = (r#"{"partition":6,"key":"k","value":""}"#, r#"{"partition":6,"value":""}"#);
+        let keyed = r#"{"partition":6,"key":"k","value":""}"#;
+        let keyless = r#"{"partition":6,"value":""}"#;
         for (text, keep_partitions, flag, want) in [
             (keyed, false, None, None),
             (keyless, false, None, Some(2)),

@@ -99,7 +99,8 @@ impl Input {
     pub(super) fn read(source: Source, splitter: Splitter) -> Self {
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let file_bytes = source.file.metadata().ok().filter(|metadata| metadata.is_file()).map(|file| file.len());
-        let (name, is_stream) = (source.name.clone(), source.is_stdin && file_bytes.is_none());
+        let name = source.name.clone();
+        let is_stream = source.is_stdin && file_bytes.is_none();
         tokio::task::spawn_blocking(move || {
             if let Err(error) = source.read(splitter, &sender) {
                 // Without a receiver, the command is ending for another reason.
@@ -114,7 +115,8 @@ impl Input {
         while self.lines.is_empty() {
             let Some(chunks) = &mut self.chunks else { break };
             let Some(chunk) = chunks.recv().await.transpose()? else { break };
-            (self.lines, self.bytes_read) = (chunk.lines.into(), chunk.bytes_read);
+            self.lines = chunk.lines.into();
+            self.bytes_read = chunk.bytes_read;
             self.has_open_line = chunk.has_open_line;
         }
         Ok(self.lines.front().cloned())

@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn every_key_that_sub_prints_is_known_and_any_timestamp_passes() {
         for bytes in [&b"text"[..], b"\xff"] {
-            let (key, value) = (Some(bytes), Some(bytes));
+            let key = Some(bytes);
+            let value = Some(bytes);
             let view = RecordView {
                 topic: "t",
                 partition: 1,

@@ -137,7 +137,8 @@ mod tests {
     /// The lines, and the error with its line number. Checks that every size of read gives the same.
     fn split(split: &Split, input: &[u8]) -> (Vec<Bytes>, Option<String>) {
         let with_reads_of = |read_bytes: usize| {
-            let (mut splitter, mut lines) = (Splitter::new(split.clone(), LIMIT), Vec::new());
+            let mut splitter = Splitter::new(split.clone(), LIMIT);
+            let mut lines = Vec::new();
             let fed = input.chunks(read_bytes).chain([&b""[..]]).try_for_each(|read| splitter.feed(read, &mut lines));
             assert!(lines.iter().zip(1..).all(|(line, number)| line.number == number));
             let error = fed.err().map(|error| format!("{}: {error}", splitter.next_number()));
@@ -163,7 +164,8 @@ mod tests {
         for (end, last_end) in ["\n", "\r\n", "\r"].into_iter().flat_map(|end| [(end, end), (end, "")]) {
             let text = format!("上ä{end}{end}🚌 b{last_end}");
             let marked = format!("\u{feff}{text}");
-            let (little, big) = (utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes));
+            let little = utf16(&marked, u16::to_le_bytes);
+            let big = utf16(&marked, u16::to_be_bytes);
             for input in [text.into_bytes(), marked.into_bytes(), little, big] {
                 assert_lines(&Split::Text, &input, &want);
             }
@@ -184,7 +186,8 @@ mod tests {
     #[test]
     fn a_line_does_not_wait_for_the_next_read() {
         for read in [&b"a\r"[..], b"a\n", b"\n", b"\xff\xfea\0\n\0"] {
-            let (mut splitter, mut lines) = (Splitter::new(Split::Text, LIMIT), Vec::new());
+            let mut splitter = Splitter::new(Split::Text, LIMIT);
+            let mut lines = Vec::new();
             splitter.feed(read, &mut lines).unwrap();
             assert!(lines.len() == 1 && !splitter.has_open_line(), "{read:?}");
         }

@@ -52,7 +52,8 @@ impl Publisher<'_> {
         let tally = self.tally;
         let (in_flight, oldest_first) = mpsc::channel(IN_FLIGHT_MAX);
         let is_abandoned = &Cell::new(false);
-        let (topic, denied) = (self.producer.topic().to_owned(), &Notify::new());
+        let topic = self.producer.topic().to_owned();
+        let denied = &Notify::new();
         let collector = Collector { topic: &topic, tally, is_abandoned, denied };
         let sending = async move {
             let (sent, was_signalled) = self.send_until_stopped(in_flight, signals, denied).await;
@@ -80,7 +81,8 @@ impl Publisher<'_> {
         signals: &mut ShutdownSignals,
         denied: &Notify,
     ) -> (anyhow::Result<()>, bool) {
-        let (producer, tally) = (self.producer.clone(), self.tally);
+        let producer = self.producer.clone();
+        let tally = self.tally;
         tokio::select! {
             biased;
             () = signals.next() => {}
@@ -101,7 +103,8 @@ impl Publisher<'_> {
     async fn send_all(&mut self, in_flight: &mpsc::Sender<InFlight>) -> anyhow::Result<()> {
         let large_file = self.input.file_bytes.filter(|bytes| *bytes >= PROGRESS_BYTES_MIN);
         let progress = large_file.map(|total| (Progress::bytes(self.input.name.clone(), total), total));
-        let (mut shown_bytes, mut last_number) = (0, 0);
+        let mut shown_bytes = 0;
+        let mut last_number = 0;
         while let Some(line) = self.input.peek().await? {
             if let Some((progress, total)) = progress.as_ref().filter(|_| shown_bytes != self.input.bytes_read) {
                 shown_bytes = self.input.bytes_read;

@@ -96,7 +96,8 @@ impl Reader<'_> {
     fn report_skipped(&mut self) {
         let skipped = self.consumer.skipped();
         if skipped > self.reported_skipped {
-            let (records, topic) = (count(skipped - self.reported_skipped, "record"), self.consumer.topic());
+            let records = count(skipped - self.reported_skipped, "record");
+            let topic = self.consumer.topic();
             diagnose(format_args!(
                 "warning: skipped {records} of {topic} that retention removed before they were read"
             ));

@@ -138,7 +138,8 @@ struct RemovedWarning<'a> {
 
 /// Warns on stderr, also in JSON, so that stdout has only records.
 fn report_removed(removed: &RemovedRecords, output: OutputArgs) {
-    let (topic, partition) = (removed.topic.as_str(), removed.partition);
+    let topic = removed.topic.as_str();
+    let partition = removed.partition;
     let view = RemovedWarning { warning: removed.to_string(), topic, partition, removed: Removed::of(removed) };
     match serde_json::to_string(&view) {
         Ok(json) if output.format == Format::Json => diagnose(json),

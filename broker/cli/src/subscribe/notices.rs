@@ -60,7 +60,8 @@ impl Notices {
 /// Prints when a partition is read outside the rack, and when it returns.
 pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
     while let Some(event) = events.next().await {
-        let (notice, action) = (event.to_string(), if event.is_in_rack { "entered_rack" } else { "left_rack" });
+        let notice = event.to_string();
+        let action = if event.is_in_rack { "entered_rack" } else { "left_rack" };
         NoticeView { notice, topic: &event.topic, action, policy: None, policy_version: None }.print(output);
     }
 }

@@ -156,7 +156,8 @@ impl<'a> Limit<'a> {
 
     /// The last stable offset of each partition that is read. Only a leader's counts, because a follower may lag.
     async fn stable_offsets(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let (admin, mut reported) = (self.client.admin().transactions(), None);
+        let admin = self.client.admin().transactions();
+        let mut reported = None;
         loop {
             let problem = match Staleness::allow(admin.describe_stable(self.topic.as_str())).await {
                 Err(error) if error.is_retryable() => availability::outage_text(&error),

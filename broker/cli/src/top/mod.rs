@@ -81,7 +81,9 @@ impl Sampler {
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut request = GetTrafficRequest::default();
-    (request.flow, request.status, request.group) = (true, true, args.group.unwrap_or_default());
+    request.flow = true;
+    request.status = true;
+    request.group = args.group.unwrap_or_default();
     request.topic = args.topic.map(|topic| topic.to_string()).unwrap_or_default();
     let mut sampler = Sampler { monitoring: args.server.connect().await?.monitoring(), request };
     let first = sampler.sample().await?;
@@ -102,7 +104,8 @@ async fn watch(sampler: Sampler, mut sample: Sample, interval: Duration) -> io::
     }));
     // Before the terminal is changed, so that no signal can leave it so.
     let mut signals = ShutdownSignals::listen()?;
-    let (mut screen, mut failure) = (Screen::enter()?, None);
+    let mut screen = Screen::enter()?;
+    let mut failure = None;
     loop {
         screen.draw(|height| {
             let mut lines = text::lines(&sample, height.saturating_sub(1));
@@ -116,7 +119,10 @@ async fn watch(sampler: Sampler, mut sample: Sample, interval: Duration) -> io::
                 return Ok(());
             },
             Some(next) = samples.next() => match next {
-                Ok(next) => (sample, failure) = (next, None),
+                Ok(next) => {
+                    sample = next;
+                    failure = None;
+                }
                 Err(error) => failure = Some(format!("not current: {}", outage_text(&error))),
             },
         }

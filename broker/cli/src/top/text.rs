@@ -69,7 +69,8 @@ fn nodes(cluster: &Cluster) -> Table {
         "disk free",
     ]);
     for node in &cluster.nodes {
-        let (rates, none) = (node.rates.as_ref(), || "-".to_owned());
+        let rates = node.rates.as_ref();
+        let none = || "-".to_owned();
         let millis = |latency: Option<f64>| latency.map_or_else(none, |ms| format!("{ms:.1} ms"));
         table.row([
             node.id.to_string(),

@@ -278,7 +278,8 @@ const GROWTH_NOTE: &str = "note: a key's new records may go to another partition
  replays can lose or repeat records if they restart across this change";
 
 async fn set(args: SetArgs) -> anyhow::Result<()> {
-    let (admin, name) = (args.common.server.connect().await?.admin(), args.topic.as_str());
+    let admin = args.common.server.connect().await?.admin();
+    let name = args.topic.as_str();
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
     let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
     let storage = match args.remote.changes().is_empty() {
@@ -293,7 +294,8 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     }?;
     args.common.output.print(&TopicDetails { topic: changed, storage }, |TopicDetails { topic, storage }| {
         let remote = settings_line(storage.remote.as_ref());
-        let (partitions, settings) = (count(topic.partitions as u64, "partition"), settings_text(&topic.settings));
+        let partitions = count(topic.partitions as u64, "partition");
+        let settings = settings_text(&topic.settings);
         let batches = match u64::from(topic.settings.max_batch_bytes) {
             bytes if bytes.is_multiple_of(1 << 10) => format!("{} ({bytes} bytes)", units::size_text(bytes)),
             bytes => count(bytes, "byte"),
@@ -332,7 +334,8 @@ async fn set_remote(
     partitions: Option<u32>,
     changes: &mut TopicChanges,
 ) -> anyhow::Result<Storage> {
-    let (topic, mut configs) = (admin.describe_topic(name).await?, flags.changes());
+    let topic = admin.describe_topic(name).await?;
+    let mut configs = flags.changes();
     flags.check(storage_of(admin, &topic.id).await?.remote.is_some())?;
     // The brokers refuse this. They must do so first, because remote storage can't be turned off again.
     if let Some(fewer) = partitions.filter(|count| (*count as usize) < topic.partitions.len()) {
@@ -349,7 +352,8 @@ async fn set_remote(
 }
 
 async fn config(args: ConfigArgs) -> anyhow::Result<()> {
-    let (configs, name) = (args.common.server.connect().await?.admin().topic_configs(), args.topic.as_str());
+    let configs = args.common.server.connect().await?.admin().topic_configs();
+    let name = args.topic.as_str();
     let mut changes: BTreeMap<_, _> = args.reset.into_iter().map(|name| (name, None)).collect();
     changes.extend(args.set.into_iter().map(|(name, value)| (name, Some(value))));
     let mut entries = match changes.is_empty() {

@@ -86,7 +86,8 @@ pub(super) fn settings_line(settings: Option<&RemoteSettings>) -> String {
 /// A table of the partitions in the bucket, and the failures.
 pub(super) fn status_text(partitions: &[Partition]) -> String {
     let mut table = Table::new(["partition", "local start", "uploaded end", "upload lag", "bytes in bucket", "state"]);
-    let (mut firsts, mut failures) = (BTreeMap::new(), BTreeMap::<&RemoteFailure, Vec<u32>>::new());
+    let mut firsts = BTreeMap::new();
+    let mut failures = BTreeMap::<&RemoteFailure, Vec<u32>>::new();
     for &Partition { partition, raft_group, ref remote, .. } in partitions {
         let Some(remote) = remote else {
             let unknown = || "-".to_owned();
@@ -100,7 +101,8 @@ pub(super) fn status_text(partitions: &[Partition]) -> String {
         let mut states: Vec<_> = remote.failures.iter().map(|it| format!("{} fails", printable(&it.job))).collect();
         states.extend(remote.reads_source.then(|| "reads the restore's source".to_owned()));
         let state = if states.is_empty() { "ok".to_owned() } else { states.join(", ") };
-        let (start, end) = (remote.local_start.to_string(), remote.uploaded_end.to_string());
+        let start = remote.local_start.to_string();
+        let end = remote.uploaded_end.to_string();
         let lag = time_text(remote.upload_lag_ms / 1000 * 1000);
         table.row([partition.to_string(), start, end, lag, bytes, state]);
         remote.failures.iter().for_each(|failure| failures.entry(failure).or_default().push(partition));

@@ -71,7 +71,8 @@ fn a_followed_step_ages_nothing_after_a_restart() {
     let mut before = Node::start(0, 0);
     before.run(DELAY + MINUTE, YEAR, &[]);
     // The clock is corrected for the restart, or stays wrong. The true time at this start is `START + uptime`.
-    let (uptime, saved) = (before.uptime, before.filter.time_to_save(before.uptime));
+    let uptime = before.uptime;
+    let saved = before.filter.time_to_save(before.uptime);
     for error in [0, YEAR] {
         let mut filter = TimeFilter::new(START + uptime + error, Some(saved), DELAY as u64);
         filter.restore_steps(&before.filter.steps_to_save(uptime));

@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn a_flood_logs_one_line_per_interval_with_the_count() {
-        let (limiter, zero) = (LogRateLimiter::default(), Instant::now());
+        let limiter = LogRateLimiter::default();
+        let zero = Instant::now();
         let logged: Vec<u64> =
             (0..25_000).filter_map(|number| limiter.note(zero + Duration::from_millis(number))).collect();
         assert_eq!(logged, [1, 10_000, 10_000]);

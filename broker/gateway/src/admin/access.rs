@@ -210,6 +210,7 @@ struct Question {
 #[utoipa::path(get, path = "/v1/acls/check", tag = "ACLs", params(Question),
     responses((status = OK, description = "The decision.", body = Decision)))]
 async fn check_access(caller: Caller, Query(question): Query<Question>) -> Result<Json<Decision>, Problem> {
-    let (acls, permission) = (caller.client().admin().acls(), question.right.on(question.name)?);
+    let acls = caller.client().admin().acls();
+    let permission = question.right.on(question.name)?;
     Ok(Json(acls.check(question.principal.as_deref(), permission).await?.into()))
 }

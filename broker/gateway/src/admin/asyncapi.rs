@@ -30,7 +30,8 @@ async fn get_asyncapi(
 }
 
 fn document(protocol: &str, host: &str, topics: impl Iterator<Item = Topic>) -> Value {
-    let (mut channels, mut operations) = (Map::new(), Map::new());
+    let mut channels = Map::new();
+    let mut operations = Map::new();
     for topic in topics {
         // A topic's name has no character that a JSON pointer must escape.
         let channel = format!("#/channels/{}", topic.name);
@@ -93,8 +94,9 @@ fn channel_of(Topic { name, partitions, settings, .. }: &Topic) -> Value {
 }
 
 fn messages() -> Value {
-    let (text, nullable, integer) =
-        (json!({"type": "string"}), json!({"type": ["string", "null"]}), json!({"type": "integer"}));
+    let text = json!({"type": "string"});
+    let nullable = json!({"type": ["string", "null"]});
+    let integer = json!({"type": "integer"});
     let header = json!({ "type": "object", "properties": { "name": text, "value": nullable, "value_base64": text } });
     json!({
         "value": {

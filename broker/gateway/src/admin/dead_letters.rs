@@ -122,7 +122,8 @@ async fn read_dead_letters(
     Query(selection): Query<Selection>,
     Query(paging): Query<Paging>,
 ) -> Result<Response, Problem> {
-    let (limit, mut filter) = (paging.limit()?, filter(selection.waiting == Some(true), selection.group));
+    let limit = paging.limit()?;
+    let mut filter = filter(selection.waiting == Some(true), selection.group);
     if let Some(after) = &paging.after {
         let parsed = after.split_once('/').and_then(|(left, right)| left.parse().ok().zip(right.parse().ok()));
         let (partition, offset) = parsed.ok_or_else(|| Problem::invalid("after must be the next of a page"))?;
@@ -130,7 +131,9 @@ async fn read_dead_letters(
     }
     let read = async {
         let mut reader = caller.client().dead_letters(path.topic).read(filter).await?;
-        let (mut letters, mut bytes, mut last) = (Vec::new(), 0, None);
+        let mut letters = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         while let Some(letter) = reader.next().await? {
             if letters.len() == limit || bytes >= PAGE_BYTES {
                 return Ok(DeadLetterList { letters, next: last });

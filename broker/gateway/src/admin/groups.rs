@@ -109,7 +109,8 @@ async fn get_group(
         admin.describe_kafka_group(&path.group),
         queues::describe(caller.client(), &path.group)
     );
-    let (kafka, queue) = (kafka.unwrap_or_default(), queue.unwrap_or_default());
+    let kafka = kafka.unwrap_or_default();
+    let queue = queue.unwrap_or_default();
     let group = Group::new(described, versions.unwrap_or_default(), kafka.as_ref(), queue.as_ref());
     let topics: BTreeSet<_> = group.partitions.iter().map(|it| &it.topic).collect();
     let topics = topics.into_iter().cloned().collect();

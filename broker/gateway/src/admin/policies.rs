@@ -216,7 +216,8 @@ async fn explain_policies(
     responses((status = OK, description = "The status, with up to 500 clients of each node.", body = PolicyStatus)))]
 async fn get_policy_status(caller: Caller) -> Result<Json<PolicyStatus>, Problem> {
     let admin = caller.client().admin();
-    let (listed, nodes) = (admin.policies().list().await?, admin.policies().status().await?);
+    let listed = admin.policies().list().await?;
+    let nodes = admin.policies().status().await?;
     let mut canaries = Vec::new();
     for group in canary_groups(&listed) {
         // The group may not exist yet.

@@ -186,7 +186,8 @@ async fn change_topic(
     Json(change): Json<TopicChange>,
 ) -> Result<Json<Topic>, Problem> {
     let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes } = change;
-    let (admin, changes) = (caller.client().admin(), TopicChanges { retention_bytes, retention_ms, max_batch_bytes });
+    let admin = caller.client().admin();
+    let changes = TopicChanges { retention_bytes, retention_ms, max_batch_bytes };
     if let Some(bytes) = max_batch_bytes.filter(|bytes| *bytes > 0) {
         // The brokers would refuse it only after the growth, which can't be undone.
         within("max_batch_bytes", bytes, 1 << 10, LARGE_BATCH_BYTES_MAX)?;

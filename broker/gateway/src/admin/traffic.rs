@@ -69,8 +69,10 @@ async fn get_flow(
     Query(selection): Query<FlowSelection>,
     Query(history): Query<History>,
 ) -> Result<Json<Flow>, Problem> {
-    let (mut request, limit) = (history.request()?, within("limit", selection.limit.unwrap_or(200), 1, 1000)?);
-    (request.flow, request.topic) = (true, selection.topic.unwrap_or_default());
+    let mut request = history.request()?;
+    let limit = within("limit", selection.limit.unwrap_or(200), 1, 1000)?;
+    request.flow = true;
+    request.topic = selection.topic.unwrap_or_default();
     request.group = selection.group.unwrap_or_default();
     Ok(Json(Flow::new(&caller.client().monitoring().traffic(request).await?, limit as usize)))
 }

@@ -30,7 +30,8 @@ pub struct BinaryEvent<'a> {
 impl<'a> BinaryEvent<'a> {
     /// A record that is no event is wrapped in one, with `id`.
     pub fn new(record: &RecordView<'a>, id: &'a str) -> Self {
-        let (content_type, value) = (header(record, CONTENT_TYPE), record.value.unwrap_or_default());
+        let content_type = header(record, CONTENT_TYPE);
+        let value = record.value.unwrap_or_default();
         let media_type = content_type.map(media_type_of).unwrap_or_default();
         if media_type == STRUCTURED
             && let Some(event) = Self::of_structured(record, value)

@@ -35,7 +35,8 @@ pub(crate) fn from_binary(headers: &HeaderMap, data: &Bytes) -> Result<Option<Re
 
 /// The content of a `quoted-string` (RFC 9110, 5.6.4); `None` if the value is not one.
 fn unquoted(value: &[u8]) -> Option<Vec<u8>> {
-    let (mut bytes, mut content) = (value.strip_prefix(b"\"")?.iter(), Vec::new());
+    let mut bytes = value.strip_prefix(b"\"")?.iter();
+    let mut content = Vec::new();
     loop {
         match *bytes.next()? {
             b'"' => return bytes.next().is_none().then_some(content),
@@ -67,7 +68,8 @@ pub(super) fn attributes_of<'a>(members: &'a Members<'_, ATTRIBUTES_MAX>) -> Res
     }
     let mut attributes = Attributes::new();
     for (name, value) in members.0.iter().filter(|(name, _)| *name != "data") {
-        let (name, value) = (name.as_str(), value.get());
+        let name = name.as_str();
+        let value = value.get();
         let text = match value.bytes().next() {
             Some(b'n') => continue,
             Some(b'"') if value.contains('\\') => {

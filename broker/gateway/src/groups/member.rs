@@ -186,7 +186,8 @@ impl Member {
 
     /// Forgets the leases that are over. Returns for how long the member has had neither a lease nor a pull.
     pub(super) fn expire(&self) -> Duration {
-        let (mut leases, now) = (self.leases.lock(), Instant::now());
+        let mut leases = self.leases.lock();
+        let now = Instant::now();
         leases.retain(|_, lease| lease.until > now);
         if leases.is_empty() { now.saturating_duration_since(*self.used_until.lock()) } else { Duration::ZERO }
     }

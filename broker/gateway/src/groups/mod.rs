@@ -82,7 +82,8 @@ async fn forward(
 }
 
 fn within(name: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, Problem> {
-    let (min, max) = (range.start(), range.end());
+    let min = range.start();
+    let max = range.end();
     let outside = || Problem::invalid(format_args!("{name} is {value}: it must be from {min} to {max}"));
     Some(value).filter(|value| range.contains(value)).ok_or_else(outside)
 }

@@ -122,7 +122,9 @@ pub(super) async fn pull(
     pull.topics.dedup();
     if pull.queue {
         let mut options = PullOptions::default();
-        (options.max_records, options.wait, options.start) = (max as u32, wait, from);
+        options.max_records = max as u32;
+        options.wait = wait;
+        options.start = from;
         return pull_from_queue(&gateway, &caller, &group, &pull, (options, lease)).await;
     }
     if let Some(response) = forward(&caller, gateway.backend.home_of(&group), &head, &pull).await? {

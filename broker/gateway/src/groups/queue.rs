@@ -74,7 +74,8 @@ pub(super) async fn pull(
     let invalid = |error| Problem::new(Reason::InvalidName, error);
     topics.iter().try_for_each(|topic| topic.parse::<TopicName>().map(drop)).map_err(invalid)?;
     let open = OpenQueue::get(gateway, caller, group).await?;
-    let (queue, topics) = (&open.queue, Vec::from_iter(topics.iter().map(String::as_str)));
+    let queue = &open.queue;
+    let topics = Vec::from_iter(topics.iter().map(String::as_str));
     open.use_default_dead_letters(&topics).await?;
     gateway.documents.require_room()?;
     options.max_bytes = PULL_BYTES as u32;
@@ -132,7 +133,8 @@ pub(super) async fn settle(
     texts: &[String],
     settle: impl Fn() -> Settle,
 ) -> Result<Response, Problem> {
-    let (prefix, mut receipts) = (receipt_prefix(group), BTreeMap::new());
+    let prefix = receipt_prefix(group);
+    let mut receipts = BTreeMap::new();
     for text in texts {
         let receipt = text.strip_prefix(&prefix).and_then(|rest| rest.parse::<Receipt>().ok());
         let foreign = || Problem::invalid(format_args!("{text:.100?} is not a receipt from a pull of this queue"));
@@ -141,8 +143,11 @@ pub(super) async fn settle(
     let settlements = receipts.values().map(|receipt| (receipt.clone(), settle())).collect();
     let open = OpenQueue::get(gateway, caller, group).await?;
     let results = open.queue.settle(settlements).await;
-    let (mut stale, mut unknown, mut failure) = (Vec::new(), Vec::new(), None);
-    let (is_extension, mut has_effects) = (matches!(settle(), Settle::Extend { .. }), false);
+    let mut stale = Vec::new();
+    let mut unknown = Vec::new();
+    let mut failure = None;
+    let is_extension = matches!(settle(), Settle::Extend { .. });
+    let mut has_effects = false;
     for (text, result) in receipts.keys().copied().zip(results) {
         match result.map_err(Problem::from) {
             Ok(Settled::Applied) => has_effects = true,

@@ -44,7 +44,9 @@ impl<'de, const MAX: usize> Visitor<'de> for Members<'de, MAX> {
 
 /// Whether the arrays and objects of a text have more than `limit` items in all. An empty one counts as one.
 pub(crate) fn has_more_items(text: &[u8], limit: usize) -> bool {
-    let (mut bytes, mut is_in_string, mut items) = (text.iter(), false, 0);
+    let mut bytes = text.iter();
+    let mut is_in_string = false;
+    let mut items = 0;
     while let Some(byte) = bytes.next().filter(|_| items <= limit) {
         match byte {
             b'"' => is_in_string = !is_in_string,

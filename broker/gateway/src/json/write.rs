@@ -25,7 +25,8 @@ pub(crate) fn stream<T: Serialize + Send + 'static, G: Send + 'static>(
 ) -> impl Stream<Item = Bytes> {
     let (sender, mut pieces) = mpsc::channel(2);
     tokio::task::spawn_blocking(move || {
-        let (_guard, mut out) = (guard, BufWriter::with_capacity(PIECE_BYTES, Pieces(sender)));
+        let _guard = guard;
+        let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
         // This fails only when the stream is dropped.
         write(&value, &mut out).and_then(|()| out.flush())
     });

@@ -84,7 +84,8 @@ fn list<'a>(
     reservation: &mut Reservation,
     parse: impl Fn(&'a [u8]) -> Result<Record, String>,
 ) -> Result<Vec<Record>, Problem> {
-    let (mut records, mut headers) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut headers = 0;
     for (number, item) in items {
         if records.len() == RECORDS_MAX {
             return Err(too_many(RECORDS_MAX, "records"));

@@ -84,7 +84,8 @@ impl Publisher {
         let _in_flight = is_counted.then(|| InFlight(&self.rounds));
         let lingering = if step == Step::Send { None } else { self.lingering(now + OPEN_TIMEOUT).await };
         let producer = lingering.unwrap_or(&self.producer);
-        let (mut deliveries, mut refused) = (Vec::new(), None);
+        let mut deliveries = Vec::new();
+        let mut refused = None;
         for record in records {
             match timeout_at(now + ACCEPT_TIMEOUT, producer.send(record.clone())).await {
                 Ok(Ok(delivery)) => deliveries.push(delivery),

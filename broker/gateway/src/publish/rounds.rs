@@ -49,7 +49,8 @@ impl Rounds {
         if *records * 4 < self.clients * 3 {
             return Step::Join;
         }
-        (self.open, self.clients) = (None, self.in_flight);
+        self.open = None;
+        self.clients = self.in_flight;
         Step::Complete
     }
 
@@ -64,7 +65,8 @@ mod tests {
 
     #[test]
     fn records_wait_only_while_many_clients_return() {
-        let (mut rounds, now) = (Rounds::default(), Instant::now());
+        let mut rounds = Rounds::default();
+        let now = Instant::now();
         let enter = |rounds: &mut Rounds, count, at| (0..count).map(|_| rounds.enter(at)).collect::<Vec<_>>();
         assert_eq!(enter(&mut rounds, 8, now), [Send, Send, Send, Send, Send, Send, Send, Join]);
         (0..7).for_each(|_| rounds.leave());
@@ -76,8 +78,11 @@ mod tests {
     #[test]
     fn under_steady_arrivals_a_round_lasts_three_round_trips() {
         const ROUND_TRIP: usize = 20;
-        let (mut rounds, now) = (Rounds::default(), Instant::now());
-        let (mut leaving, mut joined, mut largest) = (vec![0; 3000], 0, 0);
+        let mut rounds = Rounds::default();
+        let now = Instant::now();
+        let mut leaving = vec![0; 3000];
+        let mut joined = 0;
+        let mut largest = 0;
         for tick in 0..2000 {
             (0..leaving[tick]).for_each(|_| rounds.leave());
             match rounds.enter(now) {

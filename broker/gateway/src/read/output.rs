@@ -118,7 +118,8 @@ impl Output {
     /// Like [`Self::push`], for a record that is encoded as it is sent. The output is full until then.
     pub(super) fn push_streamed(&mut self, record: &ConsumedRecord, charge: Charge, positions: &Offsets) {
         self.start_record();
-        let (before, record) = (stream::iter([self.take_chunk()]), RecordJson::of(record));
+        let before = stream::iter([self.take_chunk()]);
+        let record = RecordJson::of(record);
         self.pieces = Some(match self.format {
             Format::Record => before.chain(json::stream(record, charge)).boxed(),
             Format::CloudEvents => before.chain(json::stream(EventJson(record), charge)).boxed(),
@@ -137,7 +138,8 @@ impl Output {
 
     fn end_record(&mut self, positions: &Offsets) {
         self.chunk.push(b'\n');
-        (self.has_records, self.is_event_open) = (true, self.framing == Framing::ServerSentEvents);
+        self.has_records = true;
+        self.is_event_open = self.framing == Framing::ServerSentEvents;
         if self.is_event_open && positions.len() <= ID_ON_EACH_EVENT_PARTITIONS_MAX {
             self.close_event(positions);
         }

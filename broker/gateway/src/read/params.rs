@@ -98,7 +98,8 @@ pub(super) fn partitions(text: &str) -> Result<BTreeSet<u32>, Problem> {
 /// The start of the topic's id, then the next offset of each partition. A partition's number is left out if it follows
 /// the previous one: `9f03c2d1,12,7,5:40` is offset 12 of partition 0, 7 of 1 and 40 of 5.
 pub(super) fn event_id(topic_tag: &str, positions: &Offsets) -> String {
-    let (mut id, mut expected) = (topic_tag.to_owned(), 0);
+    let mut id = topic_tag.to_owned();
+    let mut expected = 0;
     for (&partition, offset) in positions {
         let _ = if partition == expected { write!(id, ",{offset}") } else { write!(id, ",{partition}:{offset}") };
         expected = partition + 1;
@@ -108,7 +109,8 @@ pub(super) fn event_id(topic_tag: &str, positions: &Offsets) -> String {
 
 pub(super) fn parse_event_id(id: &str) -> Option<(&str, Offsets)> {
     let (topic_tag, rest) = id.split_once(',')?;
-    let (mut positions, mut expected) = (Offsets::new(), 0_u32);
+    let mut positions = Offsets::new();
+    let mut expected = 0_u32;
     for part in rest.split(',') {
         let (partition, offset) = match part.split_once(':') {
             Some((partition, offset)) => (partition.parse().ok()?, offset),

@@ -83,7 +83,8 @@ impl Source {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let (described, stable) = self.describe().await?;
-            let (mut states, topic) = (described.partitions, &self.topic);
+            let mut states = described.partitions;
+            let topic = &self.topic;
             if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
                 let detail =
                     format!("topic {topic:?} has {} partitions, from 0, and no partition {unknown}", states.len());
@@ -192,7 +193,8 @@ impl Plan {
             ends = Some(wanted.map(|((partition, end), stored)| (partition, end.min(stored.end))).collect());
         }
         for ((partition, &next), stored) in positions.iter().zip(bounds.stored.values()) {
-            let (start, end) = (stored.start, bounds.high_watermarks[partition]);
+            let start = stored.start;
+            let end = bounds.high_watermarks[partition];
             if next < start || (next > end && ends.is_none()) {
                 let detail =
                     format!("partition {partition} can be read from offsets {start} to {end}, not from {next}");

@@ -53,7 +53,8 @@ pub(super) struct Reader {
 impl Reader {
     /// Returns whether the read is complete. It ends early if the response is dropped.
     pub(super) async fn run(mut self) -> bool {
-        let (chunks, batches) = (self.chunks.clone(), self.gateway.streams.batches().clone());
+        let chunks = self.chunks.clone();
+        let batches = self.gateway.streams.batches().clone();
         let outcome = tokio::select! {
             () = chunks.closed() => return false,
             outcome = batches.scope(self.read()) => outcome,
@@ -69,7 +70,8 @@ impl Reader {
             return self.catch_up(&ends).await;
         }
         while self.left > 0 {
-            let (started, stored) = (Instant::now(), self.bounds().await?.stored);
+            let started = Instant::now();
+            let stored = self.bounds().await?.stored;
             for (&partition, stored) in &stored {
                 self.plan.positions.entry(partition).or_insert_with(|| {
                     self.plan.unstarted.insert(partition);
@@ -94,7 +96,8 @@ impl Reader {
     }
 
     async fn catch_up(&mut self, ends: &Offsets) -> Result<(), Problem> {
-        let (gateway, mut progressed_at) = (self.gateway.clone(), Instant::now());
+        let gateway = self.gateway.clone();
+        let mut progressed_at = Instant::now();
         loop {
             let behind = ends.iter().filter(|(partition, end)| self.plan.positions.get(partition) < Some(end));
             let pass: Offsets = behind.take(PASS_PARTITIONS).map(|(&partition, &end)| (partition, end)).collect();
@@ -121,7 +124,8 @@ impl Reader {
         progressed_at: &mut Instant,
     ) -> Result<(), Problem> {
         let mut consumer = self.open(Some(ends.keys().copied().collect())).await?;
-        let (started, count) = (Instant::now(), ends.len());
+        let started = Instant::now();
+        let count = ends.len();
         // A partition that is done would go on sending, so the pass starts anew without it after a while.
         let must_yield = |reader: &Self, ends: &Offsets| {
             (ends.len() < count || reader.gateway.reads.available_permits() == 0) && started.elapsed() >= PATIENCE
@@ -173,7 +177,8 @@ impl Reader {
 
     /// Takes over the positions that moved without a record: past filtered or compacted ones.
     fn advance(&mut self, consumer: &Consumer, ends: &mut Offsets) -> bool {
-        let (reached, mut has_moved) = (consumer.positions(), false);
+        let reached = consumer.positions();
+        let mut has_moved = false;
         ends.retain(|partition, end| {
             let position = self.plan.positions.entry(*partition).or_default();
             let next = reached.get(partition).map_or(0, |next| *next.min(end));

@@ -52,7 +52,10 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
 ) {
     let rejections = Arc::new(RejectionLog::default());
     serve_streams(socket, tracker.clone(), tasks, move |stream, permit| {
-        let (handler, rejections, tracker, tls) = (handler.clone(), rejections.clone(), tracker.clone(), tls.clone());
+        let handler = handler.clone();
+        let rejections = rejections.clone();
+        let tracker = tracker.clone();
+        let tls = tls.clone();
         let security = ConnectionSecurity { listener: listener.clone(), ..ConnectionSecurity::default() };
         async move {
             let tracked = permit.tracked().clone();
@@ -79,7 +82,8 @@ fn serve_streams<F: Future<Output = ()> + Send + 'static>(
 ) {
     let inner = tasks.clone();
     tasks.spawn("accept", async move {
-        let (failed, full) = (LogRateLimiter::default(), LogRateLimiter::default());
+        let failed = LogRateLimiter::default();
+        let full = LogRateLimiter::default();
         loop {
             let (stream, peer) = match listener.accept().await {
                 Ok(pair) => pair,

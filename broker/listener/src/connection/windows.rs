@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn a_client_on_a_slow_path_is_admitted_beside_any_number_of_active_ones() {
-        let (mut windows, mut now_ms) = (Windows::new(WINDOWS_BYTES), 0);
+        let mut windows = Windows::new(WINDOWS_BYTES);
+        let mut now_ms = 0;
         for id in 0..500 {
             assert_eq!(refused_of_slow_clients(&mut windows, id, 1, &mut now_ms), 0, "beside {id} others");
         }
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn refused_clients_fit_when_they_reconnect() {
-        let (mut windows, mut now_ms) = (Windows::new(WINDOWS_BYTES), 0);
+        let mut windows = Windows::new(WINDOWS_BYTES);
+        let mut now_ms = 0;
         let refused = refused_of_slow_clients(&mut windows, 0, 200, &mut now_ms);
         assert!(refused > 100, "{refused}");
         assert_eq!(refused_of_slow_clients(&mut windows, 1_000, refused, &mut now_ms), 0);
@@ -179,7 +181,9 @@ mod tests {
     proptest! {
         #[test]
         fn counted_windows_never_exceed_the_budget(steps in vec((0u64..40, 0u8..3, 0u64..30), 0..400)) {
-            let (mut windows, mut now_ms, mut next) = (Windows::new(WINDOWS_BYTES), 0, 0);
+            let mut windows = Windows::new(WINDOWS_BYTES);
+            let mut now_ms = 0;
+            let mut next = 0;
             for (back, what, passed) in steps {
                 now_ms += passed;
                 let id = next - back.min(next);

@@ -50,7 +50,8 @@ impl Acls for AclsService {
     ) -> Result<Response<AddAclRulesResponse>, Status> {
         let (context, request) = convert::split(request);
         let effect = effect(request.effect)?.ok_or_else(|| invalid("a rule needs an effect: allow or deny"))?;
-        let (principal, permissions) = (pattern(&request.principal)?, permissions(&request.permissions)?);
+        let principal = pattern(&request.principal)?;
+        let permissions = permissions(&request.permissions)?;
         let mut response = AddAclRulesResponse::default();
         let added = self.broker.acls.add(&context, effect, principal, permissions).await?;
         response.rules = added.into_iter().map(|added| rule(&AnyRule::Native(added))).collect();
@@ -99,8 +100,10 @@ impl Acls for AclsService {
         read.respond(self.broker.acls.check(&context, non_empty(&request.principal), &permission).await.map(
             |checked| {
                 let mut response = CheckAccessResponse::default();
-                (response.allowed, response.enforced) = (checked.is_allowed, self.broker.authorizer.is_enforcing());
-                (response.rule, response.reason) = (checked.rule.as_ref().map(rule), checked.reason);
+                response.allowed = checked.is_allowed;
+                response.enforced = self.broker.authorizer.is_enforcing();
+                response.rule = checked.rule.as_ref().map(rule);
+                response.reason = checked.reason;
                 response
             },
         ))
@@ -122,13 +125,15 @@ impl Acls for AclsService {
         request: Request<ReadProducerBatchesRequest>,
     ) -> Result<Response<ReadProducerBatchesResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
-        let (producer, offsets) =
-            (ProducerId::new(request.producer_id), Offset::new(request.from)..Offset::new(request.to));
+        let topic = convert::topic_id(&request.topic_id)?;
+        let partition = PartitionId::new(request.partition);
+        let producer = ProducerId::new(request.producer_id);
+        let offsets = Offset::new(request.from)..Offset::new(request.to);
         let read = self.broker.fetch.producer_batches(&context, topic, partition, producer, offsets).await?;
         let mut response = ReadProducerBatchesResponse::default();
         response.batches = read.batches;
-        (response.next_offset, response.log_start) = (read.next_offset.get(), read.log_start.get());
+        response.next_offset = read.next_offset.get();
+        response.log_start = read.log_start.get();
         Ok(Response::new(response))
     }
 }
@@ -164,10 +169,13 @@ fn rule(rule: &AnyRule) -> AclRule {
             rule.effect
         }
         AnyRule::Kafka(KafkaRule { acl, .. }) => {
-            (wire.principal, wire.name) = (acl.principal.clone(), acl.name.clone());
+            wire.principal = acl.principal.clone();
+            wire.name = acl.name.clone();
             let kafka = wire.kafka.get_or_insert_default();
-            (kafka.resource_type, kafka.pattern_type) = (acl.resource.as_str().into(), acl.pattern.as_str().into());
-            (kafka.operation, kafka.host) = (acl.operation.as_str().into(), acl.host.clone());
+            kafka.resource_type = acl.resource.as_str().into();
+            kafka.pattern_type = acl.pattern.as_str().into();
+            kafka.operation = acl.operation.as_str().into();
+            kafka.host = acl.host.clone();
             acl.effect
         }
     };

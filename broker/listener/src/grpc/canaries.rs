@@ -50,7 +50,8 @@ impl Canaries for CanariesService {
         request: Request<ReportOutcomesRequest>,
     ) -> Result<Response<ReportProgressResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
+        let group = validate::group_name(&request.group)?;
+        let member = MemberId::new(request.member_id);
         let failures = u64::from(request.failed);
         let outcomes = Outcomes { deliveries: u64::from(request.succeeded) + failures, failures };
         let [stalled, lease] = [request.stalled_ms, request.lease_ms].map(Duration::from_millis);

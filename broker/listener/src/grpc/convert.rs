@@ -104,7 +104,8 @@ pub(super) fn fetch_request(open: &Open, support: BatchSupport) -> Result<FetchR
         "" => None,
         text => Some(text.parse().map_err(invalid)?),
     };
-    let (topic, partition) = (topic_id(&open.topic_id)?, PartitionId::new(open.partition));
+    let topic = topic_id(&open.topic_id)?;
+    let partition = PartitionId::new(open.partition);
     Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica, support })
 }
 

@@ -123,8 +123,10 @@ impl broker_server::Broker for DataService {
         request: Request<ProducerStateRequest>,
     ) -> Result<Response<ProducerStateResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
-        let (id, epoch) = (ProducerId::new(request.producer_id), convert::producer_epoch(request.producer_epoch)?);
+        let topic = convert::topic_id(&request.topic_id)?;
+        let partition = PartitionId::new(request.partition);
+        let id = ProducerId::new(request.producer_id);
+        let epoch = convert::producer_epoch(request.producer_epoch)?;
         let last = self.broker.producers.state(&context, topic, partition, id, epoch).await?;
         let last = last.map(|last| Last {
             producer_epoch: last.epoch.get().into(),
@@ -136,7 +138,8 @@ impl broker_server::Broker for DataService {
 
     async fn offsets(&self, request: Request<OffsetsRequest>) -> Result<Response<OffsetsResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
+        let topic = convert::topic_id(&request.topic_id)?;
+        let partition = PartitionId::new(request.partition);
         let offsets = self.broker.fetch.offsets(&context, topic, partition, request.at_time_ms).await?;
         Ok(Response::new(OffsetsResponse {
             log_start: offsets.log_start.get(),

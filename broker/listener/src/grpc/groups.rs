@@ -66,7 +66,8 @@ impl Groups for GroupsService {
     async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<Self::MemberStream>, Status> {
         let version = super::canaries::member_version(request.metadata())?;
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
-        let (broker, (context, requests)) = (self.broker.clone(), convert::split(request));
+        let broker = self.broker.clone();
+        let (context, requests) = convert::split(request);
         self.broker.tasks().spawn("member stream", async move {
             let mut requests = Requests { stream: requests, failure: None };
             if let Err(refusal) = serve(&broker, &context, version, &mut requests, &events).await {
@@ -133,7 +134,8 @@ pub(super) fn commit_request(
     // A node that is not the coordinator reports that, even if the entries are invalid.
     let entries = convert::commit_entries(request.entries)
         .or_else(|invalid| broker.groups.require_coordinator(context, &group).and(Err(invalid)))?;
-    let (member, number) = (MemberId::new(request.member_id), CommitNumber::new(request.number));
+    let member = MemberId::new(request.member_id);
+    let number = CommitNumber::new(request.number);
     Ok(CommitOffsets { group, member, number, entries })
 }
 

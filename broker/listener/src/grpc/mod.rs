@@ -104,7 +104,8 @@ pub fn serve_clients(
     tunnels.attach(routes.clone().into_axum_router(), tracker.clone(), streams_max, tasks.clone());
     let inner = tasks.clone();
     let serve = move |connection, protocol| {
-        let (routes, tasks) = (routes.clone(), inner.clone());
+        let routes = routes.clone();
+        let tasks = inner.clone();
         async move {
             match protocol {
                 Protocol::Http2 => transport::connection::serve(connection, routes, streams_max, tasks).await,
@@ -129,11 +130,15 @@ pub fn serve_peers<H: PeerHooks>(
 ) -> Tunnels {
     let seed = SeedService::new(watch::channel(description).1);
     let routes = Routes::new(PeerService::new(peers.clone())).add_service(seed).prepare();
-    let (inner, tunnels) = (tasks.clone(), Tunnels::default());
+    let inner = tasks.clone();
+    let tunnels = Tunnels::default();
     let arriving = tunnels.clone();
     let tracker = peer_tracker(&tls, clock, tasks);
     accept::serve(listener, (Port::Peer, None, tls), tracker, tasks, move |connection, protocol| {
-        let (routes, tasks, peers, tunnels) = (routes.clone(), inner.clone(), peers.clone(), arriving.clone());
+        let routes = routes.clone();
+        let tasks = inner.clone();
+        let peers = peers.clone();
+        let tunnels = arriving.clone();
         async move {
             if protocol == Protocol::Tunnel {
                 return tunnels.accept(connection).await;

@@ -59,7 +59,8 @@ impl Placement for PlacementService {
         let (context, _) = convert::split(request);
         let cancelled = self.broker.placement.cancel_rebalance(&context).await?;
         let mut response = CancelRebalanceResponse::default();
-        (response.was_running, response.cancelled) = (cancelled.is_some(), cancelled.unwrap_or(0));
+        response.was_running = cancelled.is_some();
+        response.cancelled = cancelled.unwrap_or(0);
         Ok(Response::new(response))
     }
 

@@ -100,9 +100,12 @@ pub(super) fn run(
     transaction: Option<TransactionalWrite>,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
     let (responses, receiver) = mpsc::channel(2 * PENDING_RESPONSES_MAX + 1);
-    let (permits, throttle) = (Arc::new(Semaphore::new(PENDING_RESPONSES_MAX)), broker.publish_throttle(&context));
-    let (tasks, (in_flight, targets)) = (broker.tasks().clone(), Default::default());
-    let (guard, last_response) = (PublishGuard::new(broker.authorizer.clone(), context.clone()), responses.clone());
+    let permits = Arc::new(Semaphore::new(PENDING_RESPONSES_MAX));
+    let throttle = broker.publish_throttle(&context);
+    let tasks = broker.tasks().clone();
+    let (in_flight, targets) = Default::default();
+    let guard = PublishGuard::new(broker.authorizer.clone(), context.clone());
+    let last_response = responses.clone();
     let end = move |refusal: Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
     let mut stream = PublishStream {
         broker,
@@ -219,7 +222,9 @@ impl PublishStream {
         let Err(denial) = self.guard.check(publish.topic.as_bytes(), &publish.batch.batch).await else {
             return Some(publish);
         };
-        let (reply, responses, connection) = (publish.reply, self.responses.clone(), self.connection.clone());
+        let reply = publish.reply;
+        let responses = self.responses.clone();
+        let connection = self.connection.clone();
         denial.respond(move |refusal| reply.send(&responses, &connection, Err(refusal)));
         None
     }
@@ -229,8 +234,10 @@ impl PublishStream {
             Ok(receipt) => receipt,
             Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
         };
-        let (responses, connection) = (self.responses.clone(), self.connection.clone());
-        let (in_flight, bytes) = (self.in_flight.clone(), batch.batch.len());
+        let responses = self.responses.clone();
+        let connection = self.connection.clone();
+        let in_flight = self.in_flight.clone();
+        let bytes = batch.batch.len();
         let stream_bytes = in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let fair_permit = self.broker.publish.admit(&self.context, bytes, stream_bytes).await;
         let respond = move |result: PublishResult| {

@@ -65,7 +65,8 @@ impl QueuesService {
     ) -> Result<(Exchanged, Option<Arc<Turn>>), Refusal> {
         let partitions = exchange.partitions.clone();
         let mut again = Exchange { settlements: Vec::new(), partitions, wait: Duration::ZERO, ..exchange };
-        let (mut exchanged, mut turn) = (self.broker.queues.exchange(context, worker, exchange).await?, None);
+        let mut exchanged = self.broker.queues.exchange(context, worker, exchange).await?;
+        let mut turn = None;
         let bytes: usize = leases(&exchanged).flat_map(|(_, leased)| &leased.batches).map(Bytes::len).sum();
         if bytes > MESSAGE_BYTES_MAX {
             turn = connection.take_turn(PoolKind::Untaken, bytes).now_or_never();
@@ -102,7 +103,8 @@ impl Queues for QueuesService {
     async fn lease(&self, request: Request<ops::LeaseRequest>) -> Result<Response<ops::LeaseResponse>, Status> {
         let connection = tracked_connection(request.extensions())?;
         let (context, request) = convert::split(request);
-        let (worker, exchange) = (worker(&request)?, exchange(&request)?);
+        let worker = worker(&request)?;
+        let exchange = exchange(&request)?;
         // It may be large, and the call may wait for long.
         drop(request);
         let leases = exchange.records_max > 0 && !exchange.partitions.is_empty();
@@ -167,7 +169,8 @@ impl Queues for QueuesService {
         request: Request<ops::SetQueueSettingsRequest>,
     ) -> Result<Response<ops::SetQueueSettingsResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (admin, group) = (&self.broker.queue_admin, validate::group_name(&request.group)?);
+        let admin = &self.broker.queue_admin;
+        let group = validate::group_name(&request.group)?;
         if request.default_dead_letters_for.is_empty() {
             let changes = request.settings.into_iter().map(|setting| (setting.name, setting.value)).collect();
             admin.set_settings(&context, &group, changes, false).await?;
@@ -190,7 +193,8 @@ fn worker(request: &ops::LeaseRequest) -> Result<Worker, Refusal> {
     if !request.version.is_empty() && !Canary::is_version(&request.version) {
         return Err(invalid(format!("a version is {}", Canary::VERSION_RULE)));
     }
-    let (id, version) = (request.worker.as_str().into(), request.version.as_str().into());
+    let id = request.worker.as_str().into();
+    let version = request.version.as_str().into();
     Ok(Worker { group: validate::group_name(&request.group)?, id, version, kind: WorkerKind::Native })
 }
 

@@ -52,8 +52,11 @@ impl EmptyNodeServer {
         clock: Arc<dyn Clock>,
         tasks: &Tasks,
     ) -> Self {
-        let (listener, cluster, tasks) = (SharedListener::new(listener), description.cluster.clone(), tasks.child());
-        let (description, members) = (watch::Sender::new(description), Arc::new(Mutex::new(BTreeMap::new())));
+        let listener = SharedListener::new(listener);
+        let cluster = description.cluster.clone();
+        let tasks = tasks.child();
+        let description = watch::Sender::new(description);
+        let members = Arc::new(Mutex::new(BTreeMap::new()));
         let routes = Routes::new(SeedService::new(description.subscribe())).prepare();
         let tracker = peer_tracker(&tls, clock.clone(), &tasks);
         let shared = (routes, tasks.clone(), members.clone(), cluster, clock.clone(), description.clone());
@@ -71,7 +74,8 @@ impl EmptyNodeServer {
                     let first = tokio::time::timeout(TIMEOUT, Incoming::untrusted(connection).next()).await;
                     let Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) = first else { return };
                     let is_member = hello.cluster == cluster && !hello.incarnation.is_empty();
-                    let (mut members, address) = (members.lock(), hello.peer_address);
+                    let mut members = members.lock();
+                    let address = hello.peer_address;
                     let has_room = members.len() < MEMBERS_MAX || members.contains_key(&address);
                     if is_member && has_room && (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
                         members.insert(address, clock.now());
@@ -92,7 +96,8 @@ impl EmptyNodeServer {
 
     /// The peer addresses of the members of a cluster of this name that have recently connected.
     pub fn members(&self) -> BTreeSet<String> {
-        let (mut members, now) = (self.members.lock(), self.clock.now());
+        let mut members = self.members.lock();
+        let now = self.clock.now();
         members.retain(|_, at| now.saturating_duration_since(*at) < MEMBER_REMEMBERED_FOR);
         members.keys().cloned().collect()
     }

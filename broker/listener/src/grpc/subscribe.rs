@@ -193,7 +193,8 @@ fn start(
 ) -> Subscription {
     let subscription = Subscription { credit: Arc::default(), closed: CancellationToken::new() };
     subscription.credit.add(open.credit);
-    let (credit, closed) = (subscription.credit.clone(), subscription.closed.clone());
+    let credit = subscription.credit.clone();
+    let closed = subscription.closed.clone();
     // Copy the id: a slice would keep the whole message in memory for the life of the subscription.
     let open = Open { topic_id: Bytes::copy_from_slice(&open.topic_id), ..open };
     broker.tasks().clone().spawn("subscription", async move {

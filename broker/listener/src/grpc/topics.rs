@@ -93,7 +93,8 @@ impl Topics for TopicsService {
 
     async fn grow_topic(&self, request: Request<GrowTopicRequest>) -> Result<Response<GrowTopicResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (partitions, raft_groups) = (request.partitions, chosen(request.raft_groups));
+        let partitions = request.partitions;
+        let raft_groups = chosen(request.raft_groups);
         let growth = Growth { partitions, raft_groups, ..Growth::default() };
         self.broker.topics.grow(&context, request.name, growth).await?;
         Ok(Response::new(GrowTopicResponse::default()))
@@ -124,8 +125,10 @@ impl Topics for TopicsService {
 }
 
 fn new_topic(request: CreateTopicRequest) -> Result<(TopicName, NewTopic), Refusal> {
-    let (topic, raft_groups) = (request.topic.unwrap_or_default(), chosen(request.raft_groups));
-    let (name, config) = (validate::topic_name(&topic.name)?, convert::topic_config(topic.config.as_ref())?);
+    let topic = request.topic.unwrap_or_default();
+    let raft_groups = chosen(request.raft_groups);
+    let name = validate::topic_name(&topic.name)?;
+    let config = convert::topic_config(topic.config.as_ref())?;
     Ok((name, NewTopic { partitions: topic.partitions, config, raft_groups, ..NewTopic::default() }))
 }
 

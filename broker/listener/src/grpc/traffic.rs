@@ -48,7 +48,8 @@ impl Traffic for TrafficService {
         request: Request<ReportFailuresRequest>,
     ) -> Result<Response<ReportFailuresResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
+        let group = validate::group_name(&request.group)?;
+        let member = MemberId::new(request.member_id);
         self.broker.monitoring.traffic.report_failures(&context, &group, member, &request.topics).await?;
         Ok(Response::new(ReportFailuresResponse::default()))
     }

@@ -134,11 +134,13 @@ impl Transactions for TransactionsService {
         request: Request<ops::GetStableOffsetsRequest>,
     ) -> Result<Response<ops::GetStableOffsetsResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
+        let topic = convert::topic_id(&request.topic_id)?;
+        let partition = PartitionId::new(request.partition);
         let offset = request.offset.map(Offset::new);
         let found = self.broker.fetch.stable_offsets(&context, topic, partition, offset).await?;
         let mut response = ops::GetStableOffsetsResponse::default();
-        (response.log_start, response.high_watermark) = (found.log_start.get(), found.high_watermark.get());
+        response.log_start = found.log_start.get();
+        response.high_watermark = found.high_watermark.get();
         response.last_stable_offset = found.last_stable_offset.get();
         response.open = found.open.iter().map(|open| self.open_transaction(open)).collect();
         response.set_visibility(match found.visibility {
@@ -162,12 +164,14 @@ impl Transactions for TransactionsService {
         request: Request<ops::ListStableOffsetsRequest>,
     ) -> Result<Response<ops::ListStableOffsetsResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, mut response) = (convert::topic_id(&request.topic_id)?, ops::ListStableOffsetsResponse::default());
+        let topic = convert::topic_id(&request.topic_id)?;
+        let mut response = ops::ListStableOffsetsResponse::default();
         for partition in request.partitions {
             match self.broker.fetch.stable_offsets(&context, topic, PartitionId::new(partition), None).await {
                 Ok(found) => {
                     let mut wire = ops::StableOffset::default();
-                    (wire.partition, wire.last_stable_offset) = (partition, found.last_stable_offset.get());
+                    wire.partition = partition;
+                    wire.last_stable_offset = found.last_stable_offset.get();
                     response.offsets.push(wire);
                 }
                 Err(refusal) if matches!(refusal.reason, Reason::NotLeader | Reason::NoLeader) => {}
@@ -184,14 +188,18 @@ impl TransactionsService {
         next.coordinator = self.broker.transactions.coordinator(id).map_or(0, NodeId::get);
         let name = next.transaction.get_or_insert_default();
         name.transactional_id = id.to_string();
-        (name.producer_id, name.producer_epoch) = (producer.id.get(), producer.epoch.get().into());
+        name.producer_id = producer.id.get();
+        name.producer_epoch = producer.epoch.get().into();
         next
     }
 
     fn description(&self, description: &Description) -> ops::TransactionDescription {
-        let (mut wire, producer) = (ops::TransactionDescription::default(), description.producer);
-        (wire.transactional_id, wire.timeout_ms) = (description.id.to_string(), description.timeout_ms);
-        (wire.producer_id, wire.producer_epoch) = (producer.id.get(), producer.epoch.get().into());
+        let mut wire = ops::TransactionDescription::default();
+        let producer = description.producer;
+        wire.transactional_id = description.id.to_string();
+        wire.timeout_ms = description.timeout_ms;
+        wire.producer_id = producer.id.get();
+        wire.producer_epoch = producer.epoch.get().into();
         wire.shard = Producer::shard_of(producer.id).map_or(0, PartitionId::get);
         wire.serial = description.transaction.map_or(0, |transaction| transaction.serial.get());
         wire.age_ms = description.began_ms.map(|began_ms| self.age_ms(began_ms));
@@ -214,7 +222,8 @@ impl TransactionsService {
             let name = self.broker.catalog().read(|catalog| Some(catalog.topics().by_id(id)?.name.to_string()));
             let Some(name) = name else { continue };
             let mut topic = ops::TransactionTopic::default();
-            (topic.topic, topic.partitions) = (name, partitions);
+            topic.topic = name;
+            topic.partitions = partitions;
             wire.topics.push(topic);
         }
         wire.topics.sort_by(|a, b| a.topic.cmp(&b.topic));
@@ -223,9 +232,12 @@ impl TransactionsService {
 
     fn open_transaction(&self, open: &OpenTransaction) -> ops::OpenTransaction {
         let mut wire = ops::OpenTransaction::default();
-        (wire.producer_id, wire.producer_epoch) = (open.producer.get(), open.epoch.get().into());
-        (wire.first_offset, wire.age_ms) = (open.first_offset.get(), self.age_ms(open.since_ms));
-        (wire.shard, wire.serial) = (open.transaction.shard.get(), open.transaction.serial.get());
+        wire.producer_id = open.producer.get();
+        wire.producer_epoch = open.epoch.get().into();
+        wire.first_offset = open.first_offset.get();
+        wire.age_ms = self.age_ms(open.since_ms);
+        wire.shard = open.transaction.shard.get();
+        wire.serial = open.transaction.serial.get();
         wire
     }
 

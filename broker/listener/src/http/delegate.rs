@@ -273,7 +273,8 @@ impl HttpCaller {
     async fn sender(&self, route: ([u8; 32], NodeId)) -> io::Result<SendRequest<Body>> {
         let Shared { local, spares, .. } = &*self.node;
         let spare = {
-            let (mut spares, now) = (spares.lock(), local.clock.now());
+            let mut spares = spares.lock();
+            let now = local.clock.now();
             spares.retain(|spare| now.saturating_duration_since(spare.since) < SPARE_AGE_MAX);
             let found = spares.iter().position(|spare| spare.route == route && spare.sender.is_ready());
             found.map(|index| spares.swap_remove(index))

@@ -168,7 +168,8 @@ fn report(readiness: &Readiness, is_verbose: bool) -> String {
 }
 
 async fn metrics(State(endpoints): State<Arc<Endpoints>>) -> Response {
-    let (turn, tasks) = (endpoints.scraping.clone().lock_owned().await, endpoints.tasks.clone());
+    let turn = endpoints.scraping.clone().lock_owned().await;
+    let tasks = endpoints.tasks.clone();
     // With thousands of partitions a scrape takes too long for a thread that also sends heartbeats.
     let text = tasks.spawn_blocking(move || {
         let _turn = turn;

@@ -40,7 +40,8 @@ impl Socket {
     /// Resolves when the client has closed its side, or the connection has failed. Cancel safe.
     pub(super) async fn closed(&self) {
         std::future::poll_fn(|cx| {
-            let (mut state, mut bytes) = (self.0.lock(), [0; 1024]);
+            let mut state = self.0.lock();
+            let mut bytes = [0; 1024];
             while state.read_ahead.len() < READ_AHEAD_BYTES_MAX {
                 let mut buffer = ReadBuf::new(&mut bytes);
                 let read = ready!(Pin::new(&mut state.connection).poll_read(cx, &mut buffer));

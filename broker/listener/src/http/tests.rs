@@ -74,7 +74,8 @@ async fn only_a_pull_ends_when_its_client_shuts_down_its_side() {
     let endless = axum::routing::post(std::future::pending::<()>);
     let server = start_with(Some(Router::new().route("/v1/groups/g/ack", slow).route("/v1/groups/g/pull", endless)));
     for (line, status) in [("GET /livez", 200), ("POST /v1/groups/g/ack", 200), ("POST /v1/groups/g/pull", 400)] {
-        let (mut stream, mut response) = (TcpStream::connect(server.address()).await.unwrap(), String::new());
+        let mut stream = TcpStream::connect(server.address()).await.unwrap();
+        let mut response = String::new();
         stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
         tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
@@ -97,7 +98,8 @@ async fn a_client_that_is_still_sending_gets_its_refusal() {
     let body = vec![b'a'; 16 << 20];
     let unread_body = format!("POST /readyz HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
     for (head, status) in [(&*unread_body, 405), ("GET /livez HTTP/1.1\r\nA: ", 431)] {
-        let (mut stream, mut response) = (TcpStream::connect(server.address()).await.unwrap(), String::new());
+        let mut stream = TcpStream::connect(server.address()).await.unwrap();
+        let mut response = String::new();
         stream.write_all(head.as_bytes()).await.unwrap();
         stream.write_all(&body).await.unwrap();
         tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();

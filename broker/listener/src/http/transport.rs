@@ -28,14 +28,17 @@ const ABANDONED: &str = "the pull was cancelled, because the client has closed i
 
 /// Serves a connection until it closes, is evicted or stops reading. `router_of` gets each request's path.
 pub(super) async fn serve(connection: Connection, router_of: impl Fn(&str) -> Router) {
-    let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+    let tracked = connection.tracked().clone();
+    let security = connection.security().clone();
     let socket = &Socket::new(connection);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(tracked.clone());
         request.extensions_mut().insert(security.clone());
-        let (router, is_watched) = (router_of(request.uri().path()), ends_with_its_client(request.uri().path()));
+        let router = router_of(request.uri().path());
+        let is_watched = ends_with_its_client(request.uri().path());
         // A connection with a request in flight is not evicted as idle.
-        let (in_flight, response) = (tracked.try_start_request(), router.oneshot(request));
+        let in_flight = tracked.try_start_request();
+        let response = router.oneshot(request);
         tracked.record_request();
         async move {
             let response = tokio::select! {

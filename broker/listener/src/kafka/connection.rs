@@ -108,7 +108,8 @@ pub(super) async fn serve(
     };
     let Some(closed) = closed else { return };
     server.shares.abandon();
-    let (peer, client_id) = (tracked.peer(), &server.call.client_id);
+    let peer = tracked.peer();
+    let client_id = &server.call.client_id;
     match closed {
         Closed::Frame(_) | Closed::Decode(_) => {
             if let Some(times) = fault_log.note(broker.clock().now()) {
@@ -242,7 +243,8 @@ impl Server {
             self.drain_throttled().await?;
             self.idle.limit(pin!(self.outbox.flush())).await??;
         }
-        (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
+        self.call.version = header.api_version;
+        self.call.client_id = header.client_id.take().unwrap_or_default();
         let api = match header.api() {
             Err(DecodeError::UnsupportedVersion { api: ApiKey::ApiVersions, .. }) => {
                 return Ok(Some(dispatch::unsupported_api_versions().encode(0, header.correlation_id)));
@@ -319,7 +321,9 @@ impl Server {
         }
         if self.call.context.caller.principal() != self.login.context().caller.principal() {
             // They hold the rate limits of the earlier principal.
-            (self.producer, self.membership, self.fetcher) = (None, None, Fetcher::default());
+            self.producer = None;
+            self.membership = None;
+            self.fetcher = Fetcher::default();
         }
         self.login.set_client_id(&self.call.client_id);
         self.call.context.clone_from(self.login.context());

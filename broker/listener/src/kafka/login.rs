@@ -27,7 +27,8 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(tracked: Arc<TrackedConnection>, security: ConnectionSecurity) -> Self {
-        let (remote_address, listener) = (Some(tracked.peer().clone()), security.listener.clone());
+        let remote_address = Some(tracked.peer().clone());
+        let listener = security.listener.clone();
         let context = RequestContext { remote_address, listener, ..RequestContext::anonymous(ClientProtocol::Kafka) };
         Self {
             security,
@@ -52,7 +53,8 @@ impl Login {
 
     /// Makes `context` that of all later requests. It must come from the authenticator.
     pub(super) fn accept(&mut self, context: RequestContext) {
-        (self.context, self.is_accepted) = (context, true);
+        self.context = context;
+        self.is_accepted = true;
         self.tracked.mark_authenticated();
     }
 
@@ -65,7 +67,8 @@ impl Login {
 
     /// Ends an earlier login, and allows no other.
     pub(super) fn reject(&mut self, refusal: Refusal) {
-        (self.exchange, self.is_accepted) = (Exchange::Rejected(Box::new(refusal)), false);
+        self.exchange = Exchange::Rejected(Box::new(refusal));
+        self.is_accepted = false;
     }
 
     /// Closes the connection once the response to the current request is sent.

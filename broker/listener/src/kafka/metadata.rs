@@ -75,7 +75,8 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
 
 async fn describe_all(call: &Call, wanted: Vec<MetadataRequestTopic>, may_create: bool) -> Vec<Described> {
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
-    let (mut seen, mut described) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut described = Vec::new();
     for MetadataRequestTopic { topic_id, name } in wanted {
         let key = topics::key(!topic_id.is_zero(), name.as_deref().unwrap_or_default(), topic_id);
         if seen.insert(key.clone()) {

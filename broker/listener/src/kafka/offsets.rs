@@ -45,10 +45,12 @@ pub(super) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
         }
     }
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
-    let (mut response, is_committed) = (ListOffsetsResponse::default(), request.isolation_level == READ_COMMITTED);
+    let mut response = ListOffsetsResponse::default();
+    let is_committed = request.isolation_level == READ_COMMITTED;
     let mut cold = Vec::new();
     for ListOffsetsTopic { name, partitions: wanted } in &request.topics {
-        let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
+        let topic = lookup.find(&TopicKey::Name(name.as_str().into())).await;
+        let mut partitions = Vec::new();
         for &ListOffsetsPartition { partition_index, current_leader_epoch, timestamp } in wanted {
             let found = match topics::leader(&topic, partition_index, current_leader_epoch) {
                 _ if counts[&(name.as_str(), partition_index)] > 1 => Err(ErrorCode::INVALID_REQUEST),
@@ -128,7 +130,8 @@ pub(super) async fn offset_for_leader_epoch(
         true => call.broker.metadata.lookup(&call.context, |_| AS_BROKER),
         false => call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name)),
     };
-    let (mut found, mut confirmations) = (Vec::new(), Confirmations::default());
+    let mut found = Vec::new();
+    let mut confirmations = Confirmations::default();
     for OffsetForLeaderTopic { topic: name, partitions } in &request.topics {
         let topic = lookup.find(&TopicKey::Name(name.as_str().into())).await;
         for wanted in partitions {
@@ -139,7 +142,8 @@ pub(super) async fn offset_for_leader_epoch(
         }
         found.push(topic);
     }
-    let (confirmed, mut response) = (confirmations.run().await, OffsetForLeaderEpochResponse::default());
+    let confirmed = confirmations.run().await;
+    let mut response = OffsetForLeaderEpochResponse::default();
     for (OffsetForLeaderTopic { topic: name, partitions: wanted }, topic) in request.topics.into_iter().zip(found) {
         let mut partitions = Vec::new();
         for OffsetForLeaderPartition { partition, current_leader_epoch, leader_epoch } in wanted {

@@ -14,7 +14,8 @@ pub(super) fn plan(
     unreachable: &[NodeId],
     redirects: bool,
 ) -> Result<Targets, Refusal> {
-    let (nodes, placement) = (catalog.nodes(), catalog.placement());
+    let nodes = catalog.nodes();
+    let placement = catalog.placement();
     let is_in_the_way = |set: &&PartitionSet| set.moving_to.as_ref().is_some_and(|to| to.contains(&node));
     if let Some(moving) = placement.sets().find(is_in_the_way).filter(|_| !redirects) {
         let what = moving.name(catalog.topics());
@@ -61,7 +62,8 @@ pub(super) fn undo(catalog: &Catalog, node: NodeId) -> Targets {
 
 /// The target of a partition that `node` no longer leaves. It still leaves other draining nodes.
 fn target_with(catalog: &Catalog, partition: &PartitionSet, node: NodeId) -> Vec<NodeId> {
-    let (replicas, target) = (&partition.replicas, partition.target());
+    let replicas = &partition.replicas;
+    let target = partition.target();
     let is_draining = |other: &NodeId| catalog.nodes().is_draining(*other);
     let staying = replicas.iter().filter(|other| **other == node || target.contains(other) || !is_draining(other));
     staying.copied().chain(partition.joining()).take(replicas.len()).collect()

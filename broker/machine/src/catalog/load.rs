@@ -177,7 +177,8 @@ mod tests {
     /// Resets the per-topic counts and keeps the totals.
     fn begin_topic(load: &mut Load) {
         for counts in load.counts_by_node.values_mut() {
-            (counts.topic_leaders, counts.topic_replicas) = (0, 0);
+            counts.topic_leaders = 0;
+            counts.topic_replicas = 0;
         }
     }
 

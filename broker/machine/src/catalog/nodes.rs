@@ -200,7 +200,8 @@ impl Nodes {
         check_address("peer address", &peer_address)?;
         if let Some(known) = id.and_then(|id| self.by_id.get_mut(&id)) {
             let is_changed = known.address != address || known.peer_address != peer_address;
-            (known.address, known.peer_address) = (address, peer_address);
+            known.address = address;
+            known.peer_address = peer_address;
             return Ok(Applied::changed_if(is_changed, Outcome::NodeRegistered { node: known.id }));
         }
         if self.by_id.len() >= NODES_MAX {
@@ -249,7 +250,8 @@ impl Nodes {
         rack.as_deref().map_or(Ok(()), check_rack).map_err(|message| refusal(Reason::InvalidArgument, message))?;
         let Some(known) = self.by_id.get_mut(&node) else { return Err(self.unknown(node)) };
         let is_changed = !known.rack_reported || known.rack != rack;
-        (known.rack, known.rack_reported) = (rack, true);
+        known.rack = rack;
+        known.rack_reported = true;
         Ok(Applied::changed_if(is_changed, Outcome::NodeRegistered { node }))
     }
 

@@ -194,7 +194,9 @@ impl Producers {
             self.names.insert(id, name);
         }
         known.replace(instance);
-        (known.id, known.epoch, known.oldest_epoch) = (id, epoch, epoch);
+        known.id = id;
+        known.epoch = epoch;
+        known.oldest_epoch = epoch;
         known.note_use(now_ms, &mut self.occupancy);
         Ok(Changed(known.outcome()))
     }
@@ -226,7 +228,8 @@ impl Producers {
     fn insert(&mut self, name: String, instance: u64, now_ms: i64) -> Result<Applied, Refusal> {
         let id = allocate_ids(&mut self.next_id, 1)?;
         let epoch = ProducerEpoch::new(0);
-        let (former, retired) = (Vec::new(), None);
+        let former = Vec::new();
+        let retired = None;
         self.names.insert(id, name.clone());
         let named = NamedProducer {
             name: name.clone(),

@@ -126,7 +126,8 @@ impl Catalog {
             return Ok(Unchanged(Outcome::TopicCreated { id }));
         }
         let topic = self.check_creation(&name, id, &wanted, unreachable, node_replicas_max)?;
-        let (growth, properties) = (wanted.growth(), wanted.properties);
+        let growth = wanted.growth();
+        let properties = wanted.properties;
         self.place_topic(Topic { properties, ..topic }, growth, unreachable);
         Ok(Changed(Outcome::TopicCreated { id }))
     }
@@ -160,7 +161,8 @@ impl Catalog {
         node_replicas_max: u32,
     ) -> Result<Applied, Refusal> {
         let mut topic = self.topics.require_user(name, expected)?.clone();
-        let (id, before) = (topic.id, topic.partition_count());
+        let id = topic.id;
+        let before = topic.partition_count();
         if growth.partitions == before {
             return Ok(Unchanged(Outcome::TopicGrown { id }));
         }

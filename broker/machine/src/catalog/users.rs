@@ -142,7 +142,8 @@ impl Users {
         let mut user = self.by_name.remove(&name).unwrap_or(User { created_at_ms: now_ms, ..User::default() });
         match change {
             UserChange::Create(token) | UserChange::Rotate(token) => {
-                (user.token, user.token_issued_at_ms) = (Some(*token), now_ms);
+                user.token = Some(*token);
+                user.token_issued_at_ms = now_ms;
             }
             UserChange::Delete => user = User::default(),
             UserChange::SetPassword(hash, password) => drop(user.passwords.insert(hash, *password)),

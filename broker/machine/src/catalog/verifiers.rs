@@ -65,7 +65,8 @@ impl TokenVerifiers {
             ScramHash::Sha256 => [self.scram_sha_256.stored_key, self.scram_sha_256.server_key].map(|it| it.0.to_vec()),
             ScramHash::Sha512 => [self.scram_sha_512.stored_key, self.scram_sha_512.server_key].map(|it| it.0.to_vec()),
         };
-        let ([stored_key, server_key], salt) = (keys.map(OctetString), OctetString(self.salt.0.to_vec()));
+        let [stored_key, server_key] = keys.map(OctetString);
+        let salt = OctetString(self.salt.0.to_vec());
         Password { id: self.salt, salt, iterations: self.iterations, stored_key, server_key }
     }
 }

@@ -120,7 +120,8 @@ struct Plan {
 impl Plan {
     fn new(subscriptions: &[TopicSubscription], mut shares: BTreeMap<MemberId, Share>) -> Self {
         let mut known: BTreeMap<&[MemberId], usize> = BTreeMap::new();
-        let (mut takers, mut ranking_of) = (Vec::new(), Vec::new());
+        let mut takers = Vec::new();
+        let mut ranking_of = Vec::new();
         for TopicSubscription { members, .. } in subscriptions {
             let ranking = *known.entry(members.as_slice()).or_insert(takers.len());
             if ranking == takers.len() {
@@ -148,7 +149,8 @@ impl Plan {
     /// Changes a member's partitions, and its place in each order.
     fn change<T>(&mut self, member: MemberId, change: impl FnOnce(&mut Share) -> T) -> T {
         let share = self.shares.entry(member).or_default();
-        let (before, ranked) = (share.partitions.len(), self.givers.len());
+        let before = share.partitions.len();
+        let ranked = self.givers.len();
         for number in share.subscriptions().take(ranked) {
             self.givers[number].remove(&(before, Reverse(member)));
         }
@@ -172,7 +174,8 @@ impl Plan {
     /// move reduces the sum of the squared loads.
     fn improve(&mut self) -> Option<()> {
         let gaps = self.givers.iter().enumerate().filter_map(|(number, givers)| {
-            let ((most, Reverse(from)), (least, to)) = (*givers.last()?, self.least_loaded(number)?);
+            let (most, Reverse(from)) = *givers.last()?;
+            let (least, to) = self.least_loaded(number)?;
             let gap = most.saturating_sub(least);
             (gap > 1).then_some((gap, Reverse(number), from, to))
         });
@@ -203,7 +206,8 @@ mod tests {
             subscriptions[number].members.iter().map(|member| (load(rows, *member), *member)).min().unwrap()
         };
         let key = |number: usize, partition| PartitionKey { topic: subscriptions[number].topic, partition };
-        let (mut rows, mut open) = (Vec::<Row>::new(), BTreeSet::new());
+        let mut rows = Vec::<Row>::new();
+        let mut open = BTreeSet::new();
         for (number, TopicSubscription { partitions, members, .. }) in subscriptions.iter().enumerate() {
             for partition in partitions.clone().map(PartitionId::new) {
                 let (target, holder) = current[&key(number, partition)];
@@ -233,7 +237,8 @@ mod tests {
         fn the_plan_is_that_of_a_naive_search(
             topics in vec((btree_set(1..6_u64, 1..5), vec((option::of(0..3_u64), option::of(0..3_u64)), 0..12)), 1..5),
         ) {
-            let (mut subscriptions, mut current) = (Vec::new(), Current::new());
+            let mut subscriptions = Vec::new();
+            let mut current = Current::new();
             for (number, (members, partitions)) in (0_u8..).zip(topics) {
                 let topic = TopicId::from_bytes([number; 16]);
                 let members = members.into_iter().map(MemberId::new).collect();

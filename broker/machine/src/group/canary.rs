@@ -62,7 +62,8 @@ impl Canary {
     /// How many of a topic's partitions the canary members get while it has other members too: the nearest number, but
     /// at least one, and all only at 100 % or if there is just one.
     pub fn share_of(&self, partitions: u32) -> u32 {
-        let (part, whole) = (u64::from(self.rule.percent.per_million()), u64::from(Percent::ALL.per_million()));
+        let part = u64::from(self.rule.percent.per_million());
+        let whole = u64::from(Percent::ALL.per_million());
         if part == 0 || self.rollback.is_some() {
             return 0;
         }
@@ -82,7 +83,8 @@ pub(super) fn divide<'a>(
     partitions: u32,
     subscribers: impl Iterator<Item = (MemberId, &'a str)>,
 ) -> [(Range<u32>, Vec<MemberId>); 2] {
-    let (mut canaries, mut stable) = (Vec::new(), Vec::new());
+    let mut canaries = Vec::new();
+    let mut stable = Vec::new();
     for (member, version) in subscribers {
         match canary.is_some_and(|canary| canary.rule.version == version) {
             true => canaries.push(member),

@@ -287,7 +287,8 @@ impl Command {
                 now_ms: reader.signed("time")?,
             },
             3 => {
-                let (group, member) = (group(&mut reader)?, MemberId::new(reader.unsigned("member")?));
+                let group = group(&mut reader)?;
+                let member = MemberId::new(reader.unsigned("member")?);
                 let count = reader.count("claims", HELD_BYTES_MIN)?;
                 Self::Release { group, member, held: (0..count).map(|_| held(&mut reader)).collect::<Result<_, _>>()? }
             }
@@ -400,7 +401,8 @@ fn put_commit(
 
 /// Numbered and unnumbered commits are separate kinds in the stored format.
 fn commit(reader: &mut Reader<'_>, is_numbered: bool) -> Result<Command, DecodeError> {
-    let (group, member) = (group(reader)?, MemberId::new(reader.unsigned("member")?));
+    let group = group(reader)?;
+    let member = MemberId::new(reader.unsigned("member")?);
     let number = CommitNumber::new(if is_numbered { reader.unsigned("number")? } else { 0 });
     if is_numbered && number.get() == 0 {
         return Err(reader.invalid("number", number));

@@ -110,7 +110,8 @@ impl<K: Field + Copy + Ord, V: Field, I: Index<K, V>> Field for Indexed<K, V, I>
     }
 
     fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
-        let (entries, mut index) = (<BTreeMap<K, V> as Field>::get(reader, name)?, I::default());
+        let entries = <BTreeMap<K, V> as Field>::get(reader, name)?;
+        let mut index = I::default();
         entries.iter().for_each(|(key, value)| index.add(*key, value));
         Ok(Self { entries, index, originals: None })
     }

@@ -97,7 +97,8 @@ pub(super) fn check_fits(
             GROUP_BYTES * 2 + names + bytes(&join.topics)
         }
     };
-    let (used, most) = (group.map_or(0, |group| group.membership.bytes()), shard.limits.membership_bytes);
+    let used = group.map_or(0, |group| group.membership.bytes());
+    let most = shard.limits.membership_bytes;
     if shard.limits != ShardLimits::INITIAL && needed > most.saturating_sub(used) {
         let message = format!(
             "the names and subscriptions of the members of group '{}' would exceed {most} bytes: read fewer \

@@ -678,7 +678,8 @@ impl GroupShard {
         change: impl FnOnce(&mut Group, &BTreeMap<TopicId, Topic>) -> T,
     ) -> Option<T> {
         let group = self.groups.get_mut(name)?;
-        let (bytes, generation) = (group.bytes(), group.generation());
+        let bytes = group.bytes();
+        let generation = group.generation();
         let before = IndexEntry::of(group);
         let done = change(group, &self.topics);
         self.index.replace(name, before, IndexEntry::of(group));
@@ -689,7 +690,8 @@ impl GroupShard {
 
     /// Rebalances a group within the shard's remaining capacity.
     fn rebalance(&mut self, name: &GroupName) {
-        let (free_bytes, limits) = (self.free_bytes(), self.limits);
+        let free_bytes = self.free_bytes();
+        let limits = self.limits;
         self.change(name, |group, topics| group.rebalance(topics, free_bytes, limits));
     }
 

@@ -91,7 +91,8 @@ impl Markers {
     }
 
     fn push(&mut self, transaction: TransactionRef) {
-        (self.count, self.serial_max) = (self.count + 1, self.serial_max.max(transaction.serial));
+        self.count += 1;
+        self.serial_max = self.serial_max.max(transaction.serial);
         self.newest.push_front(transaction);
         self.newest.truncate(bound(MARKERS_KEPT, 2));
     }

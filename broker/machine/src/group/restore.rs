@@ -131,7 +131,8 @@ pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Out
     shard.change(&name, |group, _| {
         membership.into_iter().for_each(|membership| group.set_membership(membership));
         let floor = ClaimId::new(last_claim.get().min(u64::MAX / 4) + CLAIM_GAP);
-        (group.last_claim, group.idle_since_ms) = (group.last_claim.max(floor), now_ms);
+        group.last_claim = group.last_claim.max(floor);
+        group.idle_since_ms = now_ms;
         let keys: Vec<PartitionKey> = offsets.iter().map(|(key, _)| *key).collect();
         for (key, Position { committed, metadata, .. }) in offsets {
             let Some(committed) = committed else { continue };
@@ -160,7 +161,8 @@ fn check_restore(
         check_target(&shard.topics, &ResetEntry { key, offset: committed.offset }, seen)?;
         check_committed(committed, state_bytes_max)?;
     }
-    let (group, bytes) = (shard.groups.get(name), offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>());
+    let group = shard.groups.get(name);
+    let bytes = offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>();
     let is_new = |key: &PartitionKey| group.is_none_or(|group| !group.partitions.contains_key(key));
     let new = offsets.iter().filter(|(key, _)| is_new(key)).count();
     if group.map_or(0, |group| group.partitions.len()) + new > limits::GROUP_PARTITIONS_MAX

@@ -135,7 +135,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
     let mut reader = Reader::new(WHAT, bytes);
     let version = reader.byte("version")?;
     if !(VERSION..=VERSION_WITH_RESERVES).contains(&version) {
-        let (found, known) = (version.into(), VERSION_WITH_RESERVES.into());
+        let found = version.into();
+        let known = VERSION_WITH_RESERVES.into();
         return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
     }
     let is_numbered = version >= VERSION_WITH_NUMBERS;

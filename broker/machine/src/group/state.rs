@@ -301,7 +301,9 @@ impl Group {
     pub(super) fn set_committed(&mut self, key: PartitionKey, committed: Committed, by: (ClaimId, CommitNumber)) {
         let position = self.position(key);
         let before = position.bytes();
-        (position.committed, position.metadata, position.negative_offset) = (Some(committed), None, None);
+        position.committed = Some(committed);
+        position.metadata = None;
+        position.negative_offset = None;
         (position.committed_claim, position.committed_number) = by;
         let after = position.bytes();
         self.bytes = self.bytes - before + after;

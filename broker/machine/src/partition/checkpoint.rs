@@ -113,14 +113,16 @@ impl PartitionMachine {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (body, crc) =
             bytes.split_last_chunk::<CRC_BYTES>().ok_or(DecodeError::Truncated { what: WHAT, field: "checksum" })?;
-        let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+        let found = u32::from_be_bytes(*crc);
+        let computed = crc32fast::hash(body);
         if found != computed {
             return Err(DecodeError::Checksum { what: WHAT, found, computed });
         }
         let mut reader = Reader::new(WHAT, body);
         let version = reader.byte("version")?;
         if !(VERSION..=VERSION_WITH_LINEAGE).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_LINEAGE.into());
+            let found = version.into();
+            let known = VERSION_WITH_LINEAGE.into();
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let applied = read_applied(&mut reader)?;

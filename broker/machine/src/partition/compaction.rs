@@ -260,7 +260,8 @@ impl CompactionFilter {
         if replacements.iter().all(Option::is_none) {
             return None;
         }
-        let (mut left, mut parts) = (Vec::with_capacity(batches.len()), [const { Vec::new() }; 3]);
+        let mut left = Vec::with_capacity(batches.len());
+        let mut parts = [const { Vec::new() }; 3];
         for (batch, new) in entry.batches().zip(&replacements) {
             left.push(new.as_ref().map_or(batch.summary, |new| batch.summary.thinned(new.len() as u32)));
             parts[0].push(new.as_deref().unwrap_or(batch.bytes));

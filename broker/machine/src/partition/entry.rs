@@ -250,7 +250,8 @@ impl EntryHead {
         out.put_u8(VERSION);
         match self {
             Self::Batches { epoch, stamped_ms, batches } => {
-                let (kind, flags) = (kind_of(batches), flags_of(batches));
+                let kind = kind_of(batches);
+                let flags = flags_of(batches);
                 out.put_u8(kind | flags);
                 put_unsigned(out, epoch.get());
                 put_signed(out, *stamped_ms);
@@ -350,7 +351,8 @@ fn put_batch(out: &mut BytesMut, batch: &BatchSummary, expected: u64, stamped_ms
 }
 
 fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeError> {
-    let (kind, flags) = (kind & !FLAGS, kind & FLAGS);
+    let flags = kind & FLAGS;
+    let kind = kind & !FLAGS;
     let epoch = Term::new(reader.unsigned("epoch")?);
     let stamped_ms = reader.signed("stamped time")?;
     let count = reader.count("batch count", BATCH_BYTES_MIN)?;

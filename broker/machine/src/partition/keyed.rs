@@ -87,7 +87,8 @@ impl<'a> KeyedBatch<'a> {
 
     fn open(&self) -> Option<OpenBatch> {
         let open = OpenBatch::new(Bytes::copy_from_slice(self.bytes), limits::RECORDS_BYTES_MAX).ok()?;
-        let (header, summary) = (open.header(), &self.summary);
+        let header = open.header();
+        let summary = &self.summary;
         (header.base_offset == summary.base_offset && header.next_offset() == summary.next_offset()).then_some(open)
     }
 }

@@ -84,7 +84,8 @@ impl Location {
         put_unsigned(&mut out, block.len() as u64);
         put_unsigned(&mut out, block.first().map_or(0, |first| first.base_offset.get()));
         put_unsigned(&mut out, block.first().map_or(0, |first| first.bytes_before));
-        let (mut index, mut appended_ms) = (0, 0);
+        let mut index = 0;
+        let mut appended_ms = 0;
         for location in block {
             put_unsigned(&mut out, location.index.get().wrapping_sub(index));
             put_unsigned(&mut out, location.record_count);
@@ -93,7 +94,8 @@ impl Location {
             out.put_u32(location.crc);
             put_signed(&mut out, location.appended_ms.wrapping_sub(appended_ms));
             put_signed(&mut out, location.latest_time_ms.wrapping_sub(location.appended_ms));
-            (index, appended_ms) = (location.index.get(), location.appended_ms);
+            index = location.index.get();
+            appended_ms = location.appended_ms;
         }
         sealed(out)
     }
@@ -105,12 +107,17 @@ impl Location {
     pub fn decode_block(bytes: &[u8]) -> Result<Vec<Self>, DecodeError> {
         let mut reader = verified("a block of the section index", bytes)?;
         let count = reader.count("location count", LOCATION_BYTES_MIN)?;
-        let (mut offset, mut bytes_before) = (reader.unsigned("base offset")?, reader.unsigned("bytes")?);
-        let (mut block, mut index, mut appended_ms) = (Vec::with_capacity(count), 0_u64, 0_i64);
+        let mut offset = reader.unsigned("base offset")?;
+        let mut bytes_before = reader.unsigned("bytes")?;
+        let mut block = Vec::with_capacity(count);
+        let mut index = 0_u64;
+        let mut appended_ms = 0_i64;
         for _ in 0..count {
             index = index.wrapping_add(reader.unsigned("entry index")?);
             let record_count = reader.unsigned("record count")?;
-            let (start, bytes, crc) = (reader.narrow("start")?, reader.narrow("length")?, reader.array("checksum")?);
+            let start = reader.narrow("start")?;
+            let bytes = reader.narrow("length")?;
+            let crc = reader.array("checksum")?;
             appended_ms = appended_ms.wrapping_add(reader.signed("append time")?);
             let location = Self {
                 index: LogIndex::new(index),
@@ -195,7 +202,8 @@ fn sealed(mut out: BytesMut) -> Vec<u8> {
 /// A reader that has passed the checksum and the version.
 fn verified<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Reader<'a>, DecodeError> {
     let (body, crc) = bytes.split_last_chunk().ok_or(DecodeError::Truncated { what, field: "checksum" })?;
-    let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+    let found = u32::from_be_bytes(*crc);
+    let computed = crc32fast::hash(body);
     if found != computed {
         return Err(DecodeError::Checksum { what, found, computed });
     }

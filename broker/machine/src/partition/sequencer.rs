@@ -113,7 +113,8 @@ impl Sequencer {
         lengths: EnvelopeLengths,
         resumes: bool,
     ) -> Admission {
-        let (producer, kind) = (header.producer_id, BatchKind::Transactional(verified.transaction));
+        let producer = header.producer_id;
+        let kind = BatchKind::Transactional(verified.transaction);
         match self.draft.transactions.check_verified(&self.producers.transactions, producer, verified) {
             Ok(()) => self.decide(BatchSummary { kind, ..self.summary(header, lengths, resumes) }, None),
             Err(error) => Admission::Reject(error.refusal(producer)),

@@ -195,7 +195,8 @@ impl SetMachine {
         let Some((body, crc)) = bytes.split_last_chunk().filter(|(body, _)| body.first() == Some(&VERSION)) else {
             return Ok(Self { sole: PartitionMachine::decode(bytes)?, ..Self::default() });
         };
-        let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+        let found = u32::from_be_bytes(*crc);
+        let computed = crc32fast::hash(body);
         if found != computed {
             return Err(DecodeError::Checksum { what: WHAT, found, computed });
         }

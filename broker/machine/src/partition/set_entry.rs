@@ -106,7 +106,8 @@ impl SetHead {
     /// The entry with placeholders for the batches of the sections that `is_removed` selects. It has the same effect on
     /// the state machine. `None` if that changes nothing, or if `body` does not belong to this head.
     pub fn without(&self, body: &[u8], is_removed: impl Fn(&Section) -> bool) -> Option<Payload> {
-        let (mut head, mut kept) = (self.clone(), Vec::new());
+        let mut head = self.clone();
+        let mut kept = Vec::new();
         for (at, (section, range)) in self.ranges().enumerate().filter(|(_, (_, range))| !range.is_empty()) {
             let bytes = body.get(range)?;
             match is_removed(section) {

@@ -95,7 +95,8 @@ fn read_frame<'a>(reader: &mut Reader<'a>) -> Result<(Offset, Frame<'a>), Decode
 pub fn logged_batches(block: &Bytes, offsets: Range<Offset>) -> impl Iterator<Item = Result<LoggedBatch, DecodeError>> {
     frames(block, offsets.clone()).map(move |frame| {
         let (head, body) = frame?;
-        let (head, mut body) = (EntryHead::decode(head)?, block.slice_ref(body));
+        let head = EntryHead::decode(head)?;
+        let mut body = block.slice_ref(body);
         let is_whole = head.body_bytes() == body.len() as u64;
         if let EntryHead::Batches { epoch, stamped_ms, batches } = head
             && let [summary] = batches[..]
@@ -105,7 +106,8 @@ pub fn logged_batches(block: &Bytes, offsets: Range<Offset>) -> impl Iterator<It
             && summary.next_offset() <= offsets.end
             && summary.bytes as usize >= batch::HEADER_BYTES
         {
-            let (batch, digest) = (body.split_to(summary.bytes as usize), body.split_to(summary.digest_bytes as usize));
+            let batch = body.split_to(summary.bytes as usize);
+            let digest = body.split_to(summary.digest_bytes as usize);
             return Ok(LoggedBatch { epoch, stamped_ms, summary, batch, digest, keys: body });
         }
         Err(DecodeError::Invalid { what: WHAT, field: "frame", found: "its head does not match the rest".to_owned() })

@@ -70,12 +70,15 @@ fields!(Extent { partition, start, end, bytes, first_append_ms, last_append_ms, 
 
 impl Extent {
     pub(super) fn empty(partition: PartitionId, start: Offset) -> Self {
-        let (first_append_ms, last_append_ms, latest_time_ms) = (i64::MAX, i64::MIN, i64::MIN);
+        let first_append_ms = i64::MAX;
+        let last_append_ms = i64::MIN;
+        let latest_time_ms = i64::MIN;
         Self { partition, start, end: start, bytes: 0, first_append_ms, last_append_ms, latest_time_ms }
     }
 
     pub(super) fn extend(&mut self, next: &Self) {
-        (self.end, self.bytes) = (next.end, self.bytes.saturating_add(next.bytes));
+        self.end = next.end;
+        self.bytes = self.bytes.saturating_add(next.bytes);
         self.first_append_ms = self.first_append_ms.min(next.first_append_ms);
         self.last_append_ms = self.last_append_ms.max(next.last_append_ms);
         self.latest_time_ms = self.latest_time_ms.max(next.latest_time_ms);

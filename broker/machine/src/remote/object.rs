@@ -63,7 +63,8 @@ impl ObjectWriter {
     /// Adds the next batch of the partition. Offsets before it that have none become a gap.
     pub fn push(&mut self, batch: &LoggedBatch) {
         let Some(mut open) = self.open else { unreachable!("a batch follows a seek") };
-        let (bytes, block_bytes) = (batch.body_bytes() + FRAME_BYTES_MAX, bound(BLOCK_BYTES, 1 << 10));
+        let bytes = batch.body_bytes() + FRAME_BYTES_MAX;
+        let block_bytes = bound(BLOCK_BYTES, 1 << 10);
         let is_copied = batch.batch.len() <= bound(COPIED_BYTES_MAX, 128);
         if self.open_bytes() > 0 && self.open_bytes() + bytes > block_bytes {
             let copied_bytes = self.buffer.len();

@@ -47,7 +47,8 @@ impl TimeMarks {
     /// Decodes the whole marks in `bytes`.
     pub fn decode(bytes: &[u8]) -> Self {
         let mark = |bytes: &[u8]| {
-            let (offset, time_ms) = (bytes.first_chunk()?, bytes.last_chunk()?);
+            let offset = bytes.first_chunk()?;
+            let time_ms = bytes.last_chunk()?;
             Some((Offset::new(u64::from_be_bytes(*offset)), i64::from_be_bytes(*time_ms)))
         };
         Self(bytes.chunks_exact(16).filter_map(mark).take(MARKS_MAX).collect())
@@ -61,7 +62,8 @@ mod tests {
     #[test]
     fn records_expire_at_most_one_interval_late_and_never_early() {
         const KEEP_MS: i64 = 640;
-        let (mut marks, mut log_start) = (TimeMarks::default(), Offset::ZERO);
+        let mut marks = TimeMarks::default();
+        let mut log_start = Offset::ZERO;
         // Record n is appended at time n.
         for now_ms in 0..5_000 {
             marks.note((log_start, Offset::new(now_ms as u64 + 1)), now_ms, KEEP_MS as u64);

@@ -42,9 +42,15 @@ impl ExpirySearch {
                 self.open.start = offsets.end.max(probe.advance(1));
                 self.step = step.map(|step| step.saturating_mul(2).max(records));
             }
-            Some(Appended { offsets, .. }) => (self.open.end, self.step) = (offsets.start.min(probe), None),
+            Some(Appended { offsets, .. }) => {
+                self.open.end = offsets.start.min(probe);
+                self.step = None;
+            }
             None if step.is_some() => self.step = step.map(|step| step.saturating_mul(2).saturating_add(1)),
-            None => (self.open.end, self.step) = (probe, None),
+            None => {
+                self.open.end = probe;
+                self.step = None;
+            }
         }
     }
 

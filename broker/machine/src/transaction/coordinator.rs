@@ -283,7 +283,8 @@ impl Coordinator {
         self.last_serial = self.last_serial.max(serial);
         self.participant_bytes += bytes;
         self.update(&id, context, |state| {
-            let (began_ms, timeout_ms) = (context.now_ms, state.timeout_ms);
+            let began_ms = context.now_ms;
+            let timeout_ms = state.timeout_ms;
             let new = Transaction { serial, began_ms, timeout_ms, participants: BTreeSet::new(), marker: None };
             state.transaction.get_or_insert(new).participants.extend(participants);
             Ok(serial)

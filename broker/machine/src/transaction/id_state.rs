@@ -94,7 +94,9 @@ impl IdState {
             self.instances.push_back(instance);
         }
         self.end_epoch(Outcome::Abort, context);
-        (self.previous, self.timeout_ms, self.last_outcome) = (current, timeout_ms, None);
+        self.previous = current;
+        self.timeout_ms = timeout_ms;
+        self.last_outcome = None;
         Ok(self.producer)
     }
 
@@ -150,7 +152,8 @@ impl IdState {
 
     /// Decides the open transaction, if there is one, and moves to the next epoch.
     pub(super) fn end_epoch(&mut self, outcome: Outcome, context: Context) {
-        let (ended, next) = (self.producer, self.producer.with_next_epoch());
+        let ended = self.producer;
+        let next = self.producer.with_next_epoch();
         self.decide(outcome, next, context);
         if outcome == Outcome::Commit {
             self.commits.push_back(ended);

@@ -131,7 +131,8 @@ impl Producer {
 
     /// The first epoch of a shard's id with this number.
     pub(super) fn first(shard: PartitionId, number: u64) -> Self {
-        let (shard, number) = (i64::from(shard.get() & 0xffff), (number % (1 << COUNTER_BITS)).cast_signed());
+        let shard = i64::from(shard.get() & 0xffff);
+        let number = (number % (1 << COUNTER_BITS)).cast_signed();
         Self { id: ProducerId::new(PRODUCER_ID_MIN + (shard << COUNTER_BITS) + number), epoch: ProducerEpoch::new(0) }
     }
 

@@ -31,7 +31,8 @@ pub(crate) fn remove(id: u64) -> Command {
 }
 
 fn claim(name: &str, principal: &str, instance: u64, may_take_over: bool) -> Command {
-    let (name, owner) = (name.to_owned(), PrincipalTag::of(principal));
+    let name = name.to_owned();
+    let owner = PrincipalTag::of(principal);
     Command::Acl(AclCommand::ClaimProducer { name, instance, renews: None, now_ms: 5, owner, may_take_over })
 }
 
@@ -61,7 +62,9 @@ pub(crate) fn assert_decides(catalog: &Catalog, principal: &str, allowed: &[Acce
 
 #[test]
 fn one_line_of_rules_covers_the_patterns_and_nothing_else() {
-    let (own, other, served) = (replies("orders", "shop"), replies("orders", "web"), replies("payments", "web"));
+    let own = replies("orders", "shop");
+    let other = replies("orders", "web");
+    let served = replies("payments", "web");
     let allowed = [
         [Publish("orders"), Publish("orders.eu"), Subscribe("payments"), Group("shop-eu")],
         [DescribeTopic("orders"), DescribeTopic("payments"), DescribeGroup("shop-eu"), ReadBack("orders")],
@@ -147,7 +150,8 @@ fn commands_are_idempotent_and_ids_are_not_reused() {
     let mut catalog = Catalog::new();
     for command in [add("allow a publish t u t"), remove(1), add("allow a publish t"), remove(1)] {
         assert_eq!(command.required_level(), FeatureLevel::V3);
-        let (outcome, once) = (catalog.apply(command.clone()), catalog.clone());
+        let outcome = catalog.apply(command.clone());
+        let once = catalog.clone();
         assert_eq!((catalog.apply(command), &catalog), (outcome, &once));
     }
     let rules: Vec<String> = catalog.acls().rules().iter().map(ToString::to_string).collect();
@@ -239,10 +243,12 @@ proptest! {
         });
         let is_admin = has(true, Right::Admin, "") && !has(false, Right::Admin, "");
         let allows = |access| catalog.decide("a", access).is_allowed();
-        let (reversed, without_denials) = (catalog_of(rules.iter().rev()), catalog_of(rules.iter().filter(|rule| rule.0)));
+        let reversed = catalog_of(rules.iter().rev());
+        let without_denials = catalog_of(rules.iter().filter(|rule| rule.0));
         let accesses = [Publish(&name), Subscribe(&name), ManageTopic(&name), Group(&name), Producer(&name), Monitor, Admin];
         for (right, access) in RIGHTS.into_iter().zip(accesses) {
-            let (is_granted, is_denied) = (has(true, right, &name) || is_admin, has(false, right, &name));
+            let is_granted = has(true, right, &name) || is_admin;
+            let is_denied = has(false, right, &name);
             prop_assert!(!(allows(access) && is_denied), "a denial wins: {access}");
             if !name.contains('.') {
                 prop_assert_eq!(allows(access), is_granted && !is_denied, "{}", access);

@@ -14,7 +14,8 @@ fn set(entity: &Entity, number: u64, name: &str, value: Option<u64>) -> Command 
 
 #[test]
 fn a_late_copy_undoes_nothing_and_the_total_is_bounded() {
-    let (mut catalog, group) = (Catalog::new(), Entity::Group("g".repeat(600_000)));
+    let mut catalog = Catalog::new();
+    let group = Entity::Group("g".repeat(600_000));
     for (number, name, value) in [(1, "a", 1), (2, "b", 2), (3, "a", 3), (1, "a", 1)] {
         assert_eq!(catalog.apply(set(&group, number, name, Some(value))), Outcome::EntityConfigured);
     }

@@ -82,7 +82,8 @@ fn principals_and_hosts_match() {
         (at("[::ffff:127.0.0.1]:9"), "a", "127.0.0.1", true, true),
         (at("[::1]:9"), "*", "0:0:0:0:0:0:0:1", true, true),
     ] {
-        let (allow, deny) = (format!("allow {user} Read Topic t {host}"), format!("deny {user} Write Topic t {host}"));
+        let allow = format!("allow {user} Read Topic t {host}");
+        let deny = format!("deny {user} Write Topic t {host}");
         let catalog = with(&[], &[allow.as_str(), deny.as_str(), "allow * Write Topic t"]);
         let decided = [Subscribe("t"), Publish("t")].map(|access| catalog.decide(requester, access).is_allowed());
         assert_eq!(decided, [allows, !denies], "{requester:?}, {user} at {host}");
@@ -118,7 +119,8 @@ fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
 fn a_transactional_id_needs_a_rule_unless_it_is_the_callers_temporary_one() {
     let native = ["allow a producer pay*", "allow a publish t", "allow m monitor", "deny k producer pay2"];
     let catalog = with(&native, &["allow k Write TransactionalId pay..", "allow d Describe TransactionalId *"]);
-    let (run, see) = (Transaction("pay:1"), DescribeTransaction("pay:1"));
+    let run = Transaction("pay:1");
+    let see = DescribeTransaction("pay:1");
     let temporary = TransactionalId::temporary(PrincipalTag::of("a").as_str(), 7);
     let of_a = Transaction(temporary.as_str());
     assert_decides(&catalog, "a", &[run, see, of_a], &[Transaction("relay.t"), DescribeTransaction("other")]);

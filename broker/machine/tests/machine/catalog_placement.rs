@@ -46,7 +46,8 @@ impl Cluster {
     /// Creates the next topic: `t0`, `t1` and so on.
     pub(crate) fn create(&mut self, partitions: u32, replicas: u32) {
         let number = self.0.topics().iter().count();
-        let (name, id) = (format!("t{number}"), TopicId::from_bytes((number as u128).to_be_bytes()));
+        let name = format!("t{number}");
+        let id = TopicId::from_bytes((number as u128).to_be_bytes());
         let config = TopicConfig { replicas, ..TopicConfig::default() };
         self.ok(Command::CreateTopic {
             name,
@@ -125,7 +126,8 @@ fn a_growing_topic_evens_out_its_own_leaders_and_keeps_to_the_racks() {
     for partitions in 2..=4 {
         // Other topics fill the nodes in between.
         cluster.create(3, 3);
-        let (name, unreachable) = ("t0".into(), vec![]);
+        let name = "t0".into();
+        let unreachable = vec![];
         cluster.ok(Command::GrowTopic {
             name,
             id: None,
@@ -192,7 +194,8 @@ fn an_undrained_node_keeps_what_has_not_left_it() {
 
 #[test]
 fn a_cancelled_move_keeps_its_targets_until_it_is_undone() {
-    let (mut cluster, group) = (one_partition(4, FeatureLevel::V2), GroupId::new(1));
+    let mut cluster = one_partition(4, FeatureLevel::V2);
+    let group = GroupId::new(1);
     cluster.start_move(&[1, 2, 4]);
     let cancel = Command::CancelMove { group, move_id: 1 };
     for _ in 0..2 {

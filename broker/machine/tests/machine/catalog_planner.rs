@@ -82,7 +82,8 @@ fn spread(counts: &[usize]) -> usize {
 /// No plan that evens out these counts copies fewer replicas.
 fn copies_needed(mut counts: Vec<usize>) -> usize {
     counts.sort_unstable();
-    let (sum, nodes) = (counts.iter().sum::<usize>(), counts.len());
+    let sum = counts.iter().sum::<usize>();
+    let nodes = counts.len();
     counts.iter().enumerate().map(|(rank, count)| ((sum + rank) / nodes).saturating_sub(*count)).sum()
 }
 
@@ -159,7 +160,8 @@ proptest! {
     fn excluded_nodes_get_nothing(history in any_history(30), down: Index, full: Index, drained: Index) {
         let mut cluster = history.build();
         let nodes: Vec<NodeId> = cluster.0.nodes().ids().collect();
-        let (down, full) = (*down.get(&nodes), *full.get(&nodes));
+        let down = *down.get(&nodes);
+        let full = *full.get(&nodes);
         let _ = cluster.0.apply(Command::DrainNode { node: *drained.get(&nodes), unreachable: vec![down] });
         let moves = Layout::new(&cluster.0, &[down], &[full]).plan();
         for PlannedMove { group, to, .. } in &moves {

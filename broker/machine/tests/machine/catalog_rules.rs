@@ -14,7 +14,8 @@ fn cluster(nodes: u64) -> Catalog {
     let init = Command::InitCluster { cluster: "demo".into(), incarnation: "abc".into() };
     let _ = catalog.apply(init);
     for node in 1..=nodes {
-        let (address, peer_address) = (format!("a:{}", 7_000 + node), format!("a:{}", 8_000 + node));
+        let address = format!("a:{}", 7_000 + node);
+        let peer_address = format!("a:{}", 8_000 + node);
         let _ = catalog.apply(Command::RegisterNode { node: None, address, peer_address });
     }
     catalog
@@ -351,7 +352,8 @@ fn a_joining_node_gets_an_unused_id() {
     let registered = |id: u64| Outcome::NodeRegistered { node: NodeId::new(id) };
     // Nodes 1 to 3 vote on the catalog, and none of them has registered yet.
     assert_eq!(catalog.apply(join(None, 1)), registered(4));
-    let (address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
+    let address = "a:1".to_owned();
+    let peer_address = "a:2".to_owned();
     let initial_node = Command::RegisterNode { node: Some(NodeId::new(3)), address, peer_address };
     assert_eq!(catalog.apply(initial_node), registered(3));
     assert_eq!(catalog.apply(join(Some(7), 2)), registered(7));

@@ -46,7 +46,8 @@ fn create(partitions: u32, raft_groups: u32) -> Command {
 
 fn grow(partitions: u32, raft_groups: Option<u32>) -> Command {
     let name = "orders".into();
-    let (unreachable, assignments) = (vec![], vec![]);
+    let unreachable = vec![];
+    let assignments = vec![];
     Command::GrowTopic { name, id: None, partitions, unreachable, node_replicas_max: 500, assignments, raft_groups }
 }
 
@@ -164,10 +165,12 @@ fn an_impossible_number_of_groups_is_refused() {
 fn a_topic_with_a_shared_group_becomes_compacted_from_level_5() {
     let compact = |catalog: &Catalog| {
         let config = TopicConfig { cleanup: Cleanup::Compact, ..orders(catalog).config };
-        let (name, properties) = ("orders".into(), Default::default());
+        let name = "orders".into();
+        let properties = Default::default();
         Command::ReconfigureTopic(Reconfiguration { name, id: ORDERS, number: 1, after_changes: 0, config, properties })
     };
-    let (mut shared, mut unshared) = (with_orders(3, 4, 3), with_orders(3, 3, 3));
+    let mut shared = with_orders(3, 4, 3);
+    let mut unshared = with_orders(3, 3, 3);
     let command = compact(&shared);
     assert!(refusal(&mut shared, command.clone()).message.contains("share Raft groups"));
     assert_eq!(unshared.apply(command.clone()), Outcome::TopicAltered { id: ORDERS, changes: 1 });
@@ -180,7 +183,8 @@ fn a_topic_with_a_shared_group_becomes_compacted_from_level_5() {
     assert_eq!(Catalog::decode(&shared.encode()).unwrap(), shared);
 
     let config = TopicConfig { cleanup: Cleanup::Delete, keeps_last_record: Some(true), ..orders(&shared).config };
-    let (name, properties) = ("orders".into(), Default::default());
+    let name = "orders".into();
+    let properties = Default::default();
     let undo = Command::ReconfigureTopic(Reconfiguration {
         name,
         id: ORDERS,

@@ -21,7 +21,8 @@ fn replay(file: &str) {
         let stored = format!(r#"{{"version":1,"body":{line}}}"#);
         let command = Command::decode(stored.as_bytes()).unwrap();
         assert_eq!(text(&command.encode()), stored);
-        let (outcome, snapshot) = (catalog.apply(command), catalog.encode());
+        let outcome = catalog.apply(command);
+        let snapshot = catalog.encode();
         assert_eq!(Catalog::decode(&snapshot).as_ref(), Ok(&catalog));
         format!("v{} {:08x} {}", catalog.version(), crc32c::crc32c(&snapshot), text(&outcome.encode()))
     });

@@ -28,7 +28,8 @@ fn run(catalog: &mut Catalog, name: &str, change: UserChange) -> Result<Outcome,
 
 #[test]
 fn a_retry_or_a_late_copy_of_any_command_changes_nothing() {
-    let (mut catalog, mut history) = (Catalog::new(), Vec::new());
+    let mut catalog = Catalog::new();
+    let mut history = Vec::new();
     for (change, salt) in [
         (UserChange::Create(token(1)), Some(1)),
         (UserChange::Rotate(token(2)), Some(2)),
@@ -140,7 +141,8 @@ fn set_password(number: u8) -> UserChange {
 
 #[test]
 fn a_password_takes_the_place_of_the_token_in_its_mechanism_and_is_never_restored() {
-    let (mut catalog, mut earlier) = (Catalog::new(), Vec::new());
+    let mut catalog = Catalog::new();
+    let mut earlier = Vec::new();
     let steps = [
         (set_password(1), Some([Some(1), None])),
         (set_password(2), Some([Some(2), None])),

@@ -140,7 +140,8 @@ impl Replica {
         let horizon = self.machine.tombstone_horizon().clone();
         let retention_passed = horizon.retention_passed(now_ms, RETENTION_MS);
         let mut findings = Findings::default();
-        let (mut from, mut left) = (0, crash.unwrap_or(usize::MAX));
+        let mut from = 0;
+        let mut left = crash.unwrap_or(usize::MAX);
         while from < end {
             let mut newest = NewestKeys::default();
             let mut to = from;
@@ -183,7 +184,9 @@ fn keyed(entry: &Entry, mut then: impl FnMut(&KeyedEntry<'_>)) {
 impl World {
     fn new(thins: bool) -> Self {
         let replicas = vec![Replica { thins, ..Replica::default() }; 3];
-        let (whole, log, records) = (PartitionMachine::new(), Vec::new(), Vec::new());
+        let whole = PartitionMachine::new();
+        let log = Vec::new();
+        let records = Vec::new();
         Self { log, records, whole, replicas, reader: None, now_ms: 10_000, values: 0, thins }
     }
 
@@ -196,7 +199,9 @@ impl World {
     }
 
     fn write(&mut self, entry: &[Batch]) {
-        let (mut summaries, mut body, mut all_keys) = (Vec::new(), Vec::new(), Vec::new());
+        let mut summaries = Vec::new();
+        let mut body = Vec::new();
+        let mut all_keys = Vec::new();
         for Batch { records, has_digest, compression } in entry {
             let base = Offset::new(self.records.len() as u64);
             let mut keys = KeyDigestBuilder::new();
@@ -276,7 +281,8 @@ impl World {
                 let replica = to.get_mut(&mut self.replicas);
                 if let (Some(copy), Some(damaged)) = (copy, replica.entries.get_mut(at)) {
                     *damaged = copy;
-                    (replica.report, replica.findings) = (None, Findings::default());
+                    replica.report = None;
+                    replica.findings = Findings::default();
                 }
             }
             Step::Fetch { to, from, count } => {
@@ -313,7 +319,8 @@ impl World {
                     held == written || *held == written.thinned(held.bytes)
                 };
                 assert!(held.records.iter().all(|record| written.records.contains(record)));
-                let (held, written) = (batches(&held.head), batches(&written.head));
+                let held = batches(&held.head);
+                let written = batches(&written.head);
                 assert!(held.len() == written.len() && held.iter().zip(written).all(same), "{held:?} {written:?}");
             }
             if replica.entries.len() == self.log.len() {

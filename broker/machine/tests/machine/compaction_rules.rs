@@ -11,12 +11,14 @@ use crate::support::Sent;
 /// Builds an entry from batches like `"a b- c"`: one record per key, where a minus marks a tombstone. Each batch has
 /// four bytes and a two-byte digest.
 fn entry(base: &mut u64, batches: &[&str]) -> (EntryHead, Vec<u8>) {
-    let (mut summaries, mut parts) = (Vec::new(), [Vec::new(), Vec::new(), Vec::new()]);
+    let mut summaries = Vec::new();
+    let mut parts = [Vec::new(), Vec::new(), Vec::new()];
     for batch in batches {
         let mut keys = KeyDigestBuilder::new();
         batch.split(' ').for_each(|key| keys.push(key.trim_end_matches('-').as_bytes(), key.ends_with('-')));
         let summary = Sent::anonymous(keys.len() as u32).at(*base);
-        let (id, keys) = (*base as u8, keys.build());
+        let id = *base as u8;
+        let keys = keys.build();
         summaries.push(BatchSummary { bytes: 4, digest_bytes: 2, key_bytes: keys.len() as u32, ..summary });
         parts[0].extend([id; 4]);
         parts[1].extend([id.wrapping_add(100); 2]);

@@ -162,7 +162,8 @@ fn a_thinned_entry_has_these_bytes() {
 fn a_thinned_batch_keeps_its_header_its_codec_and_the_other_records() {
     for name in GOLDEN {
         let whole = golden(name);
-        let (header, all) = (BatchHeader::parse(&whole).unwrap(), read(&whole));
+        let header = BatchHeader::parse(&whole).unwrap();
+        let all = read(&whole);
         let open = OpenBatch::new(whole, LIMIT).unwrap();
         for (raw, view) in open.records().zip(&all) {
             let want = (view.offset, view.timestamp_ms, view.key.as_deref(), view.value.is_none());
@@ -197,7 +198,8 @@ fn with_section(batch: &Bytes, section: &[u8]) -> Bytes {
 
 #[test]
 fn a_malformed_record_is_named() {
-    let (two, first) = (batch_of("a b"), [12, 0, 0, 0, 1, 1, 0]);
+    let two = batch_of("a b");
+    let first = [12, 0, 0, 0, 1, 1, 0];
     for (second, field) in [
         ([14, 0, 0, 2, 1, 1, 0], "length"),
         ([12, 0, 0, 0, 1, 1, 0], "offset delta"),
@@ -226,7 +228,9 @@ proptest! {
         let thinned = whole.thinned(|record| kept[record.offset.get() as usize - 100]).unwrap();
         let from = Offset::new(100 + skipped);
         let want: Vec<_> = read(&thinned).into_iter().filter(|record| record.offset >= from).collect();
-        let (open, mut next, mut found) = (OpenBatch::new(thinned, LIMIT).unwrap(), Some(from), Vec::new());
+        let open = OpenBatch::new(thinned, LIMIT).unwrap();
+        let mut next = Some(from);
+        let mut found = Vec::new();
         while let Some(from) = next {
             let dense = open.dense(from, bytes_max).unwrap();
             prop_assert!(dense.rest.is_none_or(|rest| rest > from));

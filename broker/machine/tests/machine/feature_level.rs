@@ -12,7 +12,8 @@ fn two_nodes() -> Catalog {
 }
 
 fn join(supports: FeatureLevel) -> Command {
-    let (address, peer_address) = ("a:1".into(), "a:2".into());
+    let address = "a:1".into();
+    let peer_address = "a:2".into();
     Command::JoinNode { node: None, address, peer_address, ticket: None, taken: vec![], supports }
 }
 

@@ -102,7 +102,8 @@ fn a_rollback_stays_until_the_policy_has_a_new_version() {
 #[test]
 fn the_stored_bytes_do_not_change() {
     let hex = |bytes: Bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let (mut shard, mut found) = (GroupShard::new(), Vec::new());
+    let mut shard = GroupShard::new();
+    let mut found = Vec::new();
     for command in [join(1, "v2", 1), set(1, Some(rule(1, 10.0))), roll_back(rule(1, 10.0))] {
         found.push(hex(command.encode()));
         accept(&mut shard, command);

@@ -143,7 +143,9 @@ impl World {
                 if let Some(which) = again {
                     let (group, id) = pick(&members(shard), which)?;
                     let known = shard.group(&group).unwrap().members().get(&id).unwrap();
-                    (join.group, join.member, join.name) = (group.clone(), Some(id), known.name.clone());
+                    join.group = group.clone();
+                    join.member = Some(id);
+                    join.name = known.name.clone();
                     if instance > 0 {
                         join.instance = known.instance.clone();
                     }
@@ -205,7 +207,8 @@ fn check_balance(shard: &GroupShard) {
             by_topics.entry(member.topics.clone()).or_default().push(loads[id]);
         }
         for (topics, loads) in by_topics {
-            let (least, most) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
+            let least = loads.iter().min().unwrap();
+            let most = loads.iter().max().unwrap();
             assert!(most - least <= 1, "{name}: {loads:?} of {topics:?}");
         }
     }
@@ -436,7 +439,9 @@ fn a_shard_fits_into_one_message() {
     let known = world.shard.group(&name).unwrap().members()[&member].clone();
     let seen = TopicView { catalog_version: world.shard.catalog_version(), known: Vec::new(), gone: Vec::new() };
     let join = |member, instance| {
-        let (group, name, topics) = (name.clone(), known.name.clone(), known.topics.clone());
+        let group = name.clone();
+        let name = known.name.clone();
+        let topics = known.topics.clone();
         let session_timeout_ms = known.session_timeout_ms;
         Command::Join(Join { group, member, name, instance, topics, session_timeout_ms, seen: seen.clone() })
     };

@@ -60,7 +60,8 @@ impl World {
 
     fn commit_with(&mut self, held: HeldClaim, number: u64, offset: u64, state: Bytes) -> CommitResult {
         let committed = Some(Committed { offset: Offset::new(offset), state, record_time_ms: 0 });
-        let (number, totals) = (CommitNumber::new(number), Totals { dead_letters: number, dropped: 0 });
+        let totals = Totals { dead_letters: number, dropped: 0 };
+        let number = CommitNumber::new(number);
         let reply = self.change(Change::Commit(vec![QueueCommit { group: group(), held, number, committed, totals }]));
         let Ok(Reply::Committed(mut results)) = reply else { panic!("{reply:?}") };
         results.remove(0)
@@ -97,7 +98,10 @@ impl World {
     }
 
     fn join_as_member(&mut self) -> Result<Outcome, Reason> {
-        let (name, instance, seen, topics) = (String::new(), Bytes::from("i"), topics(), ["t".parse().unwrap()].into());
+        let name = String::new();
+        let instance = Bytes::from("i");
+        let seen = topics();
+        let topics = ["t".parse().unwrap()].into();
         self.apply(&Command::Join(Join {
             group: group(),
             member: None,

@@ -211,7 +211,8 @@ fn stored_bytes_stay_readable() {
     let held =
         HeldClaim { key: PartitionKey { topic: ORDERS, partition: PartitionId::new(0) }, claim: ClaimId::new(1) };
     let committed = Committed { offset: Offset::new(300), state: Bytes::from_static(b"s"), record_time_ms: 9 };
-    let (number, entries) = (CommitNumber::new(0), vec![CommitEntry { held, committed }]);
+    let number = CommitNumber::new(0);
+    let entries = vec![CommitEntry { held, committed }];
     let command = Command::Commit { group: billing(), member, number, entries };
     let _ = shard.apply(command.clone());
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

@@ -285,7 +285,8 @@ proptest! {
 fn check_head(bytes: &[u8]) -> Result<(), TestCaseError> {
     if let Ok(head) = EntryHead::decode(bytes) {
         prop_assert_eq!(&head.encode()[..], bytes);
-        let (_, _) = (head.end_offset(), head.max_timestamp_ms());
+        let _ = head.end_offset();
+        let _ = head.max_timestamp_ms();
         let _ = PartitionMachine::new().apply(LogPosition::new(1, 1), &head);
     }
     Ok(())

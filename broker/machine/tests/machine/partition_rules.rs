@@ -169,7 +169,8 @@ fn a_newer_claim_rejects_all_but_duplicates() {
 #[test]
 fn a_duplicate_of_an_in_flight_batch_waits_for_it() {
     let (mut machine, mut sequencer, mut log) = led();
-    let (first, second) = (Sent::new(7, 0, 0, 3), Sent::new(7, 0, 3, 1));
+    let first = Sent::new(7, 0, 0, 3);
+    let second = Sent::new(7, 0, 3, 1);
     let in_flight = |offset| Admission::DuplicateInFlight { base_offset: Offset::new(offset) };
     let stored = |offset| Admission::DuplicateStored { base_offset: Offset::new(offset) };
     assert_eq!(sequencer.admit(&first.header()), Admission::Accept { base_offset: Offset::ZERO });
@@ -364,8 +365,8 @@ fn what_precedes_a_resumed_batch_is_never_called_stored() {
     store(&mut machine, &mut sequencer, &mut log, &later);
 
     let machine = PartitionMachine::decode(&machine.encode()).unwrap();
-    let (producer, mut sequencer) =
-        (machine.producer(ProducerId::new(7)).unwrap(), Sequencer::new(&machine, Term::new(TERM)));
+    let producer = machine.producer(ProducerId::new(7)).unwrap();
+    let mut sequencer = Sequencer::new(&machine, Term::new(TERM));
     assert!(producer.has_stored(&Sent::new(7, 0, 10, 2).at(0)));
     for earlier in [Sent::new(7, 0, 0, 10), Sent::new(7, 0, 9, 1), Sent::new(7, 0, 9, 2)] {
         let admitted = sequencer.admit_unless(&earlier.header(), EnvelopeLengths::default(), None, true);

@@ -99,7 +99,8 @@ impl Trace {
     fn show(&self) -> String {
         let bytes = self.machine.encode();
         assert_eq!(PartitionMachine::decode(&bytes).as_ref(), Ok(&self.machine));
-        let (start, end) = (self.machine.log_start(), self.machine.next_offset());
+        let start = self.machine.log_start();
+        let end = self.machine.next_offset();
         let rejected_entries: Vec<String> = self.machine.rejected_entries().map(|index| index.to_string()).collect();
         let mut text =
             format!("offsets {start}..{end}, rejected [{}], {} bytes\n", rejected_entries.join(" "), bytes.len());

@@ -36,14 +36,15 @@ struct Partition {
 
 impl Partition {
     fn new(limits: ProducerLimits) -> Self {
-        let (machine, (log, sequences, stored)) = (PartitionMachine::with_limits(limits), Default::default());
+        let machine = PartitionMachine::with_limits(limits);
+        let (log, sequences, stored) = Default::default();
         Self { sequencer: Sequencer::new(&machine, Term::new(TERM)), machine, log, sequences, stored }
     }
 
     fn send_asked_at(&mut self, producer: i64, serial: u64, asked_at: Offset) -> Option<Reason> {
         let sequence = self.sequences.entry(producer).or_default();
-        let (header, verified) =
-            (Sent::new(producer, 0, *sequence, 1).header(), Verified { transaction: transaction(serial), asked_at });
+        let header = Sent::new(producer, 0, *sequence, 1).header();
+        let verified = Verified { transaction: transaction(serial), asked_at };
         let refused = reason(self.sequencer.admit_in(verified, &header, EnvelopeLengths::default(), true));
         *sequence += i32::from(refused.is_none());
         refused
@@ -55,7 +56,8 @@ impl Partition {
 
     fn end(&mut self, producer: i64, serial: u64, outcome: Outcome) -> Admission {
         let header = Sent::new(producer, 0, -1, 1).header();
-        let (producer, epoch) = (header.producer_id, header.producer_epoch);
+        let producer = header.producer_id;
+        let epoch = header.producer_epoch;
         self.sequencer.admit_marker(&Marker { transaction: transaction(serial), producer, epoch, outcome }, &header)
     }
 
@@ -100,7 +102,8 @@ fn no_batch_follows_its_marker_even_if_none_preceded_it() {
 
 #[test]
 fn a_repeated_marker_waits_for_the_first_and_leaves_the_next_transaction_open() {
-    let (mut partition, base_offset) = (Partition::new(ProducerLimits::default()), Offset::new(1));
+    let mut partition = Partition::new(ProducerLimits::default());
+    let base_offset = Offset::new(1);
     partition.send(7, 5);
     assert_eq!(partition.end(7, 5, Outcome::Commit), Admission::Accept { base_offset });
     assert_eq!(partition.end(7, 5, Outcome::Commit), Admission::DuplicateInFlight { base_offset });
@@ -181,13 +184,16 @@ fn encodings_are_stable() {
     partition.send(7, 5);
     let _ = partition.end(7, 5, Outcome::Abort);
     let head = partition.sequencer.clone().seal(1_001).unwrap().encode();
-    let (batch, marker) = ([0, 1, 14, 0, 0, 0, 71, 1, 1, 3, 5], [0, 1, 14, 0, 1, 0, 71, 0, 2, 3, 5, 0]);
+    let batch = [0, 1, 14, 0, 0, 0, 71, 1, 1, 3, 5];
+    let marker = [0, 1, 14, 0, 1, 0, 71, 0, 2, 3, 5, 0];
     assert_eq!(head[..], [&[1_u8, 0xc1, 1, 0xd2, 0x0f, 2][..], &batch[..], &marker[..]].concat()[..]);
 
     partition.send(7, 6);
     partition.apply(10);
     let checkpoint = partition.machine.encode();
-    let (open, ended, aborts) = ([1_u8, 3, 6, 14, 0, 2, 20], [1, 14, 5, 1, 0, 0], [1, 14, 0, 1, 0]);
+    let open = [1_u8, 3, 6, 14, 0, 2, 20];
+    let ended = [1, 14, 5, 1, 0, 0];
+    let aborts = [1, 14, 0, 1, 0];
     let table = [&open[..], &ended[..], &aborts[..]].concat();
     assert!(checkpoint[0] == 4 && checkpoint[..checkpoint.len() - 4].ends_with(&table), "{:?}", &checkpoint[..]);
 }

@@ -29,7 +29,8 @@ fn trim(log_start: u64) -> EntryHead {
 
 /// A partition with the offsets 0 to 100.
 fn filled(log: &mut Log) -> PartitionMachine {
-    let (mut machine, batches) = (PartitionMachine::new(), vec![Sent::anonymous(100).at(0)]);
+    let mut machine = PartitionMachine::new();
+    let batches = vec![Sent::anonymous(100).at(0)];
     let _ = machine.apply(log.next(1), &EntryHead::Batches { epoch: Term::new(1), stamped_ms: 0, batches });
     machine
 }
@@ -126,7 +127,8 @@ fn logged(offset: u64, bytes: usize) -> LoggedBatch {
     let mut batch = vec![7; bytes];
     batch::stamp(&mut batch, Offset::new(offset), 3);
     let summary = BatchSummary { bytes: bytes as u32, digest_bytes: 1, key_bytes: 2, ..Sent::anonymous(2).at(offset) };
-    let (digest, keys) = (Bytes::from_static(b"d"), Bytes::from_static(b"kk"));
+    let digest = Bytes::from_static(b"d");
+    let keys = Bytes::from_static(b"kk");
     LoggedBatch { epoch: Term::new(3), stamped_ms: offset as i64, summary, batch: batch.into(), digest, keys }
 }
 

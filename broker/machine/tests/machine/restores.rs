@@ -72,7 +72,8 @@ fn finish_shard(shard: u32) -> Command {
 
 #[test]
 fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
-    let (mut catalog, mut history) = (cluster(), Vec::new());
+    let mut catalog = cluster();
+    let mut history = Vec::new();
     let pins = [start(|_| {}), pin(0, 2, 1), pin(1, 1, 1), pin(3, 2, 1)];
     for command in
         pins.into_iter().chain([finish_set(0), finish_shard(1), finish_set(1), finish_set(3), finish_shard(0)])
@@ -118,8 +119,11 @@ fn a_restore_refuses_what_would_change_its_topic_or_another() {
         assert_eq!(apply(&mut catalog, &start(|wanted| wanted.layout = layout)), Err(Reason::InvalidArgument));
     }
     let _ = apply(&mut catalog, &start(|_| {})).unwrap();
-    let (name, change) = (|| "events".to_owned(), ConfigChange { retention_ms: Some(5), ..ConfigChange::default() });
-    let (unreachable, assignments, raft_groups) = (Vec::new(), Vec::new(), None);
+    let name = || "events".to_owned();
+    let change = ConfigChange { retention_ms: Some(5), ..ConfigChange::default() };
+    let unreachable = Vec::new();
+    let assignments = Vec::new();
+    let raft_groups = None;
     let grow = Command::GrowTopic {
         name: name(),
         id: None,
@@ -216,8 +220,11 @@ fn a_group_keeps_its_kind_and_only_lacking_offsets_are_restored() {
 
 #[test]
 fn a_member_that_has_joined_early_gets_its_partition_again() {
-    let (mut shard, name) = (GroupShard::new(), "a".parse().unwrap());
-    let (group, topics, instance) = ("a".parse().unwrap(), ["t".parse().unwrap()].into(), Bytes::from_static(b"i"));
+    let mut shard = GroupShard::new();
+    let name = "a".parse().unwrap();
+    let group = "a".parse().unwrap();
+    let topics = ["t".parse().unwrap()].into();
+    let instance = Bytes::from_static(b"i");
     let join =
         Join { group, member: None, name: String::new(), instance, topics, session_timeout_ms: 900, seen: view() };
     let _ = shard.apply(group::Command::Join(join)).into_result().unwrap();

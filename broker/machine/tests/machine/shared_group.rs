@@ -54,7 +54,8 @@ fn machine() -> SetMachine {
 #[test]
 fn the_encoding_of_an_entry_is_stable() {
     let entry = entry();
-    let (first, last) = ("010105d00f010003d8040400065b", "010105d00f0112010101010247");
+    let first = "010105d00f010003d8040400065b";
+    let last = "010105d00f0112010101010247";
     // version, set size, count | partition, length, head, crc | ...
     let head = format!("020403 010e{first}b33799d2 04040102ac02 c8010d{last}54a3068d");
     let body = format!("0e{first}{} 0d{last}{}", "01".repeat(91), "c8".repeat(71));
@@ -84,7 +85,9 @@ fn the_encoding_of_a_checkpoint_is_stable() {
 
 #[test]
 fn a_group_of_one_partition_has_that_partitions_checkpoint() {
-    let (mut set, mut alone, at) = (SetMachine::new(), PartitionMachine::new(), LogPosition::new(5, 1));
+    let mut set = SetMachine::new();
+    let mut alone = PartitionMachine::new();
+    let at = LogPosition::new(5, 1);
     let head = batches(5, Sent::new(300, 2, 0, 3), 0);
     assert_eq!(set.apply(at, &head.encode()).unwrap().sections, [alone.apply(at, &head)]);
     assert_eq!((set.encode(), set.mark()), (alone.encode(), 3));
@@ -127,7 +130,8 @@ fn a_section_is_verified_alone_also_after_another_is_removed() {
     let whole = entry();
     assert_eq!(without(&whole, |partition| partition == 4), None, "a trim has no bytes");
     for (entry, partitions) in [(without(&whole, |partition| partition == 1).unwrap(), 1), (whole, 2)] {
-        let (head, body) = (SetHead::decode(head_of(&entry)).unwrap(), entry.bytes.slice(entry.head_len as usize..));
+        let head = SetHead::decode(head_of(&entry)).unwrap();
+        let body = entry.bytes.slice(entry.head_len as usize..);
         let stored: Vec<_> = head.ranges().filter(|(_, range)| !range.is_empty()).collect();
         assert_eq!((stored.len(), stored.last().unwrap().1.end), (partitions, body.len()));
         for (section, range) in stored {
@@ -249,7 +253,9 @@ impl Model {
 
     fn apply(&mut self, changes: &BTreeMap<u32, Change>, removed: u8) {
         let sections: Vec<_> = changes.iter().map(|(number, change)| (*number, self.head(*number, *change))).collect();
-        let (at, entry, mut want) = (self.log.next(self.term), assemble(&sections), Vec::new());
+        let at = self.log.next(self.term);
+        let entry = assemble(&sections);
+        let mut want = Vec::new();
         for (partition, head) in &sections {
             let applied = self.alone[*partition as usize].apply(at, head);
             if let (Applied::Stored { .. }, EntryHead::Batches { batches, .. }) = (&applied, head) {

@@ -23,7 +23,8 @@ fn catalog() -> Catalog {
     for (name, id, partitions, cleanup) in
         [("orders", ORDERS, 2, Cleanup::Delete), ("prices", TopicId::from_bytes([8; 16]), 1, Cleanup::Compact)]
     {
-        let (name, config) = (name.into(), TopicConfig { cleanup, ..TopicConfig::default() });
+        let name = name.into();
+        let config = TopicConfig { cleanup, ..TopicConfig::default() };
         apply(Command::CreateTopic {
             name,
             id,
@@ -162,7 +163,8 @@ fn a_full_shard_assigns_no_new_partition_until_it_has_room_for_the_offsets() {
     let _ = shard.apply(grown());
     assert_eq!(committed(&shard, "group-0"), [None]);
     for number in 1..12 {
-        let (group, member) = (format!("group-{number}").parse().unwrap(), busbar_proto::MemberId::new(number + 1));
+        let group = format!("group-{number}").parse().unwrap();
+        let member = busbar_proto::MemberId::new(number + 1);
         let _ = shard.apply(group::Command::Remove { group, member, joins: 1, now_ms: 0 });
     }
     let _ = shard.apply(grown());

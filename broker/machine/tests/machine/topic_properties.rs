@@ -90,7 +90,8 @@ fn assigned_replicas_are_checked_and_kept() {
 
 #[test]
 fn a_reconfiguration_undoes_no_change_that_its_proposer_has_not_seen() {
-    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let mut catalog = catalog();
+    let default = TopicConfig::default();
     let _ = catalog.apply(create(1, default, Properties::new(), &[]));
     assert_eq!(
         catalog.apply(reconfigure(7, 0, default, property("1"))),
@@ -113,7 +114,8 @@ fn a_reconfiguration_undoes_no_change_that_its_proposer_has_not_seen() {
 
 #[test]
 fn properties_are_bounded_for_each_topic_and_in_total() {
-    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let mut catalog = catalog();
+    let default = TopicConfig::default();
     for value in ["a".repeat(2_048), "\n".into(), "\"".into(), "é".into()] {
         assert_refused(&mut catalog, create(1, default, property(&value), &[]), Reason::InvalidArgument);
     }
@@ -149,7 +151,8 @@ fn long_lists_of_throttled_replicas_need_level_11_and_leave_room() {
 
 #[test]
 fn the_stored_forms_are_pinned_and_need_the_third_feature_level() {
-    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let mut catalog = catalog();
+    let default = TopicConfig::default();
     let config = TopicConfig { delete_retention_ms: Some(9), ..default };
     assert_eq!(create(1, default, Properties::new(), &[]).required_level(), FeatureLevel::V1);
     for (command, stored) in [
@@ -175,7 +178,8 @@ fn raise_to_level_5(catalog: &mut Catalog) {
 
 #[test]
 fn time_settings_and_new_batch_limits_are_pinned_and_need_the_fifth_level() {
-    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let mut catalog = catalog();
+    let default = TopicConfig::default();
     raise_to_level_5(&mut catalog);
     let times = TimeConfig {
         stamps_append_time: true,
@@ -225,7 +229,8 @@ fn ignored_properties_take_effect_at_the_fifth_level() {
         ("max.compaction.lag.ms", "60000", 2_000, (2_000, Some(60_000), 1)),
         ("max.compaction.lag.ms", "9223372036854775807", 2_000, (2_000, None, 0)),
     ] {
-        let (mut catalog, config) = (catalog(), TopicConfig { max_batch_bytes: batch_bytes, ..TopicConfig::default() });
+        let mut catalog = catalog();
+        let config = TopicConfig { max_batch_bytes: batch_bytes, ..TopicConfig::default() };
         let properties = Properties::from([(name.to_owned(), value.to_owned())]);
         assert!(catalog.apply(create(1, config, properties, &[])).into_result().is_ok());
         raise_to_level_5(&mut catalog);

@@ -84,11 +84,12 @@ async fn kafka_session(broker: &Broker) -> impl Future<Output = Vec<u8>> + use<>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_node_sends_its_clients_to_the_others() {
     let mut cluster = TestCluster::start_with_three_voters().await;
-    let (isolated, other) = (cluster.broker(0), cluster.broker(1));
+    let isolated = cluster.broker(0);
+    let other = cluster.broker(1);
     until("all nodes have reported", || isolated.metadata.kafka_nodes(&CONTEXT).len() == 3).await;
     isolated.groups.find_coordinator(&CONTEXT, &"g".parse().unwrap()).await.unwrap();
-    let (kafka, metadata) =
-        (kafka_session(isolated).await, isolated.metadata.watch(CONTEXT, Vec::new()).await.unwrap());
+    let kafka = kafka_session(isolated).await;
+    let metadata = isolated.metadata.watch(CONTEXT, Vec::new()).await.unwrap();
     cluster.network.cut(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
     // The first node leads the catalog, so this command is forwarded to it.
     let context = CONTEXT;

@@ -15,7 +15,8 @@ const NEXT: TopicId = TopicId::from_bytes([3; 16]);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_replicas_stay_unopened_until_they_get_a_permit() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
-    let (broker, permits) = (node.broker(), &node.controllers().init_permits);
+    let broker = node.broker();
+    let permits = &node.controllers().init_permits;
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     let mut held = join_all((0..PERMITS).map(|_| permits.acquire())).await;
     let logs = || broker.node().engine.groups().len();

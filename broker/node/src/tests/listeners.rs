@@ -13,7 +13,8 @@ async fn start_with(disk: &TestDisk, ports: Ports, other: Option<&Node>, host: O
     let loopback = |port| HostPort::new("127.0.0.1", port);
     let mut config = Config::default();
     config.node.data_dir = PathBuf::from("/data");
-    (config.listen.address, config.listen.peer_address) = (loopback(ports.0), loopback(ports.1));
+    config.listen.address = loopback(ports.0);
+    config.listen.peer_address = loopback(ports.1);
     config.listen.kafka_address = Some(loopback(0));
     config.cluster.join = other.map(|other| loopback(ports_of(other).1)).into_iter().collect();
     let outside = host.map(|host| NamedListener {

@@ -44,8 +44,10 @@ async fn a_change_wakes_only_its_watchers_and_nothing_is_sent_twice() {
     let broker: &Broker = node.broker();
     wait_until_formed(broker).await;
     broker.topics.create(&CONTEXT, "t1".parse().unwrap(), 1, TopicConfig::default()).await.unwrap();
-    let (mut other, mut many_others) = (watch(broker, [1]).await, watch(broker, 1..40).await);
-    let (mut own, mut all) = (watch(broker, [0]).await, watch(broker, 0..0).await);
+    let mut other = watch(broker, [1]).await;
+    let mut many_others = watch(broker, 1..40).await;
+    let mut own = watch(broker, [0]).await;
+    let mut all = watch(broker, 0..0).await;
     drop(watch(broker, [0]).await);
     read_until(&mut other, 1).await;
     read_until(&mut many_others, 1).await;

@@ -172,7 +172,8 @@ async fn publish_keyed(brokers: &[&Broker], topic: TopicId, key: Option<&[u8]>, 
     let batch = builder.build(ProducerState::NONE);
     for broker in brokers.iter().cycle() {
         let (respond, response) = oneshot::channel::<PublishResult>();
-        let (digest, keys) = (Bytes::new(), Bytes::new());
+        let digest = Bytes::new();
+        let keys = Bytes::new();
         let request = PublishBatch {
             scan: None,
             batch: batch.clone().into(),
@@ -230,11 +231,13 @@ impl TestCluster {
     async fn start_with(topic: TopicConfig, configure: fn(&mut Config)) -> Self {
         let disks = [(); 3].map(|()| {
             let mut disk = TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) };
-            (disk.log.file_bytes, disk.log.segment_bytes) = (256 << 10, 64 << 10);
+            disk.log.file_bytes = 256 << 10;
+            disk.log.segment_bytes = 64 << 10;
             disk.log.tail_cache_bytes = 64 << 10;
             disk
         });
-        let (network, key) = (TestNetwork::default(), topic.cleanup.compacts().then_some(&b"first"[..]));
+        let network = TestNetwork::default();
+        let key = topic.cleanup.compacts().then_some(&b"first"[..]);
         let ports = [(); 3].map(|()| ReservedPorts::new());
         let first = start_on(network.of(0), &disks[0], ports[0].get(), None).await;
         wait_until_formed(first.broker()).await;

@@ -81,7 +81,9 @@ impl Net for NodeNet {
     }
 
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>> {
-        let (network, from, dialed) = (self.network.clone(), self.node, Tcp.dial(address));
+        let network = self.network.clone();
+        let from = self.node;
+        let dialed = Tcp.dial(address);
         let to = network.0.borrow().listeners[address];
         Box::pin(async move {
             network.wait_open((from, to)).await;

@@ -95,7 +95,8 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
     for value in [b"bad", b"new"] {
         cluster.publish(value).await;
     }
-    let (held, bad) = (lease(&cluster, TOPIC).await, lease(&cluster, TOPIC).await);
+    let held = lease(&cluster, TOPIC).await;
+    let bad = lease(&cluster, TOPIC).await;
     settle(&cluster, &bad, Action::Reject { reason: "unreadable".into() }).await;
     let failing = async |broker: &Broker| {
         let partition = broker.queue_admin.describe(&CONTEXT, &group()).await?.partitions.remove(0);

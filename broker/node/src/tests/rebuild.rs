@@ -47,7 +47,8 @@ async fn commit_rejected_entry(cluster: &TestCluster) {
     let batch = builder.build(ProducerState::NONE);
     let batches = vec![BatchSummary::of(&BatchHeader::parse(&batch).unwrap(), Offset::new(1))];
     let head = EntryHead::Batches { epoch: Term::new(0), stamped_ms: 0, batches }.encode();
-    let (head_len, payload) = (head.len() as u32, [&head[..], &batch[..]].concat().into());
+    let head_len = head.len() as u32;
+    let payload = [&head[..], &batch[..]].concat().into();
     let proposal = Proposal { mark: 10, time_ms: 1_000, head_len, payload };
     for replica in (0..3).cycle().filter_map(|node| cluster.replica(node)) {
         if replica.group().propose(proposal.clone()).await.is_ok() {
@@ -98,7 +99,8 @@ async fn a_checkpoint_is_not_adopted_after_its_replica_was_removed() {
     cluster.publish(b"purged by the others").await;
     cluster.catch_up().await;
     let nodes: Vec<_> = cluster.brokers().map(|broker| broker.node()).collect();
-    let (rpc, log) = (&nodes[here].rpc, cluster.replica(here).expect("it is open").group().log().clone());
+    let rpc = &nodes[here].rpc;
+    let log = cluster.replica(here).expect("it is open").group().log().clone();
     let stored = StoredGroup { id: GroupId::new(log.id().0), log, store: Arc::new(MemoryState::default()) };
     let from = stored.missing_checkpoint().unwrap().expect("this store is empty");
     let address = |node: usize| nodes[here].addresses.get(nodes[node].id()).expect("it is known");

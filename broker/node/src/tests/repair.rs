@@ -58,7 +58,8 @@ async fn a_new_leader_serves_although_it_cannot_read_entries_that_followers_purg
 async fn a_replica_catches_up_when_its_leader_cannot_read_entries_purged_elsewhere() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.preferred();
-    let (trimmed, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+    let trimmed = (leader + 1) % 3;
+    let behind = (leader + 2) % 3;
     wait_for_leadership(&cluster.replica(leader).expect("it is open"), true).await;
     cluster.stop(behind).await;
     fill(&cluster).await;

@@ -35,8 +35,8 @@ async fn values_on(cluster: &TestCluster, node: usize) -> Option<Vec<String>> {
 async fn a_restored_replica_does_not_bring_back_a_key_whose_tombstone_is_gone() {
     let topic = TopicConfig { cleanup: Cleanup::Compact, delete_retention_ms: Some(0), ..TopicConfig::default() };
     let mut cluster = TestCluster::start_with(topic, |config| {
-        (config.retention.erase_within_ms, config.compaction.check_interval_ms) =
-            (Millis::new(1_000), Millis::new(100));
+        config.retention.erase_within_ms = Millis::new(1_000);
+        config.compaction.check_interval_ms = Millis::new(100);
     })
     .await;
     let restored = (cluster.preferred() + 1) % 3;
@@ -56,7 +56,8 @@ async fn a_restored_replica_does_not_bring_back_a_key_whose_tombstone_is_gone() 
     tokio::time::timeout(TIMEOUT, removed).await.expect("the tombstone is removed");
 
     cluster.stop(restored).await;
-    (cluster.disks[restored].files, cluster.disks[restored].state) = (backup, Arc::new(MemoryState::default()));
+    cluster.disks[restored].files = backup;
+    cluster.disks[restored].state = Arc::new(MemoryState::default());
     cluster.restart(restored).await;
     let rollback = cluster.broker(restored).node().links.rollback().clone();
     until("it has caught up", || rollback.epoch() > 0 && !rollback.is_active()).await;

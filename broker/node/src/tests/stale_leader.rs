@@ -38,7 +38,10 @@ async fn end_of_epoch(broker: &Broker, epoch: i32) -> (i16, i64) {
 
 /// The error code from Fetch.
 async fn fetch(broker: &Broker, offset: i64) -> i16 {
-    let (replica, max_wait_ms, min_bytes, max_bytes) = (-1, 0, 1, 1_i32 << 20);
+    let replica = -1;
+    let max_wait_ms = 0;
+    let min_bytes = 1;
+    let max_bytes = 1_i32 << 20;
     let mut head = [replica, max_wait_ms, min_bytes, max_bytes].map(i32::to_be_bytes).concat();
     head.put_i8(0); // isolation level
     let partition = [&offset.to_be_bytes()[..], &max_bytes.to_be_bytes()].concat();
@@ -67,7 +70,8 @@ async fn ask_leader(brokers: &[&Broker], epoch: i32, offset: i64) -> ((i16, i64)
 
 /// Cuts all links of a node, and returns the others.
 fn isolate(cluster: &TestCluster, node: usize) -> [&Broker; 2] {
-    let [a, b] = [(node + 1) % 3, (node + 2) % 3];
+    let a = (node + 1) % 3;
+    let b = (node + 2) % 3;
     cluster.network.cut(&[(node, a), (a, node), (node, b), (b, node)]);
     [cluster.broker(a), cluster.broker(b)]
 }
@@ -76,7 +80,8 @@ fn isolate(cluster: &TestCluster, node: usize) -> [&Broker; 2] {
 async fn only_a_confirmed_leader_tells_a_consumer_where_the_log_ends() {
     let cluster = TestCluster::start_with_three_voters().await;
     let node = cluster.preferred();
-    let (old, replica) = (cluster.broker(node), cluster.replica(node).unwrap());
+    let old = cluster.broker(node);
+    let replica = cluster.replica(node).unwrap();
     wait_for_leadership(&replica, true).await;
     let end = cluster.publish(b"before").await.get() as i64 + 1;
     let epoch = replica.group().leadership().term.get() as i32;

@@ -10,7 +10,8 @@ const LARGE: usize = 900_000;
 
 /// A batch with a value of `bytes`, which is also its reply.
 fn sized(topic: TopicId, bytes: usize) -> Publish<usize> {
-    let (mut builder, value) = (BatchBuilder::new(BatchOptions::default()), vec![0_u8; bytes]);
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    let value = vec![0_u8; bytes];
     builder.push(1_000, None, Some(value.as_slice()), NO_HEADERS).unwrap();
     let batch = PublishBatch {
         batch: builder.build(ProducerState::NONE).into(),

@@ -114,7 +114,8 @@ async fn committed(replica: &Arc<Replica>) -> Vec<u64> {
 async fn try_committed(replica: &Arc<Replica>) -> Result<Vec<u64>, Refusal> {
     until("no transaction is open", || replica.read_state(|state| state.open_transactions().len() == 0)).await;
     let (start, end) = replica.bounds();
-    let (mut reader, mut offsets) = (replica.reader(start).unwrap().isolated(Isolation::Committed), Vec::new());
+    let mut reader = replica.reader(start).unwrap().isolated(Isolation::Committed);
+    let mut offsets = Vec::new();
     while reader.next_offset() < end {
         reader.readable().await?;
         let batches = reader.next(1 << 20).await?.into_iter().flat_map(|run| batch::split(run.batches));
@@ -140,7 +141,8 @@ pub(super) fn running(cluster: &TestCluster) -> Vec<&Broker> {
 async fn batches_keep_their_order_while_the_coordinator_is_asked() {
     let (node, replica) = single_node().await;
     let brokers = [&**node.broker()];
-    let (mut writer, mut responses) = (Writer::init(&brokers, "a").await, Vec::new());
+    let mut writer = Writer::init(&brokers, "a").await;
+    let mut responses = Vec::new();
     for sequence in 0..200 {
         let (respond, response) = response();
         brokers[0].publish.publish(&CONTEXT, TOPIC, PARTITION, writer.batch(sequence), respond).await;
@@ -162,7 +164,8 @@ async fn partitions_whose_batches_arrive_together_all_get_the_marker() {
     let brokers = [&**node.broker()];
     create(brokers[0], OTHER_TOPIC).await;
     publish(&brokers, OTHER_TOPIC, b"plain").await;
-    let (mut writer, mut responses) = (Writer::init(&brokers, "a").await, Vec::new());
+    let mut writer = Writer::init(&brokers, "a").await;
+    let mut responses = Vec::new();
     for topic in [TOPIC, OTHER_TOPIC] {
         let (respond, response) = response();
         brokers[0].publish.publish(&CONTEXT, topic, PARTITION, writer.batch(0), respond).await;
@@ -182,14 +185,16 @@ async fn partitions_whose_batches_arrive_together_all_get_the_marker() {
 async fn a_batch_needs_an_open_transaction_of_its_own_id_and_a_synced_topic() {
     let (node, replica) = single_node().await;
     let brokers = [&**node.broker()];
-    let (writer, other) = (Writer::init(&brokers, "a").await, Writer::init(&brokers, "b").await);
+    let writer = Writer::init(&brokers, "a").await;
+    let other = Writer::init(&brokers, "b").await;
     let not_added = Writer { adds_partition: false, ..writer.clone() }.send(&brokers, TOPIC, 0).await;
     assert_eq!(not_added.unwrap_err().error_code(), Some(ErrorCode::InvalidTransactionState));
     writer.send(&brokers, TOPIC, 0).await.unwrap();
     let other_id = Writer { id: other.id, ..writer.clone() }.send(&brokers, TOPIC, 1).await;
     assert_eq!(other_id.unwrap_err().error_code(), Some(ErrorCode::UnknownTransactionalId));
 
-    let ((respond, response), no_id) = (response(), PublishBatch { transaction: None, ..writer.batch(1) });
+    let (respond, response) = response();
+    let no_id = PublishBatch { transaction: None, ..writer.batch(1) };
     brokers[0].publish.publish(&CONTEXT, TOPIC, PARTITION, no_id, respond).await;
     assert_eq!(response.await.unwrap().unwrap_err().reason, Reason::InvalidArgument);
     create_with(brokers[0], OTHER_TOPIC, TopicConfig { durability: Durability::Replicated, ..TopicConfig::default() })
@@ -223,7 +228,8 @@ async fn a_deleted_topic_does_not_keep_a_transaction_from_ending() {
 async fn a_partition_aborts_only_the_transaction_that_its_coordinator_has_lost() {
     let (node, replica) = single_node().await;
     let brokers = [&**node.broker()];
-    let (mut slow, lost) = (Writer::init(&brokers, "slow").await, Writer::init(&brokers, "lost").await);
+    let mut slow = Writer::init(&brokers, "slow").await;
+    let lost = Writer::init(&brokers, "lost").await;
     slow.send(&brokers, TOPIC, 0).await.unwrap();
     let transaction =
         TransactionRef { shard: Producer::shard_of(lost.producer.id).unwrap(), serial: TransactionSerial::new(1) };

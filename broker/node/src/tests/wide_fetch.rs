@@ -16,7 +16,10 @@ use super::{ANY_PORTS, TIMEOUT, TOPIC, TestDisk, create, publish, start};
 fn long_poll(topic: &str) -> Vec<u8> {
     const EMPTY_TOPICS: usize = 13_000;
     let mut request: Vec<u8> = vec![0, 1, 0, 4, 0, 0, 0, 1, 0, 0];
-    let (replica, max_wait_ms, min_bytes, max_bytes) = (-1, i32::MAX, 1, 1 << 20);
+    let replica = -1;
+    let max_wait_ms = i32::MAX;
+    let min_bytes = 1;
+    let max_bytes = 1 << 20;
     request.extend([replica, max_wait_ms, min_bytes, max_bytes].into_iter().flat_map(i32::to_be_bytes));
     request.put_i8(0); // isolation level
     request.put_i32(1 + EMPTY_TOPICS as i32);
@@ -32,7 +35,8 @@ fn long_poll(topic: &str) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wide_fetch_ends_its_long_poll_when_another_request_needs_the_memory() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
-    let (broker, topic) = (node.broker(), TOPIC.to_string());
+    let broker = node.broker();
+    let topic = TOPIC.to_string();
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     create(broker, TOPIC).await;
     publish(&[broker], TOPIC, b"x").await;

@@ -250,7 +250,8 @@ mod tests {
     #[test]
     fn the_purge_keeps_up_with_a_retention_of_many_checkpoints() {
         for (state_bytes, kept, lag_max) in [(1 << 10, 64, 100), (10 << 20, 25, 250), (128 << 20, 8, 1_000)] {
-            let (mut rows, mut start) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut start = 0;
             for index in 0..10_000_u64 {
                 rows.push(convert::log_id(1, index));
                 thin_out(&mut rows, start, kept_max(state_bytes));

@@ -97,7 +97,8 @@ impl Executor {
             return;
         }
         queue.ready.push_back(task);
-        let (had_driver, waker) = (std::mem::replace(&mut queue.has_driver, true), queue.waker.take());
+        let had_driver = std::mem::replace(&mut queue.has_driver, true);
+        let waker = queue.waker.take();
         drop(queue);
         if !had_driver {
             let driver = Driver { executor: self.clone(), tasks: Vec::new(), free: Vec::new(), has_ended: false };
@@ -157,7 +158,8 @@ impl Driver {
             return Poll::Ready(Some(task));
         }
         if self.free.len() == self.tasks.len() {
-            (queue.has_driver, self.has_ended) = (false, true);
+            queue.has_driver = false;
+            self.has_ended = true;
             return Poll::Ready(None);
         }
         queue.waker = Some(context.waker().clone());
@@ -245,7 +247,8 @@ mod tests {
 
     #[test]
     fn the_end_of_the_runtime_drops_all_tasks() {
-        let (runtime, executor) = (tokio::runtime::Builder::new_current_thread().build().unwrap(), Executor::default());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let executor = Executor::default();
         let tasks = runtime.block_on(async {
             let started = executor.spawn(pending::<()>());
             executor.spawn(async {}).await.unwrap();

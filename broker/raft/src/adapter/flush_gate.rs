@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_report_waits_only_for_a_response_that_the_commit_needs() {
-        let (gate, (sender, reports)) = (FlushGate::default(), mpsc::channel());
+        let gate = FlushGate::default();
+        let (sender, reports) = mpsc::channel();
         let flush = |first: u64, result: io::Result<()>| {
             let sender = sender.clone();
             gate.on_flushed(first, result, Box::new(move |result| sender.send((first, result.is_ok())).unwrap()));

@@ -164,16 +164,22 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     /// Finds the last entry of each term from entry headers alone, so that a group with damaged payloads can start.
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
-        let (mut at, last) = (convert::position(range.start()), convert::position(range.end()));
+        let mut at = convert::position(range.start());
+        let last = convert::position(range.end());
         let mut ids = Vec::new();
         while at.term != last.term {
             // `at.term` is the term of entry `low` and not that of `high`.
-            let (mut low, mut high, mut next_term) = (at.index, last.index, last.term);
+            let mut low = at.index;
+            let mut high = last.index;
+            let mut next_term = last.term;
             while high - low > 1 {
                 let middle = low + (high - low) / 2;
                 match self.log.term_of(middle).await.map_err(read_failed)? {
                     term if term == at.term => low = middle,
-                    term => (high, next_term) = (middle, term),
+                    term => {
+                        high = middle;
+                        next_term = term;
+                    }
                 }
             }
             ids.push(convert::log_id(at.term, low));
@@ -247,7 +253,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // The voters may change.
             self.flush_gate.set_needs_followers(false);
         }
-        let (gate, first) = (self.flush_gate.clone(), entries.first().map_or(0, |entry| entry.index));
+        let gate = self.flush_gate.clone();
+        let first = entries.first().map_or(0, |entry| entry.index);
         self.ends.set_appended(entries.last().map(|entry| convert::log_id(entry.term, entry.index)));
         let report = Box::new(move |result| callback.io_completed(result));
         let done = Box::new(move |result| gate.on_flushed(first, result, report));

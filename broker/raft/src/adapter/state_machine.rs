@@ -63,7 +63,8 @@ const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
 /// before the checkpoint or has a different entry at its index, openraft would treat it as corrupt or as valid entries.
 /// If it matches, readers could return its rejected entries, which the checkpoint does not list.
 async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
-    let (at, state) = (convert::position(&row.at), log.state());
+    let at = convert::position(&row.at);
+    let state = log.state();
     let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
     let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
     // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
@@ -153,7 +154,8 @@ impl StateMachine {
     /// Restores the machine from the newest usable checkpoint; openraft replays the log from there.
     pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
         let StateMachineParts { group, store, log, tasks, applier } = parts;
-        let (mut rows, mut newest) = (Vec::new(), None::<Checkpoint>);
+        let mut rows = Vec::new();
+        let mut newest = None::<Checkpoint>;
         let collect = |row: Checkpoint| {
             rows.push(row.at);
             newest = Some(row);
@@ -242,7 +244,9 @@ impl StateMachine {
             let applier = self.applier.clone();
             let state = self.offload(self.state_bytes, move || Ok(applier.encode())).await?;
             let row = Checkpoint { at, membership: self.membership.clone(), state, installed: false };
-            (self.checkpointed, self.grown, self.state_bytes) = (at.index(), 0, row.state.len());
+            self.checkpointed = at.index();
+            self.grown = 0;
+            self.state_bytes = row.state.len();
             self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
         }
@@ -317,7 +321,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut mark, mut has_only_records) = (self.applier.mark(), true);
+        let mut mark = self.applier.mark();
+        let mut has_only_records = true;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let at = entry.log_id;
@@ -362,8 +367,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: Bytes) -> Result<(), io::Error> {
         let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
         let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
-        let (applier, checkpoints, mark_floor) =
-            (self.applier.clone(), self.checkpoints.clone(), self.mark_floor.clone());
+        let applier = self.applier.clone();
+        let checkpoints = self.checkpoints.clone();
+        let mark_floor = self.mark_floor.clone();
         let installed = self.offload(row.state.len(), move || {
             // Decode before storing: bytes that this version can't read must not replace a usable state.
             applier.restore(&row.state, true).map_err(io::Error::other)?;
@@ -374,7 +380,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
-        (self.checkpointed, self.state_bytes) = (at.index(), row.state.len());
+        self.checkpointed = at.index();
+        self.state_bytes = row.state.len();
         let mark = self.applier.mark();
         self.growth_min = growth_min(&row.state, mark);
         self.applier.publish(AppliedState { at: convert::log_position(&at), mark });

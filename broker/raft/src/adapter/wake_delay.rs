@@ -97,7 +97,8 @@ mod tests {
         let cases: [(usize, &[bool], bool); 4] =
             [(1, &[true], false), (2, &[false], false), (2, &[true, true], true), (2, &[true, false], false)];
         for (proposals, may_wait, want_late) in cases {
-            let (executor, start) = (Executor::default(), Instant::now());
+            let executor = Executor::default();
+            let start = Instant::now();
             (0..proposals).for_each(|_| executor.wake_delay().record_proposal());
             let (sender, mut receiver) = Channels::channel::<usize>(8);
             let core = executor.spawn(async move { receiver.recv().await });

@@ -116,7 +116,8 @@ impl Watch for Watches {
     type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(value: T) -> (Sender<T>, Receiver<T>) {
-        let (senders, receivers) = (AtomicUsize::new(1), AtomicUsize::new(0));
+        let senders = AtomicUsize::new(1);
+        let receivers = AtomicUsize::new(0);
         let shared = Arc::new(Shared { value: RwLock::new(value), signal: Signal::default(), senders, receivers });
         (Sender(shared.clone()), Receiver::new(shared, 0))
     }
@@ -175,7 +176,8 @@ impl<T> Receiver<T> {
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<Watches, T> for Receiver<T> {
     fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> + Send {
-        let (signal, cursor) = (&self.shared.signal, &mut self.cursor);
+        let signal = &self.shared.signal;
+        let cursor = &mut self.cursor;
         poll_fn(move |context| signal.poll_changed(cursor, context))
     }
 
@@ -233,7 +235,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn no_change_from_another_thread_is_missed() {
-        let ((ask, mut asked), (answer, mut answered)) = (Watches::channel(0_u32), Watches::channel(0_u32));
+        let (ask, mut asked) = Watches::channel(0_u32);
+        let (answer, mut answered) = Watches::channel(0_u32);
         tokio::spawn(async move {
             while asked.changed().await.is_ok() {
                 answer.send(*asked.borrow_watched()).unwrap();

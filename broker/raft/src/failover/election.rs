@@ -302,7 +302,8 @@ impl Failover {
     fn schedule(&mut self, group: GroupId, control: &RaftControl, cause: Cause) {
         let Some((position, candidates)) = control.core.position_among_candidates(cause.failed_node()) else { return };
         let grace = if cause == Cause::TransferStarted { TRANSFER_TIMEOUT } else { Duration::ZERO };
-        let (now, rank) = (self.options.clock.now(), rank(group, position, candidates));
+        let now = self.options.clock.now();
+        let rank = rank(group, position, candidates);
         let campaign_at = now + grace + RANK_STEP * rank + jitter(RANK_STEP / 4);
         let vote = control.core.vote();
         let election = PendingElection {
@@ -329,7 +330,8 @@ impl Failover {
     /// Counts this node's campaigns in progress, and removes the finished ones.
     fn active_campaigns(&mut self, now: Instant) -> usize {
         let FailoverOptions { registry, liveness, .. } = &self.options;
-        let (mut active, elections) = (0, self.elections.len());
+        let mut active = 0;
+        let elections = self.elections.len();
         self.elections.retain(|group, election| {
             let Some(campaigned_at) = election.campaigned_at else { return true };
             let control = registry.get(*group).filter(|control| election.is_needed(control, liveness, now));

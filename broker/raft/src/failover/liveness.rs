@@ -71,9 +71,11 @@ impl Peer {
     /// Records a message, and adapts the timeout to whether the peer was falsely suspected.
     fn record_message(&mut self, timeout: Duration, now: Instant) {
         if now.saturating_duration_since(self.last_seen) > timeout * self.factor {
-            (self.factor, self.factor_changed) = ((self.factor * 2).min(TIMEOUT_FACTOR_MAX), now);
+            self.factor = (self.factor * 2).min(TIMEOUT_FACTOR_MAX);
+            self.factor_changed = now;
         } else if self.factor > 1 && now.saturating_duration_since(self.factor_changed) > FACTOR_HALF_LIFE {
-            (self.factor, self.factor_changed) = (self.factor / 2, now);
+            self.factor /= 2;
+            self.factor_changed = now;
         }
         self.last_seen = self.last_seen.max(now);
     }
@@ -165,7 +167,8 @@ mod tests {
         let liveness = Liveness::new(TIMEOUT, start);
         let kind = liveness.record_hello(NODE, Boot::new(7), start);
         assert_eq!(kind, HelloKind::First);
-        let (mut now, mut silence) = (start, TIMEOUT);
+        let mut now = start;
+        let mut silence = TIMEOUT;
         for _ in 0..3 {
             now += silence + Duration::from_millis(1);
             assert!(liveness.is_suspect(NODE, now));

@@ -58,7 +58,8 @@ mod tests {
     /// seconds.
     #[test]
     fn after_a_stall_silence_is_ignored_for_as_long_as_the_stall() {
-        let (start, heartbeat_interval) = (SystemClock.now(), Duration::from_millis(100));
+        let start = SystemClock.now();
+        let heartbeat_interval = Duration::from_millis(100);
         let mut scans = ScanSchedule::new(start, heartbeat_interval);
         let mut counted = Vec::new();
         // The node stalls from second 2 to second 9.

@@ -49,7 +49,9 @@ mod tests {
 
     #[test]
     fn an_election_among_many_is_not_disturbed() {
-        let (start, own, other) = (SystemClock.now(), RaftVote::new(3, 1), RaftVote::new(4, 2));
+        let start = SystemClock.now();
+        let own = RaftVote::new(3, 1);
+        let other = RaftVote::new(4, 2);
         let mut watch = VoteWatch::new(own, 1, 0, start);
         assert!(!watch.is_in_progress(own, 500, start), "the last candidate campaigns first");
         assert!(watch.is_in_progress(other, 500, start));

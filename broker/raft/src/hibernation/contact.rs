@@ -36,7 +36,8 @@ mod tests {
     /// A quorum is not enough: a member that gets no entries would receive nothing from its leader.
     #[test]
     fn a_leader_needs_heartbeats_if_one_member_does_not_respond() {
-        let (recent, late) = (Some(TIMEOUT / 2), Some(TIMEOUT));
+        let recent = Some(TIMEOUT / 2);
+        let late = Some(TIMEOUT);
         let cases: [(&[Option<Duration>], bool); 5] = [
             (&[], true),
             (&[recent, recent], true),

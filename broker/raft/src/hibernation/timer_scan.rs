@@ -151,7 +151,8 @@ mod tests {
     fn a_leader_defers_retries_only_under_high_load_and_for_unresponsive_members() {
         let missed_one = Some(CONTACT_TIMEOUT_MAX_HIGH_LOAD + SCAN_INTERVAL * 2);
         let unresponsive = Some(UNRESPONSIVE_AFTER * 2);
-        let (waiting, next) = (Load::High { may_retry: false }, Load::High { may_retry: true });
+        let waiting = Load::High { may_retry: false };
+        let next = Load::High { may_retry: true };
         assert!(waiting.defers_retry(unresponsive) && waiting.defers_retry(None));
         assert!(!waiting.defers_retry(missed_one));
         assert!(!next.defers_retry(unresponsive) && !Load::Normal.defers_retry(unresponsive));

@@ -79,7 +79,8 @@ pub(crate) async fn append_stream(
 ) {
     let mut stopping = WhenWoken::new(control.core.stopping().cancelled());
     let mut calls: VecDeque<Call<'_>> = VecDeque::new();
-    let (mut is_open, mut refused) = (true, None);
+    let mut is_open = true;
+    let mut refused = None;
     while is_open || !calls.is_empty() {
         tokio::select! {
             biased;
@@ -106,7 +107,10 @@ pub(crate) async fn append_stream(
                 };
                 match refusal(&control, &request).await {
                     None => calls.push_back(Call::start(control.core.raft(), sequence, request.append).await),
-                    Some(body) => (is_open, refused) = (false, Some((sequence, body))),
+                    Some(body) => {
+                        is_open = false;
+                        refused = Some((sequence, body));
+                    }
                 }
             }
         }

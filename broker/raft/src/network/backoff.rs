@@ -22,7 +22,8 @@ impl Backoffs {
     /// does not count because, after a single failure, openraft may keep the iterator for as long as it has nothing to
     /// send.
     pub(super) fn delays(&self) -> impl Iterator<Item = Duration> + use<> {
-        let (all, mut counted) = (Arc::downgrade(&self.0), None);
+        let all = Arc::downgrade(&self.0);
+        let mut counted = None;
         let later = std::iter::repeat_with(move || {
             counted.get_or_insert_with(|| all.upgrade());
             let groups = u32::try_from(all.strong_count().saturating_sub(1)).unwrap_or(u32::MAX);

@@ -130,7 +130,8 @@ pub(super) async fn send(
     // openraft retries often while a peer is down, and splitting copies the checkpoint.
     link.connection().ok_or(LinkError::Down { peer: link.peer() })?;
     let stream = OpenStream { link, group, number: link.next_number() };
-    let (bytes, mut reply) = (checkpoint.data.len(), Body::Done(Done {}));
+    let bytes = checkpoint.data.len();
+    let mut reply = Body::Done(Done {});
     for chunk in split(checkpoint) {
         reply = link.call_on(group, stream.number, Body::CheckpointChunk(chunk), limit).await?;
     }

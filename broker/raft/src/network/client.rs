@@ -99,7 +99,8 @@ impl NetworkFactory {
         let checkpoints = self.checkpoints.clone();
         let copy_throttle = self.links.copy_throttle.clone();
         let view = LeaderView::new(checkpoints.as_ref().map(|own| own.log().clone()), lane == Lane::Control);
-        let (followers, rollback) = (self.followers.clone(), self.links.rollback().clone());
+        let followers = self.followers.clone();
+        let rollback = self.links.rollback().clone();
         Network {
             group: self.group,
             link: link(lane),
@@ -365,12 +366,14 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     fn on_timer(&mut self) -> Result<Option<Request>, LinkError> {
         let now = timer_now();
         if let Some(oldest) = self.in_flight.front_mut().filter(|oldest| oldest.deadline <= now) {
-            let (progress, after) = (self.link.progress(), self.link.reply_timeout());
+            let progress = self.link.progress();
+            let after = self.link.reply_timeout();
             if oldest.progress == progress {
                 return Err(LinkError::TimedOut { peer: self.link.peer(), after });
             }
             // Sending a large batch again would take as long again.
-            (oldest.progress, oldest.deadline) = (progress, now + after);
+            oldest.progress = progress;
+            oldest.deadline = now + after;
         }
         Ok(self.commit.take_due(now))
     }

@@ -70,7 +70,8 @@ impl CommitDelay {
                 let leader_commit = request.leader_commit.replace(step.committed);
                 let update =
                     Request { vote: request.vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit };
-                (self.step, self.update) = (Some(step), Some((update, due)));
+                self.step = Some(step);
+                self.update = Some((update, due));
             }
             None => self.step = request.leader_commit.map(|committed| Step { committed, since: now, bytes: 0 }),
         }
@@ -146,7 +147,8 @@ mod tests {
     fn send(delay: &mut CommitDelay, index: u64, bytes: usize, now: Instant) -> u64 {
         let proposal = Proposal { mark: index, time_ms: 0, head_len: 0, payload: vec![0; bytes].into() };
         let entries = vec![RaftEntry::new(log_id(1, index), EntryPayload::Normal(proposal))];
-        let (vote, before) = (RaftVote::new_committed(1, 1), Some(log_id(1, index - 1)));
+        let vote = RaftVote::new_committed(1, 1);
+        let before = Some(log_id(1, index - 1));
         let sent = delay.filter(Request { vote, prev_log_id: before, entries, leader_commit: before }, now).unwrap();
         assert_eq!(sent.entries.len(), 1);
         sent.leader_commit.unwrap().index()
@@ -154,7 +156,8 @@ mod tests {
 
     #[test]
     fn a_follower_without_readers_learns_the_commit_index_in_steps() {
-        let (mut delay, now) = (CommitDelay::default(), Instant::now());
+        let mut delay = CommitDelay::default();
+        let now = Instant::now();
         assert_eq!([1, 2].map(|index| send(&mut delay, index, 9, now)), [0, 1], "it may have readers");
         delay.set_unread(true, now);
         assert_eq!([3, 4].map(|index| send(&mut delay, index, 9, now)), [1, 1]);
@@ -185,7 +188,8 @@ mod tests {
     /// openraft sends no update for a commit index that it has put into a request.
     #[test]
     fn a_withheld_commit_index_is_sent_if_nothing_follows() {
-        let (mut delay, now) = (CommitDelay::default(), Instant::now());
+        let mut delay = CommitDelay::default();
+        let now = Instant::now();
         delay.set_unread(true, now);
         assert_eq!([1, 2, 3].map(|index| send(&mut delay, index, 9, now)), [0, 0, 0]);
         assert!(delay.covers(Some(log_id(1, 2))) && !delay.covers(Some(log_id(1, 3))));

@@ -237,7 +237,8 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         if !self.buffered(LENGTHS).await? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
         }
-        let (header_bytes, payload_bytes) = (self.buffer.get_u32() as usize, self.buffer.get_u32() as usize);
+        let header_bytes = self.buffer.get_u32() as usize;
+        let payload_bytes = self.buffer.get_u32() as usize;
         if header_bytes > self.frame_bytes_max || payload_bytes > self.frame_bytes_max {
             return Err(invalid_data("a frame exceeds the size limit"));
         }
@@ -390,7 +391,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_buffering_socket_is_flushed_before_the_writer_waits() {
         let (near, far) = tokio::io::duplex(1 << 10);
-        let (mut near, mut incoming) = (tokio::io::BufWriter::new(near), Incoming::untrusted(far));
+        let mut near = tokio::io::BufWriter::new(near);
+        let mut incoming = Incoming::untrusted(far);
         let (sender, mut queue) = channel(1);
         let limit = std::time::Duration::from_secs(1);
         write_frame(&mut near, heartbeat(1)).await.unwrap();

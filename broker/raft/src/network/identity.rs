@@ -160,7 +160,8 @@ impl Identity {
     /// Checks that a hello comes from this cluster, and records a [`Conflict`]. Both nodes log the refusal, and neither
     /// can tell from a hello which of them is wrong, so it advises nothing that changes data.
     pub(super) fn check_cluster(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
-        let (theirs, ours) = (hello.node, self.node);
+        let theirs = hello.node;
+        let ours = self.node;
         let refused = |reason: &str, message| Err(wire::Failed { reason: reason.to_owned(), message });
         if hello.protocol != PROTOCOL {
             let message = format!(

@@ -314,7 +314,9 @@ impl Link {
     async fn run(&self, frames: Receiver<Frame>) {
         let mut frames = frames;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let (peer, lane, mut last_error) = (self.peer(), self.0.options.lane, None);
+        let peer = self.peer();
+        let lane = self.0.options.lane;
+        let mut last_error = None;
         loop {
             match self.connect().await {
                 Ok((connection, theirs)) => {
@@ -349,7 +351,8 @@ impl Link {
     }
 
     fn log(&self, error: &ConnectError) {
-        let (peer, lane) = (self.peer(), self.0.options.lane);
+        let peer = self.peer();
+        let lane = self.0.options.lane;
         match error {
             ConnectError::NoAddress => tracing::debug!(%peer, ?lane, "no address of the peer is known"),
             ConnectError::Unreachable(reason) => tracing::info!(%peer, ?lane, reason, "peer link can't connect"),

@@ -110,7 +110,8 @@ impl Links {
     /// The node is connected at another address, so the sender runs on a copy of its data directory. If the node has
     /// really moved, that connection ends within seconds.
     pub fn accept(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
-        let (node, address) = (NodeId::new(hello.node), &hello.peer_address);
+        let node = NodeId::new(hello.node);
+        let address = &hello.peer_address;
         if node == self.identity.node {
             return Ok(());
         }

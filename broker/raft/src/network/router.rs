@@ -75,7 +75,8 @@ impl Router {
     }
 
     async fn check(&mut self) {
-        let (peer, link) = (self.peer, self.links.get(self.peer, Lane::Control));
+        let peer = self.peer;
+        let link = self.links.get(self.peer, Lane::Control);
         let responds = link.call(GroupId::CATALOG, Body::Beat(Beat::default()), RESPONSE_TIMEOUT).await.is_ok();
         self.state.has_responded |= responds;
         if self.state.relay.is_some() {
@@ -103,7 +104,9 @@ impl Router {
 
     fn switch(&mut self, relayed: Option<(NodeId, Arc<dyn Net>)>) {
         let (relay, net) = relayed.unzip();
-        (self.state.relay, self.state.has_responded, self.state.direct_probes) = (relay, false, 0);
+        self.state.relay = relay;
+        self.state.has_responded = false;
+        self.state.direct_probes = 0;
         self.routes.replace(&self.state.address, net);
         self.links.redial(self.peer);
     }
@@ -115,7 +118,8 @@ impl Router {
         let first = self.state.next_candidate.checked_rem(candidates.len())?;
         candidates.rotate_left(first);
         self.state.next_candidate = first + RELAYS_TRIED;
-        let (this, mut probes) = (&*self, FuturesUnordered::new());
+        let this = &*self;
+        let mut probes = FuturesUnordered::new();
         for (relay, address) in candidates.into_iter().take(RELAYS_TRIED) {
             let net = this.routes.through(address, this.links.identity.clone());
             probes.push(async move { this.responds_on(&*net, RESPONSE_TIMEOUT * 2).await.then_some((relay, net)) });
@@ -206,7 +210,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_route_is_direct_again_after_30_seconds_without_a_failed_probe() {
-        let (net, tasks, addresses) = (FakeNet::default(), Tasks::new(), Arc::new(AddressBook::default()));
+        let net = FakeNet::default();
+        let tasks = Tasks::new();
+        let addresses = Arc::new(AddressBook::default());
         let routes = Arc::new(Routes::new(Arc::new(net.clone()), Box::new(|net| net)));
         let identity = Arc::new(Identity::new("test".into(), String::new(), NodeId::new(1)));
         let links = Arc::new(Links::new(identity, addresses.clone(), routes.clone(), tasks.clone(), RESPONSE_TIMEOUT));

@@ -167,7 +167,8 @@ pub(crate) fn connector(
     net: &Arc<dyn Net>,
     address: &str,
 ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send> + Send + 'static {
-    let (net, address) = (net.clone(), address.to_owned());
+    let net = net.clone();
+    let address = address.to_owned();
     tower::service_fn(move |_: Uri| {
         let dialed = net.dial(&address);
         async { dialed.await.map(TokioIo::new) }

@@ -240,7 +240,9 @@ impl<H: PeerHooks> PeerServer<H> {
                     return;
                 }
                 Some(Body::Append(append)) => {
-                    let (group, sequence, stream) = (GroupId::new(frame.group), frame.sequence, frame.stream);
+                    let group = GroupId::new(frame.group);
+                    let sequence = frame.sequence;
+                    let stream = frame.stream;
                     let reply = Frame { group: frame.group, sequence, stream, body: None };
                     let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_disk_space();
                     let request = append_from_wire(append).inspect_err(|error| {
@@ -394,8 +396,8 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     if !contiguous || first.is_some_and(|first| first != expected) {
         return Err(Malformed("append: the entries are not consecutive"));
     }
-    let (prev_log_id, leader_commit) =
-        (append.previous.map(convert::id_from_wire), append.committed.map(convert::id_from_wire));
+    let prev_log_id = append.previous.map(convert::id_from_wire);
+    let leader_commit = append.committed.map(convert::id_from_wire);
     Ok(Request { start: append.start, append: AppendEntriesRequest { vote, prev_log_id, leader_commit, entries } })
 }
 

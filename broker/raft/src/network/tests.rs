@@ -103,7 +103,8 @@ async fn links_on(lanes: &[Lane], script: Script, reply_timeout: Duration) -> Ar
 #[tokio::test]
 async fn a_link_rejects_another_node_at_the_peers_address() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (identity, addresses) = (Identity::new("test".into(), String::new(), NodeId::new(1)), AddressBook::default());
+    let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
+    let addresses = AddressBook::default();
     let lost = NodeId::new(3);
     addresses.insert(lost, listener.local_addr().unwrap().to_string());
     let deadline = Duration::from_secs(5);
@@ -137,7 +138,8 @@ impl Net for RefusingNet {
 
 #[tokio::test]
 async fn a_redial_skips_the_backoff() {
-    let (identity, addresses) = (Identity::new("test".into(), String::new(), NodeId::new(1)), AddressBook::default());
+    let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
+    let addresses = AddressBook::default();
     addresses.insert(PEER, "peer:1".into());
     let net = Arc::new(RefusingNet::default());
     let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), Duration::from_secs(5));
@@ -252,7 +254,8 @@ async fn an_idle_stream_names_the_acknowledged_entry_again_on_a_new_connection()
         Some(matched(3))
     };
     let links = links(record_starts, Duration::from_secs(20)).await;
-    let (link, group) = (links.get(PEER, Lane::Bulk), GroupId::new(7));
+    let link = links.get(PEER, Lane::Bulk);
+    let group = GroupId::new(7);
     let mut network =
         NetworkFactory::new(group, links, None).new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let (requests, input) = tokio::sync::mpsc::channel(1);
@@ -394,7 +397,8 @@ async fn a_request_without_a_response_times_out_and_is_removed() {
 /// A machine that loses power closes no connection.
 #[tokio::test(start_paused = true)]
 async fn an_idle_incoming_connection_times_out() {
-    let (received, timeout) = (AtomicBool::new(true), Duration::from_millis(100));
+    let received = AtomicBool::new(true);
+    let timeout = Duration::from_millis(100);
     let sends = async {
         for _ in 0..40 {
             received.store(true, Ordering::Relaxed);

@@ -75,7 +75,9 @@ impl StoredGroup {
     /// # Errors
     /// Entries that the group needs to start remain damaged. The message is meant for the operator.
     pub async fn repair(&self) -> Result<(), GroupError> {
-        let (mut missing, mut repaired_entries, mut repaired_to) = (Vec::new(), 0, 0);
+        let mut missing = Vec::new();
+        let mut repaired_entries = 0;
+        let mut repaired_to = 0;
         for damaged in self.log.damaged() {
             let index = damaged.at.index;
             if index < repaired_to {
@@ -128,7 +130,8 @@ impl StoredGroup {
     pub async fn adopt(&self, offered: wire::Checkpoint, peer_purged: Option<LogIndex>) -> Result<bool, GroupError> {
         let mut row = Checkpoint::from_wire(offered, false).map_err(|error| self.failed(&error))?;
         let at = convert::position(&row.at);
-        let (purged, durable) = (self.log.state().purged, self.log.durable_index());
+        let purged = self.log.state().purged;
+        let durable = self.log.durable_index();
         let fits = match purged {
             Some(purged) if at.index == purged.index => at.term == purged.term,
             Some(purged) if at.index > purged.index && Some(at.index) <= durable => {
@@ -158,7 +161,8 @@ impl StoredGroup {
     /// # Errors
     /// The log can't be read at the checkpoint's index.
     pub async fn is_behind(&self, offered: &wire::Checkpoint) -> Result<bool, GroupError> {
-        let (state, at) = (self.log.state(), offered.last.unwrap_or_default());
+        let state = self.log.state();
+        let at = offered.last.unwrap_or_default();
         if state.purged.is_none_or(|purged| at.index <= purged.index) {
             return Ok(false);
         }
@@ -195,7 +199,8 @@ impl StoredGroup {
     /// The message is malformed, or the state store can't be written.
     pub async fn start_after(&self, removed: LogIndex, offered: wire::Checkpoint) -> Result<bool, GroupError> {
         let row = Checkpoint::from_wire(offered, true).map_err(|error| self.failed(&error))?;
-        let (at, state) = (convert::position(&row.at), self.log.state());
+        let at = convert::position(&row.at);
+        let state = self.log.state();
         let Some(last) = state.last.filter(|_| at.index == removed.get()) else { return Ok(false) };
         if state.purged.is_some_and(|purged| purged.index >= at.index) {
             return Ok(false);
@@ -291,7 +296,8 @@ mod tests {
         }
         for (term, index, last) in [(1, 5, (1, 9)), (3, 40, (3, 40))] {
             assert!(stored.start_after(LogIndex::new(index), offer(term, index)).await.unwrap());
-            let (state, last) = (log.state(), Position { term: last.0, index: last.1 });
+            let state = log.state();
+            let last = Position { term: last.0, index: last.1 };
             assert_eq!((state.purged, state.last), (Some(Position { term, index }), Some(last)));
             assert_eq!(stored.missing_checkpoint().unwrap(), None, "the checkpoint is there");
         }

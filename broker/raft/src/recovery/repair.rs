@@ -44,13 +44,15 @@ impl RepairSource for PeerRepairSource {
             from_index: wanted.indexes.start,
             to_index: wanted.indexes.end,
         };
-        let (mut peers, rpc) = (self.addresses.others(self.identity.node), self.rpc.clone());
+        let mut peers = self.addresses.others(self.identity.node);
+        let rpc = self.rpc.clone();
         if peers.is_empty() {
             peers.clone_from(&self.seed_addresses);
         }
         Box::pin(async move {
             let ask = |peer: String| {
-                let (rpc, request) = (rpc.clone(), request.clone());
+                let rpc = rpc.clone();
+                let request = request.clone();
                 async move { rpc.fetch_entries(&peer, request).await.map_err(|refusal| (peer, refusal)) }
             };
             let mut responses: FuturesUnordered<_> = peers.into_iter().map(ask).collect();
@@ -93,7 +95,8 @@ pub async fn serve_fetch(engine: &LogEngine, request: FetchEntriesRequest) -> Fe
     let state = log.state();
     let first_index = state.purged.map_or(0, |purged| purged.index + 1);
     let end_index = Some(state.last.map_or(first_index, |last| last.index + 1));
-    let (group, count) = (GroupId::new(group.0), entries.len());
+    let group = GroupId::new(group.0);
+    let count = entries.len();
     tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer requests copies of damaged entries");
     let entries: Vec<wire::Entry> = entries.into_iter().map(convert::stored_to_wire).collect();
     let payload_crcs = entries.iter().map(|entry| crc32fast::hash(&entry.payload)).collect();

@@ -33,10 +33,12 @@ impl Replay<'_> {
             return Ok(None);
         }
         let machine = self.applier.new_empty();
-        let (mut at, mut membership) = (None, Default::default());
+        let mut at = None;
+        let mut membership = Default::default();
         if let Some(row) = base {
             machine.restore(&row.state, row.installed).map_err(io::Error::other)?;
-            (at, membership) = (Some(row.at), row.membership);
+            at = Some(row.at);
+            membership = row.membership;
         }
         while next <= wanted {
             let read = self.log.read(next, wanted + 1, APPLY_READ_BYTES, ReadMode::HeadOnly).await;

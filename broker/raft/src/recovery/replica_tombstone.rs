@@ -127,7 +127,8 @@ mod tests {
     fn the_tombstone_survives_the_loss_of_the_state_store() {
         let vfs = SimVfs::new();
         engine_with_tombstone(&vfs).close();
-        let (engine, lost) = (open(&vfs), MemoryState::default());
+        let engine = open(&vfs);
+        let lost = MemoryState::default();
         let log = open_log(&engine, &lost, GROUP).unwrap();
         assert_eq!(log.replica_tombstone(), Some(Position { term: 2, index: 9 }));
         assert_eq!(log.read_vote(), Some(Vote { term: 4, node: 3, committed: false }));
@@ -138,9 +139,12 @@ mod tests {
     #[test]
     fn a_new_log_starts_without_the_checkpoints_of_the_removed_log() {
         let vfs = SimVfs::new();
-        let (engine, store) = (engine_with_tombstone(&vfs), MemoryState::default());
+        let engine = engine_with_tombstone(&vfs);
+        let store = MemoryState::default();
         let install = || {
-            let (at, membership, state) = (convert::log_id(2, 8), StoredMembership::default(), Bytes::new());
+            let at = convert::log_id(2, 8);
+            let membership = StoredMembership::default();
+            let state = Bytes::new();
             checkpoint::save(&store, GROUP, &Checkpoint { at, membership, state, installed: true }).unwrap();
         };
         let is_installed = || checkpoint::newest(&store, GROUP, None).unwrap().is_some();

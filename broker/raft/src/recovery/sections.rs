@@ -27,7 +27,8 @@ pub fn offsets_in(entry: &Entry) -> Vec<(PartitionId, Range<u64>)> {
 
 /// The offsets of each partition that has records in `log` from the entry `from` on. Cancel safe.
 pub async fn offsets_from(log: &GroupLog, mut from: u64) -> io::Result<BTreeMap<PartitionId, Range<u64>>> {
-    let (mut found, end) = (BTreeMap::new(), log.state().last.map_or(0, |last| last.index + 1));
+    let mut found = BTreeMap::new();
+    let end = log.state().last.map_or(0, |last| last.index + 1);
     while from < end {
         for entry in log.read(from, end, READ_BYTES, ReadMode::HeadOnly).await.map_err(io::Error::other)? {
             from = entry.index + 1;

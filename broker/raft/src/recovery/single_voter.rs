@@ -45,7 +45,8 @@ pub fn take_over(
     let state = log.state();
     let terms = [log.read_vote().map(|vote| vote.term), state.last.map(|last| last.term)];
     let term = terms.into_iter().flatten().max().unwrap_or(0) + TERM_GAP;
-    let (first, mark) = (state.last.map_or(0, |last| last.index + 1), mark.max(state.last_mark.unwrap_or(0)));
+    let first = state.last.map_or(0, |last| last.index + 1);
+    let mark = mark.max(state.last_mark.unwrap_or(0));
     // openraft expects term 0 in the very first entry.
     let membership =
         Entry { term: if first == 0 { 0 } else { term }, index: first, mark, ..convert::initial_entry(&[node]) };

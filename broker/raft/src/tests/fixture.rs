@@ -51,7 +51,8 @@ impl Fixture {
 
     pub(crate) async fn start(&self) -> Group<SetMachine> {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
-        let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
+        let addresses = Arc::new(AddressBook::default());
+        let deadline = Duration::from_secs(1);
         let options = GroupOptions {
             id: GroupId::new(7),
             node: NODE,
@@ -90,7 +91,8 @@ pub(crate) async fn send_append(
     group: &Group<SetMachine>,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Option<Position> {
-    let ((queue, requests), (output, mut responses)) = (channel(1), channel(1));
+    let (queue, requests) = channel(1);
+    let (output, mut responses) = channel(1);
     assert!(queue.try_send((1, Request { append: request, start: None })).is_ok());
     drop(queue);
     append_stream(group.id(), group.control.clone(), requests, output).await;

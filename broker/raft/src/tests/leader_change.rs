@@ -99,7 +99,8 @@ impl Fixture {
                 log => break log.unwrap(),
             }
         };
-        let (tasks, registry) = (Tasks::new(), Arc::new(Registry::default()));
+        let tasks = Tasks::new();
+        let registry = Arc::new(Registry::default());
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let addresses = Arc::new(AddressBook::default());

@@ -50,7 +50,8 @@ fn checkpoint(at: LogId) -> Checkpoint {
 /// A follower that has entries up to 10 from the leader of the returned vote, and knows that those up to 5 are
 /// committed.
 async fn follower() -> (Fixture, Group<SetMachine>, RaftVote) {
-    let (fixture, vote) = (Fixture::new(Threading::Manual), RaftVote::new_committed(1, 2));
+    let fixture = Fixture::new(Threading::Manual);
+    let vote = RaftVote::new_committed(1, 2);
     let group = fixture.start().await;
     driven(&fixture, follow(&group)).await;
     let entries = (6..=10).map(|index| blank(1, index)).collect();
@@ -65,7 +66,8 @@ async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() 
     let group = fixture.start().await;
     driven(&fixture, group.initialize([NODE])).await.unwrap();
     driven(&fixture, until(|| group.may_change_members())).await;
-    let (before, members) = (fixture.log().state().last, group.members_entry());
+    let before = fixture.log().state().last;
+    let members = group.members_entry();
     // The node is elected again, and the first entry of the new term is not on the disk yet.
     driven(&fixture, workarounds::step_down(&group.control.core)).await;
     driven(&fixture, until(|| fixture.log().state().last > before)).await;

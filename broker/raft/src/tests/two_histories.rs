@@ -40,7 +40,8 @@ async fn status_after(
     let group: Group<SetMachine> = fixture.start().await;
     let (_, own_fingerprint) = fingerprint::last_to(&fixture.log(), 8).await.unwrap();
 
-    let ((queue, requests), (output, mut responses)) = (channel(1), channel(1));
+    let (queue, requests) = channel(1);
+    let (output, mut responses) = channel(1);
     assert!(queue.try_send((1, Request { append: append_request, start: Some(start(own_fingerprint)) })).is_ok());
     drop(queue);
     append_stream(group.id(), group.control.clone(), requests, output).await;

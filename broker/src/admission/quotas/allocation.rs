@@ -20,7 +20,8 @@ const WAITING_DEMAND_MIN: f64 = 0.02;
 pub(super) fn allocate(total: u64, demands: &[u64]) -> Vec<u64> {
     let mut order: Vec<usize> = (0..demands.len()).collect();
     order.sort_by_key(|&node| demands[node]);
-    let (mut shares, mut left) = (vec![0; demands.len()], total);
+    let mut shares = vec![0; demands.len()];
+    let mut left = total;
     for (served, &node) in order.iter().enumerate() {
         shares[node] = demands[node].min(left / (demands.len() - served) as u64);
         left -= shares[node];

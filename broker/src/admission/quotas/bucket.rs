@@ -191,7 +191,9 @@ impl<W> Bucket<W> {
     /// Pays the tokens that have accrued to the waiting requests. Returns the wakers of those that are now paid.
     pub(super) fn distribute(&mut self, now: Instant) -> Vec<W> {
         self.refill(now);
-        let (before, next, mut paid) = (self.spare + self.reserved, Ticket(self.next_ticket), Vec::new());
+        let before = self.spare + self.reserved;
+        let next = Ticket(self.next_ticket);
+        let mut paid = Vec::new();
         let mut waiting: Vec<_> = self.accounts.iter_mut().filter(|(_, account)| !account.waiters.is_empty()).collect();
         let principals = waiting.chunk_by(|a, b| a.0.principal == b.0.principal).count();
         let part = self.reserved / principals.max(1) as f64;

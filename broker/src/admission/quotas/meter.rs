@@ -71,7 +71,8 @@ impl Meter {
 
     /// Pays `cost` if every limit allows it now.
     pub(crate) fn try_pay(&self, quotas: &Arc<Quotas>, source: u64, cost: Cost) -> Option<Payment> {
-        let (mut payment, now) = (self.empty_payment(quotas, source), quotas.clock.now());
+        let mut payment = self.empty_payment(quotas, source);
+        let now = quotas.clock.now();
         for limiter in &self.rates {
             let tokens = cost.tokens(limiter.key.resource);
             if !limiter.bucket.lock().try_take(&payment.flow, tokens, now) {
@@ -85,9 +86,11 @@ impl Meter {
     /// Starts to pay `cost` at all limits at once. `wake` is notified when one of them is paid, and when the policies
     /// change. Check [`Self::is_current`] between this call and waiting.
     pub(crate) fn pay(&self, quotas: &Arc<Quotas>, source: u64, cost: Cost, wake: &Arc<Notify>) -> Payment {
-        let (mut payment, now) = (self.empty_payment(quotas, source), quotas.clock.now());
+        let mut payment = self.empty_payment(quotas, source);
+        let now = quotas.clock.now();
         for limiter in &self.rates {
-            let (tokens, mut bucket) = (cost.tokens(limiter.key.resource), limiter.bucket.lock());
+            let tokens = cost.tokens(limiter.key.resource);
+            let mut bucket = limiter.bucket.lock();
             let is_paid = bucket.try_take(&payment.flow, tokens, now);
             let waiting = (!is_paid).then(|| (bucket.enqueue(&payment.flow, tokens, wake.clone(), now), now));
             if !is_paid {

@@ -196,7 +196,8 @@ impl Quotas {
     }
 
     fn start_generation(&self, table: &mut Table, is_kept: impl Fn(&QuotaKey) -> bool) {
-        (table.changes, table.changed_at) = (table.changes + 1, Some(self.clock.now()));
+        table.changes += 1;
+        table.changed_at = Some(self.clock.now());
         let is_active = !table.policies.is_empty() || clients::quotas(&table.entity_configs).next().is_some();
         self.generation.store(if is_active { table.changes } else { 0 }, Ordering::Release);
         for share in table.rates.values() {
@@ -262,7 +263,9 @@ impl Quotas {
 
     /// Ends a report interval: recomputes this node's shares, and returns its demands for the other nodes.
     pub(crate) fn update_shares(&self) -> Vec<Demand> {
-        let (mut table, now, mut report) = (self.table.lock(), self.clock.now(), Vec::new());
+        let mut table = self.table.lock();
+        let now = self.clock.now();
+        let mut report = Vec::new();
         let Table { rates, connections, peers, .. } = &mut *table;
         peers.reports.retain(|_, (received, _)| now <= *received + REPORT_TIMEOUT);
         rates.retain(|key, share| {
@@ -286,7 +289,8 @@ impl Quotas {
 
     /// Records another node's report.
     pub(crate) fn record_report(&self, node: NodeId, report: impl IntoIterator<Item = Demand>) {
-        let (mut table, mut demands) = (self.table.lock(), BTreeMap::new());
+        let mut table = self.table.lock();
+        let mut demands = BTreeMap::new();
         for Demand { key, wanted, used } in report.into_iter().take(REPORT_LIMITS_MAX) {
             if let Some(share) = table.rates.get_mut(&key) {
                 share.regulator.record_peer(used);
@@ -322,7 +326,8 @@ impl Table {
         if self.rates.len() >= RATE_LIMITS_MAX && !self.rates.contains_key(&key) {
             key.subject = Arc::default();
         }
-        let (counters, peers) = (self.counters(&key), &self.peers);
+        let counters = self.counters(&key);
+        let peers = &self.peers;
         let new = |key: &QuotaKey| RateShare::new(key.clone(), limit, counters, peers.demands(key, WHOLE), now);
         self.rates.entry(key).or_insert_with_key(new).limiter.clone()
     }

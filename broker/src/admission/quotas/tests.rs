@@ -67,7 +67,8 @@ impl Cluster {
     }
 
     fn add(&mut self, node: usize, principal: &str, records: u64, pause_ms: u64) {
-        let (meter, cost) = (self.meter(node, principal, "a").unwrap(), Cost { records, bytes: records * 100 });
+        let meter = self.meter(node, principal, "a").unwrap();
+        let cost = Cost { records, bytes: records * 100 };
         self.clients.push(Client { node, meter, cost, pause_ms, next_ms: 0, payment: None, sent: 0 });
     }
 
@@ -225,7 +226,8 @@ fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
     for (topic, principal, address) in
         [("copies", "shop", "a"), ("t", "shop", "b"), ("copies", "other", "c"), ("t", "other", "c")]
     {
-        let (meter, cost) = (meter(topic, principal, address).unwrap(), Cost { records: 10, bytes: 0 });
+        let meter = meter(topic, principal, address).unwrap();
+        let cost = Cost { records: 10, bytes: 0 };
         cluster.clients.push(Client { node: 0, meter, cost, pause_ms: 0, next_ms: 0, payment: None, sent: 0 });
     }
     assert!(meter("t", "shop", "d").is_err() && meter("copies", "shop", "d").is_err());
@@ -239,7 +241,8 @@ fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
 
 #[test]
 fn the_most_specific_client_quota_applies_and_is_not_divided_among_nodes() {
-    let (cluster, mut catalog) = (Cluster::limited_to_1000(3), Catalog::new());
+    let cluster = Cluster::limited_to_1000(3);
+    let mut catalog = Catalog::new();
     let node = &cluster.nodes[0];
     let meter = |user: &str, client_id: &str, resource| {
         let mut meter = Meter::default();

@@ -50,7 +50,8 @@ impl Fixture {
     }
 
     async fn register(&self, node: u64) {
-        let (address, peer_address) = (format!("a:{node}"), format!("b:{node}"));
+        let address = format!("a:{node}");
+        let peer_address = format!("b:{node}");
         let command = Command::RegisterNode { node: Some(NodeId::new(node)), address, peer_address };
         let _ = self.catalog.submit(command).await.unwrap();
     }

@@ -64,7 +64,8 @@ mod tests {
             address: address.to_owned(),
             kafka_address: String::new(),
         };
-        let (long_name, long_address) = ("n".repeat(33), format!("{}:1", "h".repeat(260)));
+        let long_name = "n".repeat(33);
+        let long_address = format!("{}:1", "h".repeat(260));
         let mut listeners = vec![listener("a", "h:1"), listener("b", "h"), listener("c", &long_address)];
         listeners.push(listener(&long_name, "h:1"));
         listeners.extend((4..100).map(|at| listener(&at.to_string(), "h:1")));

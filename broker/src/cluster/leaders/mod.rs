@@ -351,7 +351,9 @@ mod tests {
 
     #[test]
     fn watchers_hear_of_a_new_address_once() {
-        let (leaders, now, node) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let node = NodeId::new(1);
         let versions = ["a:1", "a:1", "b:1"].map(|address| {
             let listener = NamedListener { name: "n".to_owned(), address: address.to_owned(), ..Default::default() };
             leaders.receive(node, now, LeaderReport { listeners: vec![listener], ..report(&[]) });
@@ -374,8 +376,11 @@ mod tests {
 
     #[test]
     fn a_lower_term_counts_again_only_when_its_node_reports() {
-        let (leaders, now) = (Leaders::default(), SystemClock.now());
-        let (one, two, group) = (NodeId::new(1), NodeId::new(2), GroupId::new(7));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let one = NodeId::new(1);
+        let two = NodeId::new(2);
+        let group = GroupId::new(7);
         leaders.receive(one, now, report(&[(group, Term::new(3))]));
         leaders.receive(two, now, report(&[(group, Term::new(4))]));
         leaders.receive(two, now, report(&[]));
@@ -386,7 +391,8 @@ mod tests {
 
     #[test]
     fn each_partition_of_a_shared_group_has_its_own_bounds() {
-        let (leaders, one) = (Leaders::default(), NodeId::new(1));
+        let leaders = Leaders::default();
+        let one = NodeId::new(1);
         let partitions = vec![Bounds { partition: 3, log_start: 4, high_watermark: 7, unreadable: 2, unstable: 0 }];
         let led = vec![
             Led { group: 7, term: 1, log_start: 1, high_watermark: 2, ..Led::default() },
@@ -403,8 +409,11 @@ mod tests {
 
     #[test]
     fn a_higher_term_wins_and_silent_leaders_expire() {
-        let (leaders, now) = (Leaders::default(), SystemClock.now());
-        let (one, two, group) = (NodeId::new(1), NodeId::new(2), GroupId::new(7));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let one = NodeId::new(1);
+        let two = NodeId::new(2);
+        let group = GroupId::new(7);
         leaders.receive(one, now, report(&[(group, Term::new(3))]));
         leaders.receive(two, now, report(&[(group, Term::new(2))]));
         assert_eq!(leaders.leader(group), Some((one, Term::new(3))));
@@ -421,7 +430,9 @@ mod tests {
 
     #[test]
     fn a_node_outlasts_another_only_by_more_than_the_time_between_reports() {
-        let (leaders, now, [one, two]) = (Leaders::default(), SystemClock.now(), [1, 2].map(NodeId::new));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let [one, two] = [1, 2].map(NodeId::new);
         leaders.receive(one, now, report(&[]));
         assert!(leaders.has_outlasted(one, two) && !leaders.has_outlasted(two, one));
         leaders.receive(two, now + Duration::from_secs(1), report(&[]));
@@ -432,7 +443,9 @@ mod tests {
 
     #[test]
     fn a_disk_that_was_full_is_trusted_after_a_while() {
-        let (leaders, now, one) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let one = NodeId::new(1);
         assert!(
             leaders.has_stable_free_space(one, now) && !leaders.record_disk_state(one, now, false),
             "that is not a change"
@@ -452,7 +465,9 @@ mod tests {
 
     #[test]
     fn a_node_is_silent_only_after_it_had_time_to_report() {
-        let (leaders, now, one) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let one = NodeId::new(1);
         assert!(!leaders.is_silent(one, now), "no report is expected");
         leaders.expect(now, &[one]);
         let later = now + REPORT_TIMEOUT * 2;

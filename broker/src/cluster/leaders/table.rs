@@ -43,7 +43,8 @@ impl LeaderTable {
             has_changed |= self.unset(group, node);
         }
         for led in report.led {
-            let (group, term) = (GroupId::new(led.group), led.term);
+            let group = GroupId::new(led.group);
+            let term = led.term;
             if list.groups.insert(group, led).is_none_or(|before| before.term != term) {
                 list.candidates.insert(group);
             }

@@ -33,7 +33,8 @@ impl Discovery {
     }
 
     pub(crate) async fn run(self) {
-        let (mut backoff, mut missing_before) = (Backoff::new(DELAY_MIN, DELAY_MAX), Vec::new());
+        let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
+        let mut missing_before = Vec::new();
         loop {
             learn_from_catalog(&self.node);
             self.node.identity.set_has_quorum(self.has_quorum());

@@ -92,7 +92,8 @@ mod tests {
     fn only_time_in_which_work_waits_without_progress_counts() {
         let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
-        let (log, mut watch) = (engine.group(GroupId(1)).unwrap(), JournalWatch::default());
+        let log = engine.group(GroupId(1)).unwrap();
+        let mut watch = JournalWatch::default();
         let mut checks = || [(); 3].map(|()| watch.check(&engine));
         engine.drive();
         assert_eq!(checks(), [Duration::ZERO; 3]);

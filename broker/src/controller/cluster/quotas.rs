@@ -47,7 +47,8 @@ impl QuotaController {
         let mut applied = self.node.catalog.group().machine().watch();
         let mut reports = interval(REPORT_INTERVAL);
         reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut nodes, mut had_demands) = (self.follow_catalog(), false);
+        let mut nodes = self.follow_catalog();
+        let mut had_demands = false;
         loop {
             tokio::select! {
                 biased;
@@ -94,7 +95,8 @@ impl QuotaController {
 /// Records another node's demands. Those for a resource that this version does not know are ignored.
 pub(crate) fn receive_report(local: &LocalNode, node: NodeId, report: Demands) {
     let demand = |Limit { policy, version, resource, subject, wanted, used }| {
-        let (policy, resource) = (PolicyRef::new(policy, version), Resource::from_number(resource)?);
+        let policy = PolicyRef::new(policy, version);
+        let resource = Resource::from_number(resource)?;
         Some(Demand { key: QuotaKey { policy, resource, subject: subject.into() }, wanted, used })
     };
     local.admission.quotas.record_report(node, report.limits.into_iter().filter_map(demand));

@@ -20,7 +20,9 @@ impl RackReporter {
     }
 
     pub(crate) async fn run(self) {
-        let (catalog, node, rack) = (&self.node.catalog, self.node.id(), &self.node.config.node.rack);
+        let catalog = &self.node.catalog;
+        let node = self.node.id();
+        let rack = &self.node.config.node.rack;
         // A node without a rack says so once another has one. Placement then need not wait for its report.
         let is_due = |catalog: &Catalog| {
             let known = catalog.nodes().get(node).filter(|_| catalog.feature_level() >= FeatureLevel::V2);

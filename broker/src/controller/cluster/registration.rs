@@ -16,7 +16,8 @@ pub(crate) struct Registration {
 
 /// Whether the catalog has this node with its current addresses.
 pub fn is_registered(local: &LocalNode, catalog: &Catalog) -> bool {
-    let (ours, known) = (&local.advertised, catalog.nodes().get(local.id()));
+    let ours = &local.advertised;
+    let known = catalog.nodes().get(local.id());
     catalog.incarnation().is_some()
         && known.is_some_and(|known| known.address == ours.client && known.peer_address == ours.peer)
 }
@@ -29,7 +30,8 @@ impl Registration {
     /// Keeps this node's addresses in the catalog. Once is not enough: a node that returns to an earlier address may
     /// find that one in its stale catalog, and the later one only after it has caught up.
     pub(crate) async fn run(self) {
-        let (catalog, node) = (&self.node.catalog, self.node.id());
+        let catalog = &self.node.catalog;
+        let node = self.node.id();
         let is_done = |catalog: &Catalog| is_registered(&self.node, catalog) || catalog.nodes().is_removed(node);
         let mut applied = catalog.group().machine().watch();
         while applied.wait_for(|_| !catalog.read(is_done)).await.is_ok() {
@@ -47,7 +49,8 @@ impl Registration {
         let _: Outcome =
             catalog.submit(Command::InitCluster { cluster: config.cluster.name.clone(), incarnation }).await?;
         identity.wait_persisted().await;
-        let (address, peer_address) = (advertised.client.clone(), advertised.peer.clone());
+        let address = advertised.client.clone();
+        let peer_address = advertised.peer.clone();
         catalog.submit(Command::RegisterNode { node: Some(self.node.id()), address, peer_address }).await
     }
 }

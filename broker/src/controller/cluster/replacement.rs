@@ -19,7 +19,8 @@ const DELAY_MAX: Duration = Duration::from_secs(3);
 /// Runs until those nodes are removed, or have returned at another address.
 pub(crate) async fn replace_dead_nodes(local: Arc<LocalNode>) {
     let replace = async |dead: NodeId| {
-        let (log, mut backoff) = (LogRateLimiter::default(), Backoff::new(DELAY_MIN, DELAY_MAX));
+        let log = LogRateLimiter::default();
+        let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
         while let Err(reason) = step(&local, dead).await {
             if log.note(local.clock.now()).is_some() {
                 tracing::info!(node = %dead, reason, "the dead node at this address is not replaced yet");

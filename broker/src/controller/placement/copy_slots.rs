@@ -85,7 +85,9 @@ mod tests {
 
     #[test]
     fn copies_wait_for_a_slot_and_urgent_ones_go_first() {
-        let (mut slots, mut wanted, now) = (CopySlots::default(), copies(5), SystemClock.now());
+        let mut slots = CopySlots::default();
+        let mut wanted = copies(5);
+        let now = SystemClock.now();
         wanted[3].has_begun = true;
         assert_eq!(assign(&mut slots, &wanted, now), [1, 4], "a copy of an earlier leader counts");
         wanted[4].is_urgent = true;
@@ -95,7 +97,9 @@ mod tests {
 
     #[test]
     fn copies_without_progress_hold_up_no_others() {
-        let (mut slots, mut wanted, now) = (CopySlots::default(), copies(6), SystemClock.now());
+        let mut slots = CopySlots::default();
+        let mut wanted = copies(6);
+        let now = SystemClock.now();
         wanted[0].targets = Targets::Down;
         assert_eq!(assign(&mut slots, &wanted, now), [2, 3]);
         wanted[1].targets = Targets::Down;

@@ -164,8 +164,10 @@ impl DiskPressure {
     }
 
     fn action(&self, replica: &PartitionSet, full: &BTreeSet<NodeId>, now: Instant) -> Action {
-        let (own, group) = (self.node.id(), replica.group());
-        let ((members, _), lags) = (group.members(), group.lags());
+        let own = self.node.id();
+        let group = replica.group();
+        let (members, _) = group.members();
+        let lags = group.lags();
         let voter = |node: NodeId| Voter {
             node,
             is_full: full.contains(&node),
@@ -225,7 +227,9 @@ mod tests {
     fn publishes_need_a_quorum_with_free_space() {
         let voter =
             |node, (is_full, is_alive, can_lead)| Voter { node: NodeId::new(node), is_full, is_alive, can_lead };
-        let (fine, full, dead) = ((false, true, true), (true, true, false), (false, false, false));
+        let fine = (false, true, true);
+        let full = (true, true, false);
+        let dead = (false, false, false);
         let recently_full = (false, true, false);
         for (own_full, others, want, what) in [
             (false, vec![fine, fine], Action::Keep, "all disks have space"),
@@ -254,7 +258,8 @@ mod tests {
 
     #[test]
     fn transfers_start_after_the_grace_period() {
-        let (mut state, zero) = (State::default(), SystemClock.now());
+        let mut state = State::default();
+        let zero = SystemClock.now();
         for (ms, is_full, want) in
             [(0, true, false), (1_000, true, false), (2_000, true, true), (2_300, false, false), (4_500, true, false)]
         {
@@ -264,7 +269,8 @@ mod tests {
 
     #[test]
     fn partitions_are_scanned_while_a_disk_is_full_and_once_more() {
-        let (mut state, zero) = (State::default(), SystemClock.now());
+        let mut state = State::default();
+        let zero = SystemClock.now();
         for (ms, is_any_full, want) in [
             (0, false, false),
             (100, true, true),

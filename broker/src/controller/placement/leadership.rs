@@ -41,12 +41,14 @@ impl LeaderBalancer {
     /// Transfers leadership where a follower needs a checkpoint that this node has lost.
     pub(crate) async fn transfer_on_missing_checkpoint(&self) {
         for replica in self.node.replicas.all().into_iter().filter(|replica| replica.group().take_checkpoint_miss()) {
-            let (group, now) = (replica.group(), self.node.clock.now());
+            let group = replica.group();
+            let now = self.node.clock.now();
             // The next leader may have lost it too. The cooldown keeps leadership from circling quickly.
             if !group.leadership().is_self || !self.disk_pressure.try_start_transfer(replica.group_id(), now) {
                 continue;
             }
-            let ((voters, _), lags) = (group.members(), group.lags());
+            let (voters, _) = group.members();
+            let lags = group.lags();
             let new_leader =
                 lags.iter().find(|lag| voters.contains(&lag.node) && can_lead(lag) && self.node.links.is_up(lag.node));
             tracing::warn!(group = %replica.group_id(), new_leader = ?new_leader.map(|lag| lag.node),
@@ -81,7 +83,8 @@ impl LeaderBalancer {
     /// Transfers leaderships back to their preferred replicas once those have caught up.
     pub(crate) async fn restore_preferred_leaders(&self, tick: usize) {
         // Use this node's last report instead of asking each group. That is safe: a former leader reports no lags.
-        let (led, now) = (self.node.leaders.led_by(self.node.id()), self.node.clock.now());
+        let led = self.node.leaders.led_by(self.node.id());
+        let now = self.node.clock.now();
         let wanted: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
             let local_partitions = led.iter().filter_map(|group| catalog.placement().set(*group));
             let stationary = local_partitions.filter(|partition| partition.moving_to.is_none());
@@ -136,10 +139,12 @@ pub(crate) async fn transfer_all_leaderships(local: &LocalNode, replicas: &[Loca
 /// Transfers the leadership of each group to the replica with the least lag, preferring those with free disk
 /// space. Waits briefly for the new leaders.
 pub(crate) async fn transfer_leaderships(local: &LocalNode, groups: Vec<&GroupHandle>) {
-    let (mut transferred, full) = (Vec::new(), local.leaders.full_disks());
+    let mut transferred = Vec::new();
+    let full = local.leaders.full_disks();
     for group in groups {
+        let (voters, _) = group.members();
         // Only a leader has lags.
-        let ((voters, _), lags) = (group.members(), group.lags());
+        let lags = group.lags();
         let targets = lags.iter().filter(|lag| voters.contains(&lag.node) && is_responsive(lag));
         let up = targets.filter(|lag| local.links.is_up(lag.node));
         let Some(best) = up.min_by_key(|lag| (full.contains(&lag.node), lag.entries)) else { continue };

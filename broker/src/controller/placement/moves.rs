@@ -118,7 +118,8 @@ impl MoveController {
 
     /// Decides which moves may copy their logs, and has those copies throttled.
     fn limit_copies(&self, moves: &[Move], slots: &mut CopySlots) {
-        let (limits, now) = (&self.node.config.moves, self.node.clock.now());
+        let limits = &self.node.config.moves;
+        let now = self.node.clock.now();
         let wanted: Vec<WantedCopy> = moves.iter().filter_map(|step| self.wanted_copy(step)).collect();
         slots.assign(&wanted, limits.in_flight_max as usize, now);
         let mut copies = Vec::new();
@@ -131,7 +132,9 @@ impl MoveController {
     }
 
     fn wanted_copy(&self, step: &Move) -> Option<WantedCopy> {
-        let (joining, full, now) = (step.joining(), self.node.leaders.full_disks(), self.node.clock.now());
+        let joining = step.joining();
+        let full = self.node.leaders.full_disks();
+        let now = self.node.clock.now();
         let has_begun = !joining.is_disjoint(&step.learners);
         let responding = if has_begun { self.responding(step.group()) } else { BTreeSet::new() };
         let state = |node: &NodeId| match self.node.leaders.is_alive(*node, now) {
@@ -158,7 +161,9 @@ impl MoveController {
             return Ok(()); // the members of this tick are not final
         }
         let target: BTreeSet<NodeId> = step.to.iter().copied().collect();
-        let (joining, abandoned, is_joint) = (step.joining(), step.abandoned(), group.is_joint_consensus());
+        let joining = step.joining();
+        let abandoned = step.abandoned();
+        let is_joint = group.is_joint_consensus();
         if step.voters == target && !is_joint {
             return self.finish(&step).await;
         }
@@ -189,7 +194,8 @@ impl MoveController {
 
     /// Adds the missing learners. Returns whether all have everything that the log held one tick ago.
     async fn copy_log(&self, step: &Move) -> Result<bool, GroupError> {
-        let (group, joining) = (step.group(), step.joining());
+        let group = step.group();
+        let joining = step.joining();
         for node in joining.difference(&step.learners) {
             if prepare_learner(&self.node, &step.replica, *node).await {
                 group.add_learner(*node).await?;
@@ -208,7 +214,8 @@ impl MoveController {
     /// Whether an up-to-date catalog has this move. The local one may lack a cancellation that an earlier leader of the
     /// partition has already carried out.
     async fn is_still_wanted(&self, step: &Move) -> bool {
-        let (group, catalog) = (step.group(), &self.node.catalog);
+        let group = step.group();
+        let catalog = &self.node.catalog;
         let before = group.leadership();
         let is_current = |known: &PartitionSet| known.move_id == step.move_id && known.moving_to.is_some();
         catalog.catch_up().await

@@ -83,7 +83,8 @@ impl Rebalancer {
 
     async fn advance(&mut self, number: u64) -> Result<(), Refusal> {
         let local = &self.node;
-        let (excluded, now) = (Excluded::of(local), local.clock.now());
+        let excluded = Excluded::of(local);
+        let now = local.clock.now();
         if self.plan.as_mut().is_some_and(|plan| plan.is_paused(&excluded, now)) {
             return Ok(());
         }
@@ -106,7 +107,8 @@ impl Rebalancer {
                 tracing::info!(number, "the rebalance is complete");
                 return propose(local, Command::FinishRebalance { number }).await;
             }
-            (plan.moves, plan.unsettled) = (moves.into(), None);
+            plan.moves = moves.into();
+            plan.unsettled = None;
         }
         let plan = match &mut self.plan {
             Some(plan) => plan,
@@ -167,13 +169,15 @@ mod tests {
             let _ =
                 catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
         }
-        let (nodes, excluded) = (catalog.nodes().iter().cloned().collect(), unreachable(&[3]));
+        let nodes = catalog.nodes().iter().cloned().collect();
+        let excluded = unreachable(&[3]);
         Plan { number: 1, nodes, excluded, moves: VecDeque::new(), paused_at: None, unsettled: None }
     }
 
     #[test]
     fn a_rebalance_pauses_briefly_for_a_node_that_takes_part() {
-        let (mut plan, now) = (plan(), SystemClock.now());
+        let mut plan = plan();
+        let now = SystemClock.now();
         assert!(!plan.is_paused(&unreachable(&[3, 4]), now), "neither takes part");
         assert!(plan.is_paused(&unreachable(&[2, 3]), now));
         assert!(!plan.is_paused(&unreachable(&[3]), now), "it is back");
@@ -183,7 +187,8 @@ mod tests {
 
     #[test]
     fn the_end_waits_only_while_partitions_settle() {
-        let (mut plan, now) = (plan(), SystemClock.now());
+        let mut plan = plan();
+        let now = SystemClock.now();
         assert!(plan.is_settling(5, now) && plan.is_settling(4, now + SETTLE_TIMEOUT));
         assert!(!plan.is_settling(0, now + SETTLE_TIMEOUT));
         assert!(!plan.is_settling(4, now + SETTLE_TIMEOUT * 2));

@@ -33,7 +33,8 @@ impl ReplicaGrowth {
         if !self.node.catalog.group().leadership().is_self {
             return None;
         }
-        let (excluded, now) = (Excluded::of(&self.node), self.node.clock.now());
+        let excluded = Excluded::of(&self.node);
+        let now = self.node.clock.now();
         self.node.catalog.read(|catalog| {
             // A node that has joined may never start. Nobody is waiting, so it must have reported first.
             let nodes = catalog.nodes().ids();

@@ -104,18 +104,21 @@ impl ConflictController {
             return Ok(None);
         }
         let description = self.describe(&log, leader, difference, conflict.is_certain).await?;
-        let (files, data) = (self.node.files.clone(), self.node.config.node.data_dir.clone());
+        let files = self.node.files.clone();
+        let data = self.node.config.node.data_dir.clone();
         self.node.tasks.spawn_blocking(move || Archive::create(files, &data, description, unix_ms)).await?.map(Some)
     }
 
     /// Names the topic, the partitions and the offsets of a difference.
     async fn describe(&self, log: &GroupLog, leader: NodeId, at: Difference, certain: bool) -> io::Result<Description> {
-        let (group, Difference { first_index, first_offset, end_offset }) = (log.id().0, at);
+        let group = log.id().0;
+        let Difference { first_index, first_offset, end_offset } = at;
         let named = self.node.catalog.read(|catalog| {
             let found = catalog.placement().set(GroupId::new(group))?;
             Some((catalog.topics().by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
         });
-        let ((topic, members), mut shared) = (named.unwrap_or_default(), Vec::new());
+        let (topic, members) = named.unwrap_or_default();
+        let mut shared = Vec::new();
         if members.len() > 1 {
             let offsets = sections::offsets_from(log, first_index).await?;
             shared.extend(members.iter().map(|partition| {
@@ -155,7 +158,8 @@ impl ConflictController {
 
     /// Waits for `condition`. Returns false if the partition is deleted or moved off this node first.
     async fn wait_while_assigned(&self, group: GroupId, condition: impl Fn() -> bool) -> bool {
-        let (catalog, node) = (&self.node.catalog, self.node.id());
+        let catalog = &self.node.catalog;
+        let node = self.node.id();
         let is_assigned =
             || catalog.read(|catalog| catalog.placement().set(group).is_some_and(|known| known.involves(node)));
         while !condition() {

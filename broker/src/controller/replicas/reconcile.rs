@@ -132,7 +132,8 @@ impl Reconciler {
         let mut orphans = BTreeMap::new();
         // Do not act on old state that is replayed after a restart.
         self.node.catalog.trust.wait_usable().await;
-        let (mut version, mut wanted) = (None, Wanted::new());
+        let mut version = None;
+        let mut wanted = Wanted::new();
         loop {
             self.supervisor.check().await;
             let current = self.node.catalog.read(Catalog::version);
@@ -222,10 +223,12 @@ impl Reconciler {
         if missing.is_empty() {
             return;
         }
-        let (started, count) = (self.node.clock.now(), missing.len());
+        let started = self.node.clock.now();
+        let count = missing.len();
         // Each has its own task. A single one would get too small a share of the CPU beside thousands of Raft cores.
         let opened = stream::iter(missing).for_each_concurrent(CONCURRENT_OPENS, |group| {
-            let (this, (done, finished)) = (self.clone(), oneshot::channel());
+            let this = self.clone();
+            let (done, finished) = oneshot::channel();
             self.node.tasks.spawn("open replica", async move {
                 let permit = if are_new { Some(this.init_permits.acquire().await) } else { None };
                 // The topic may have been altered or deleted during the wait.
@@ -260,7 +263,8 @@ impl Reconciler {
 
     /// Logs each distinct open error once, and the recovery from it.
     fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
-        let (group, partition) = (spec.group, spec.partitions[0]);
+        let group = spec.group;
+        let partition = spec.partitions[0];
         let topic =
             self.node.catalog.read(|catalog| catalog.topics().by_id(spec.topic).map(|topic| topic.name.to_string()));
         let topic = topic.unwrap_or_default();
@@ -331,7 +335,9 @@ impl Reconciler {
         };
         self.node.replicas.insert(spec.group, replica.clone());
         if spec.may_initialize {
-            let (this, replica, voters) = (self.clone(), replica.clone(), spec.replicas.clone());
+            let this = self.clone();
+            let replica = replica.clone();
+            let voters = spec.replicas.clone();
             tasks.spawn("initialize group", async move {
                 if !group_init::initialize(&this.node, replica.group(), voters, permit).await {
                     this.node.tasks.spawn("reopen group", this.supervisor.clone().reopen(replica));
@@ -355,7 +361,8 @@ impl Reconciler {
                 if now.is_self {
                     self.disk_pressure.record_election(replica.group_id(), leader);
                 }
-                (seen, leader) = (now, now.leader.or(leader));
+                seen = now;
+                leader = now.leader.or(leader);
                 self.node.leaders.request_changes();
             }
         }
@@ -372,7 +379,8 @@ impl Reconciler {
             groups.retain(|group| !reserved.contains(group));
         }
         orphans.retain(|group, _| groups.contains(group));
-        let (mut to_delete, mut to_confirm) = (Vec::new(), Vec::new());
+        let mut to_delete = Vec::new();
+        let mut to_confirm = Vec::new();
         for group in groups {
             let since = *orphans.entry(group).or_insert(now);
             let replica = self.node.replicas.get(group);

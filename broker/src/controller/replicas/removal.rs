@@ -41,7 +41,8 @@ pub async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombstone: b
 
 /// Removes a group's log and waits until that is durable.
 pub(crate) async fn remove_log(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> io::Result<()> {
-    let (engine, id) = (local.engine.clone(), busbar_storage::GroupId(group.get()));
+    let engine = local.engine.clone();
+    let id = busbar_storage::GroupId(group.get());
     let removal = move || if keep_tombstone { engine.leave_group(id) } else { engine.remove_group(id) };
     local.tasks.spawn_blocking(removal).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

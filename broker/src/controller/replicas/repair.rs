@@ -145,7 +145,8 @@ async fn offsets(log: &GroupLog, entries: &Range<u64>) -> Offsets {
 
 /// The same for each partition of a shared group.
 async fn shared_offsets(log: &GroupLog, entries: &Range<u64>, partitions: &[PartitionId]) -> SharedOffsets {
-    let (mut found, state) = (SharedOffsets::new(partitions.iter().copied()), log.state());
+    let mut found = SharedOffsets::new(partitions.iter().copied());
+    let state = log.state();
     for index in (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX) {
         if log.peek(index).await.is_some_and(|entry| !found.note_before(offsets_in(&entry))) {
             break;

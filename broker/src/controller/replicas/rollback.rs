@@ -59,7 +59,8 @@ impl RollbackController {
 
     /// Runs until no replica is in doubt. Returns false if the operator has ended that.
     async fn advance_replicas(&self) -> bool {
-        let (mut backoff, mut logged_at) = (ROUND_BACKOFF, self.node.clock.now());
+        let mut backoff = ROUND_BACKOFF;
+        let mut logged_at = self.node.clock.now();
         while self.rollback.is_active() {
             if self.take_acceptance() {
                 let replicas = self.node.registry.recovering().catching_up.len();

@@ -33,7 +33,8 @@ pub(crate) async fn prepare_learner(local: &LocalNode, replica: &LocalReplica, n
     if would_initialize(local, group.id(), node) {
         return true;
     }
-    let (leadership, members_at) = (group.leadership(), group.members_entry());
+    let leadership = group.leadership();
+    let members_at = group.members_entry();
     let (Some(address), true) = (local.addresses.get(node), leadership.is_self) else { return false };
     let request = DropFormerRequest {
         hello: Some(local.identity.hello_to(node)),

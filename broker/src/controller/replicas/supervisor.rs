@@ -177,7 +177,9 @@ mod tests {
 
     #[test]
     fn restart_delays_double_up_to_the_cap() {
-        let (mut delays, group, started) = (RestartDelays::default(), GroupId::new(7), SystemClock.now());
+        let mut delays = RestartDelays::default();
+        let group = GroupId::new(7);
+        let started = SystemClock.now();
         let mut opened = Vec::new();
         for second in 0..400 {
             if delays.try_restart(group, started + Duration::from_secs(second)) {

@@ -62,7 +62,8 @@ impl CompactionController {
 }
 
 pub(crate) fn compaction_options(local: &LocalNode, replica: &PartitionSet) -> CompactionOptions {
-    let (config, topic) = (&local.config.compaction, replica.config());
+    let config = &local.config.compaction;
+    let topic = replica.config();
     let older_than = |lag_ms| local.clock.older_than(lag_ms, Downtime::Counts);
     CompactionOptions {
         dirty_percent: config.dirty_percent,

@@ -142,7 +142,8 @@ async fn removal(set: &PartitionSet) -> Removal {
 
 /// Purges each log exactly up to its start. Otherwise a purge ends at the last periodic checkpoint before it.
 async fn purge_all(sets: &[Arc<PartitionSet>]) -> io::Result<()> {
-    let (mut waiting, mut result) = (Vec::new(), Ok(()));
+    let mut waiting = Vec::new();
+    let mut result = Ok(());
     for set in sets {
         match checkpoint_at_start(set).await {
             Ok(covered) => waiting.extend(covered.map(|covered| (set, covered))),

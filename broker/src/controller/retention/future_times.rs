@@ -59,9 +59,11 @@ impl FutureTimes {
 
     /// Updates the marks in memory, and returns those that changed or were dropped.
     fn note(&self) -> Vec<(Place, Option<TimeMarks>)> {
-        let (mut all, mut changed) = (self.marks.lock(), Vec::new());
+        let mut all = self.marks.lock();
+        let mut changed = Vec::new();
         for replica in self.node.replicas.partitions() {
-            let (place, bounds) = ((replica.group_id(), replica.slot()), replica.bounds());
+            let place = (replica.group_id(), replica.slot());
+            let bounds = replica.bounds();
             let now_ms = self.node.clock.unix_ms(); // read after the bounds, so that no record is younger
             let ahead_ms = replica.read_state(|state| state.log_time_ms()).saturating_sub(now_ms);
             let Some(keep_ms) = replica.config().retention_ms.filter(|_| ahead_ms > FUTURE_MS) else {

@@ -36,7 +36,8 @@ impl TombstoneController {
                     self.node.links.get(leader, Lane::Control).notify(group, 0, Body::Cleaned(report_to_wire(report)));
                 }
                 let options = compaction_options(&self.node, &replica);
-                let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node, &options), self.node.clock.unix_ms());
+                let now_ms = tombstone_time_ms(&self.node, &options);
+                let stamp_ms = self.node.clock.unix_ms();
                 let advanced = replica.set_horizons(replica.compactor().next_horizons(&options, now_ms, stamp_ms));
                 match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
                     Ok(Ok(())) => {}
@@ -71,9 +72,13 @@ fn report_from_wire(report: Cleaned) -> TombstoneReport {
 fn report_to_wire(report: TombstoneReport) -> Cleaned {
     let mut wire = Cleaned::default();
     for (slot, horizon) in report {
-        let (examined, blocked) = (horizon.offset.get(), horizon.blocked.iter().map(|offset| offset.get()).collect());
+        let examined = horizon.offset.get();
+        let blocked = horizon.blocked.iter().map(|offset| offset.get()).collect();
         match slot {
-            None => (wire.examined, wire.blocked) = (examined, blocked),
+            None => {
+                wire.examined = examined;
+                wire.blocked = blocked;
+            }
             Some(id) => wire.partitions.push(cleaned::Partition { partition: id.get(), examined, blocked }),
         }
     }

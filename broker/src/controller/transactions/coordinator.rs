@@ -32,7 +32,8 @@ pub(in crate::controller) async fn coordinate(node: &Arc<LocalNode>, shard: &Sha
 
 async fn send_markers(node: &LocalNode, shard: &Shard) {
     let mut applied = shard.group().machine().watch();
-    let (mut started, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut started = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
     loop {
         for (marker, participants) in newly_decided(shard, &mut started) {
             running.push(async move {
@@ -50,7 +51,8 @@ async fn send_markers(node: &LocalNode, shard: &Shard) {
 
 fn newly_decided(shard: &Shard, started: &mut BTreeSet<TransactionSerial>) -> Vec<(Marker, Vec<Participant>)> {
     let machine = shard.read();
-    let (all, ending) = (machine.transactions(), machine.transactions().ending());
+    let all = machine.transactions();
+    let ending = machine.transactions().ending();
     shard.deliveries().lock().retain(ending);
     started.retain(|serial| ending.contains(serial));
     let new = ending.iter().filter(|serial| started.insert(**serial)).filter_map(|serial| all.by_serial(*serial));
@@ -81,10 +83,13 @@ async fn expire(node: &LocalNode, shard: &Shard) {
 
 /// The wall clock tells a transaction's age once. From then on, no jump of that clock moves its deadline.
 fn overdue(node: &LocalNode, shard: &Shard, deadlines: &mut BTreeMap<TransactionSerial, Instant>) -> Vec<Change> {
-    let (now, now_ms, known) = (node.clock.now(), node.clock.unix_ms(), std::mem::take(deadlines));
+    let now = node.clock.now();
+    let now_ms = node.clock.unix_ms();
+    let known = std::mem::take(deadlines);
     let mut aborts = Vec::new();
     for (id, transaction) in shard.read().transactions().unfinished() {
-        let (serial, timeout_ms) = (transaction.serial, transaction.timeout_ms);
+        let serial = transaction.serial;
+        let timeout_ms = transaction.timeout_ms;
         let age_ms = u64::try_from(now_ms.saturating_sub(transaction.began_ms)).unwrap_or(0);
         let left = Duration::from_millis(timeout_ms.saturating_sub(age_ms));
         let deadline = known.get(&serial).copied().unwrap_or(now + left);

@@ -87,7 +87,8 @@ async fn wait_for_markers(shard: &Shard, change: &Change) -> bool {
 
 pub(super) async fn propose(node: &LocalNode, shard: &Shard, change: Change) -> Result<Reply, Refusal> {
     let completed = shard.deliveries().lock().finished();
-    let (now_ms, epoch_max) = (node.clock.unix_ms(), ProducerEpoch::new(bound(EPOCH_MAX, 5)));
+    let now_ms = node.clock.unix_ms();
+    let epoch_max = ProducerEpoch::new(bound(EPOCH_MAX, 5));
     let command = TransactionCommand { shard: shard.partition(), now_ms, epoch_max, completed, change };
     let command = Command::Transaction(Box::new(command));
     let outcome = shard.propose(&command).await;

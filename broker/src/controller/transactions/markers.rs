@@ -76,8 +76,10 @@ async fn store_in(
     marker: Marker,
     participants: &[Participant],
 ) -> Result<(), Refusal> {
-    let (raft_group, Marker { transaction, outcome, .. }) = (raft_group.ok_or_else(no_leader)?, marker);
-    let (mut markers, mut proposals) = (Vec::new(), Vec::new());
+    let raft_group = raft_group.ok_or_else(no_leader)?;
+    let Marker { transaction, outcome, .. } = marker;
+    let mut markers = Vec::new();
+    let mut proposals = Vec::new();
     for participant in participants {
         match participant {
             Participant::Partition(key) => markers.push((key.partition, marker)),

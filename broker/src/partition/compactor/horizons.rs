@@ -59,7 +59,8 @@ impl Compactor {
         let mut state = self.current_state();
         // A restored node has another copy than the one that it reported on.
         state.peer_reports.retain(|node, _| !self.group.is_follower_catching_up(*node));
-        let (own, members_at) = (self.group.node(), self.group.members_at());
+        let own = self.group.node();
+        let members_at = self.group.members_at();
         let peer_report =
             |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);
         let report_of = |node: &NodeId| if *node == own { Some(&state.report) } else { peer_report(node) };

@@ -66,7 +66,8 @@ impl Candidates {
     ) -> Filters {
         let mut filters = BTreeMap::new();
         for (slot, keys) in self.partitions {
-            let (known, horizon) = (scanned.entry(slot).or_default(), horizons.get(&slot).cloned().unwrap_or_default());
+            let known = scanned.entry(slot).or_default();
+            let horizon = horizons.get(&slot).cloned().unwrap_or_default();
             known.end = known.end.max(keys.end());
             let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
             let filter = CompactionFilter::new(keys, horizon, retention_passed, std::mem::take(&mut known.findings));
@@ -87,11 +88,14 @@ impl Filters {
             self.0.values_mut().for_each(CompactionFilter::mark_unknown);
             return false;
         };
-        let (mut spare, mut is_changed) = (compaction::growth_max(body_bytes), false);
+        let mut spare = compaction::growth_max(body_bytes);
+        let mut is_changed = false;
         for section in sections {
             let Some(filter) = self.0.get_mut(&section.slot) else { continue };
             if let Some((head, body)) = filter.compact_within(&section.head, &section.body, &mut spare) {
-                (section.head, section.body, is_changed) = (head, body, true);
+                section.head = head;
+                section.body = body;
+                is_changed = true;
             }
         }
         is_changed

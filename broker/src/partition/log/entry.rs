@@ -28,7 +28,8 @@ pub(in crate::partition) fn assemble(
 
 /// The entry of a group with one partition.
 fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut)) -> Payload {
-    let (body_bytes, head) = (usize::try_from(head.body_bytes()).unwrap_or(0), head.encode());
+    let body_bytes = usize::try_from(head.body_bytes()).unwrap_or(0);
+    let head = head.encode();
     let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
     payload.put_slice(&head);
     put_body(&mut payload);

@@ -69,7 +69,8 @@ impl MarkerScan {
     /// The outcome of a transactional batch; `None` if the scan has not seen both it and its marker.
     pub(crate) fn outcome(&self, batch: &BatchSummary) -> Option<Outcome> {
         let BatchKind::Transactional(transaction) = batch.kind else { return None };
-        let (key, offset) = ((transaction, batch.producer_id), batch.base_offset);
+        let key = (transaction, batch.producer_id);
+        let offset = batch.base_offset;
         if !self.follows(batch) || offset >= self.end || self.open.get(&key).is_some_and(|first| *first <= offset) {
             return None;
         }

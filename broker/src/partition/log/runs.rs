@@ -80,13 +80,16 @@ fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read)
         let bytes = at..at + batch.bytes as usize;
         let digest = digest_at..digest_at + batch.digest_bytes as usize;
         let keys = keys_at..keys_at + batch.key_bytes as usize;
-        (at, digest_at, keys_at) = (bytes.end, digest.end, keys.end);
+        at = bytes.end;
+        digest_at = digest.end;
+        keys_at = keys.end;
         if batch.next_offset() <= next.offset {
             continue;
         }
         next.offset = batch.next_offset();
         if selection.listing == Listing::Batches {
-            let (summary, [batch, digest, keys]) = (*batch, [bytes, digest, keys].map(|it| entry.body.slice(it)));
+            let summary = *batch;
+            let [batch, digest, keys] = [bytes, digest, keys].map(|it| entry.body.slice(it));
             logged.extend((!batch.is_empty()).then_some(LoggedBatch {
                 epoch,
                 stamped_ms,
@@ -103,7 +106,8 @@ fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read)
         }
         match &mut open {
             Some((offsets, run)) if is_wanted && bytes.end - run.start <= RUN_BYTES => {
-                (offsets.end, run.end) = (batch.next_offset(), bytes.end);
+                offsets.end = batch.next_offset();
+                run.end = bytes.end;
             }
             _ => {
                 close(open.take(), &entry.body, runs);
@@ -119,7 +123,8 @@ fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read)
 pub(in crate::partition) fn without(runs: Vec<Run>, mut hidden: &[BatchSummary]) -> Result<Vec<Run>, Refusal> {
     let mut left = Vec::with_capacity(runs.len());
     for run in runs {
-        let (mut at, mut open) = (0, None::<(Range<Offset>, Range<usize>)>);
+        let mut at = 0;
+        let mut open = None::<(Range<Offset>, Range<usize>)>;
         for found in batch::split(run.batches.clone()) {
             let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
             if hidden.first().is_some_and(|first| first.base_offset == header.base_offset) {
@@ -127,7 +132,8 @@ pub(in crate::partition) fn without(runs: Vec<Run>, mut hidden: &[BatchSummary])
                 close(open.take(), &run.batches, &mut left);
             } else {
                 let (offsets, bytes) = open.get_or_insert((header.base_offset..header.base_offset, at..at));
-                (offsets.end, bytes.end) = (header.next_offset(), at + batch.len());
+                offsets.end = header.next_offset();
+                bytes.end = at + batch.len();
             }
             at += batch.len();
         }
@@ -155,13 +161,17 @@ fn close(open: Option<(Range<Offset>, Range<usize>)>, body: &Bytes, runs: &mut V
 fn merged(mut runs: &[Run]) -> Vec<Run> {
     let mut result = Vec::new();
     while let [first, rest @ ..] = runs {
-        let (mut bytes, mut next_offset, mut count) = (first.batches.len(), first.next_offset, 1);
+        let mut bytes = first.batches.len();
+        let mut next_offset = first.next_offset;
+        let mut count = 1;
         for run in rest {
             let is_short = first.batches.len().max(run.batches.len()) < COPIED_BYTES;
             if !is_short || run.first_offset != next_offset || bytes + run.batches.len() > RUN_BYTES {
                 break;
             }
-            (bytes, next_offset, count) = (bytes + run.batches.len(), run.next_offset, count + 1);
+            bytes += run.batches.len();
+            next_offset = run.next_offset;
+            count += 1;
         }
         let batches = match count == 1 {
             true => first.batches.clone(),

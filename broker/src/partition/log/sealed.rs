@@ -34,7 +34,8 @@ impl<'a> SealedRange<'a> {
         // A peer's checkpoint does not know which earlier entries were rejected.
         let first = first.max(machine.installed_at().map_or(0, |at| at.next().get()));
         let rejected = machine.partitions().flat_map(|(slot, it)| it.rejected_entries().map(move |at| (slot, at)));
-        let (rejected, indexes) = (Arc::new(rejected.collect()), first..segments.last()?.last_index + 1);
+        let rejected = Arc::new(rejected.collect());
+        let indexes = first..segments.last()?.last_index + 1;
         Some(Self { group, rejected, segments, indexes })
     }
 
@@ -45,7 +46,10 @@ impl<'a> SealedRange<'a> {
             let middle = low.midpoint(high);
             match first_append_ms(self.group, middle..high).await {
                 Some(appended_ms) if appended_ms <= time_ms => low = middle + 1,
-                Some(_) => (high, self.indexes.end) = (middle, middle),
+                Some(_) => {
+                    high = middle;
+                    self.indexes.end = middle;
+                }
                 None => high = middle,
             }
         }
@@ -54,7 +58,8 @@ impl<'a> SealedRange<'a> {
     /// The size of the entries from `from` on, if those of a segment have equal sizes. It is 0 only if there are none.
     pub(in crate::partition) fn bytes_from(&self, from: u64) -> u64 {
         let bytes = |segment: &SegmentInfo| {
-            let (first, end) = (segment.first_index, segment.last_index + 1);
+            let first = segment.first_index;
+            let end = segment.last_index + 1;
             let count = end.min(self.indexes.end).saturating_sub(first.max(from).max(self.indexes.start));
             segment.bytes.saturating_mul(count).div_ceil(end.saturating_sub(first).max(1))
         };
@@ -68,7 +73,8 @@ impl<'a> SealedRange<'a> {
         from: &mut u64,
         max_bytes: usize,
     ) -> Result<(Vec<ScannedEntry>, usize), ReadError> {
-        let (start, end) = (LogIndex::new(*from), LogIndex::new(self.indexes.end));
+        let start = LogIndex::new(*from);
+        let end = LogIndex::new(self.indexes.end);
         let (entries, next) = match self.group.read_records_to(start, end, max_bytes).await {
             Err(ReadError::Purged { first }) if first > *from => (Vec::new(), LogIndex::new(first)),
             read => read?,

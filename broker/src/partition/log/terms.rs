@@ -30,14 +30,18 @@ async fn search(log: &PartitionLog, term: Term) -> Result<(Term, Offset), ReadEr
         // Every applied entry is purged.
         return Ok((term, log.bounds().0));
     };
-    let (mut low, mut latest) = (first, term);
+    let mut low = first;
+    let mut latest = term;
     // The term is usually a recent one, so the steps start small, where the log is in memory.
     let mut step = 1_u64;
     while low < high {
         let probe = high.saturating_sub(step).max(low.midpoint(high));
         let entries = group.log().read(probe, probe + 1, 0, ReadMode::HeadOnly).await?;
         match entries.first().map(|entry| Term::new(entry.term)).filter(|found| *found <= term) {
-            Some(found) => (low, latest) = (probe + 1, found),
+            Some(found) => {
+                low = probe + 1;
+                latest = found;
+            }
             None => high = probe,
         }
         step = step.saturating_mul(2);

@@ -23,7 +23,8 @@ const PLACEHOLDERS_MAX: usize = 4096;
 /// Advances the high watermark to `end`, without records.
 pub(crate) async fn skip_to(replica: &Replica, end: Offset) -> Result<(), Refusal> {
     while replica.bounds().1 < end {
-        let (gap, stamped_ms) = (placeholders(replica.bounds().1, end), replica.read_state(|it| it.log_time_ms()));
+        let gap = placeholders(replica.bounds().1, end);
+        let stamped_ms = replica.read_state(|it| it.log_time_ms());
         append(replica, stamped_ms, gap.take(PLACEHOLDERS_MAX).collect(), &[]).await?;
     }
     Ok(())
@@ -38,7 +39,10 @@ pub(crate) async fn import(replica: &Replica, mut batches: Vec<LoggedBatch>) -> 
         if first.summary.base_offset.distance_from(replica.bounds().1) > PLACEHOLDER_RECORDS_MAX.into() {
             skip_to(replica, first.summary.base_offset).await?;
         }
-        let (mut summaries, mut next, mut bytes, mut count) = (Vec::new(), replica.bounds().1, 0, 0);
+        let mut summaries = Vec::new();
+        let mut next = replica.bounds().1;
+        let mut bytes = 0;
+        let mut count = 0;
         for batch in rest {
             let is_far = batch.summary.base_offset.distance_from(next) > PLACEHOLDER_RECORDS_MAX.into();
             if count > 0 && (is_far || bytes + batch.body_bytes() > limits::ENTRY_BYTES_TARGET) {
@@ -46,7 +50,9 @@ pub(crate) async fn import(replica: &Replica, mut batches: Vec<LoggedBatch>) -> 
             }
             summaries.extend(placeholders(next, batch.summary.base_offset));
             summaries.push(anonymous(batch.summary));
-            (next, bytes, count) = (batch.summary.next_offset(), bytes + batch.body_bytes(), count + 1);
+            next = batch.summary.next_offset();
+            bytes += batch.body_bytes();
+            count += 1;
         }
         let (now, later) = rest.split_at(count);
         // An entry has one append time. With the latest, nothing expires early.
@@ -57,7 +63,9 @@ pub(crate) async fn import(replica: &Replica, mut batches: Vec<LoggedBatch>) -> 
 }
 
 fn anonymous(summary: BatchSummary) -> BatchSummary {
-    let (producer_id, producer_epoch, base_sequence) = (ProducerId::new(-1), ProducerEpoch::new(-1), Sequence::new(-1));
+    let producer_id = ProducerId::new(-1);
+    let producer_epoch = ProducerEpoch::new(-1);
+    let base_sequence = Sequence::new(-1);
     BatchSummary { producer_id, producer_epoch, base_sequence, resumes: false, kind: BatchKind::Plain, ..summary }
 }
 
@@ -83,13 +91,15 @@ async fn append(
     summaries: Vec<BatchSummary>,
     batches: &[LoggedBatch],
 ) -> Result<(), Refusal> {
-    let (set, group) = (replica.set(), replica.group());
+    let set = replica.set();
+    let group = replica.group();
     set.require_leading()?;
     set.check_disk()?;
-    let (epoch, records) =
-        (group.leadership().term, summaries.iter().map(|it| u64::from(it.record_count)).sum::<u64>());
+    let epoch = group.leadership().term;
+    let records = summaries.iter().map(|it| u64::from(it.record_count)).sum::<u64>();
     let head = EntryHead::Batches { epoch, stamped_ms, batches: summaries };
-    let (end, time_ms) = (head.end_offset(), head.max_timestamp_ms().unwrap_or(Proposal::NO_TIME));
+    let end = head.end_offset();
+    let time_ms = head.max_timestamp_ms().unwrap_or(Proposal::NO_TIME);
     let put_body = |_, out: &mut BytesMut| {
         batches.iter().for_each(|batch| batch.put_restamped(epoch, out));
         batches.iter().for_each(|batch| out.put_slice(&batch.digest));

@@ -80,7 +80,9 @@ fn entries_of(
     from: Offset,
     max_bytes: usize,
 ) -> Result<(Vec<StoredEntry>, bool), BucketError> {
-    let (mut pieces, mut total, mut is_last) = (Vec::new(), 0, true);
+    let mut pieces = Vec::new();
+    let mut total = 0;
+    let mut is_last = true;
     for frame in frames(bytes, from..block.extent.end) {
         let (head, body) = frame.map_err(|error| tree.damaged(block, error))?;
         if total > 0 && total + body.len() > max_bytes {

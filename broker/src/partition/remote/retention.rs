@@ -16,7 +16,8 @@ pub(crate) async fn start_by_size(tree: &Tree, partition: PartitionId, keep_byte
         let rest = left_bytes.saturating_sub(extent.bytes);
         let stays = extent.end > start && rest < keep_bytes;
         if !stays {
-            (left_bytes, start) = (rest, start.max(extent.end));
+            left_bytes = rest;
+            start = start.max(extent.end);
         }
         stays
     };
@@ -32,7 +33,8 @@ pub(crate) async fn start_by_age(
     before_ms: i64,
     slack_ms: u64,
 ) -> Result<Offset, BucketError> {
-    let (mut start, mut is_done) = (tree.manifest().offsets_of(partition).start, false);
+    let mut start = tree.manifest().offsets_of(partition).start;
+    let mut is_done = false;
     let is_mixed = |extent: &Extent| {
         if is_done || extent.end <= start {
             return false;

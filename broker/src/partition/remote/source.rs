@@ -64,7 +64,8 @@ impl UploadSource {
     }
 
     async fn read(&mut self, max_bytes: usize) -> Result<(Vec<LoggedBatch>, Cursor), Refusal> {
-        let (log, from) = (self.replica.log(), self.cursor.offset());
+        let log = self.replica.log();
+        let from = self.cursor.offset();
         log.watch().wait_for(from).await?;
         let has_gaps = self.replica.config().may_have_gaps();
         let selection = Selection { filter: None, end: self.end, max_bytes, has_gaps, listing: Listing::Batches };

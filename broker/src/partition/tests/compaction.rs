@@ -59,7 +59,8 @@ pub(super) async fn store(world: &World, batches: &[&str]) {
 }
 
 pub(super) async fn seal(world: &World) {
-    let (mut eraser, group) = (Eraser::new(&world.engine), world.replica.group().log().id());
+    let mut eraser = Eraser::new(&world.engine);
+    let group = world.replica.group().log().id();
     world.driven(eraser.erase_journal()).await.unwrap();
     world.driven(eraser.erase_segments(&[(group, Removal::Rewrites)].into())).await.unwrap();
 }
@@ -79,7 +80,8 @@ pub(super) async fn settle(world: &World, options: &CompactionOptions) {
 }
 
 pub(super) async fn offsets_of(replica: &Arc<Replica>) -> Vec<u64> {
-    let (mut reader, mut offsets) = (replica.reader(replica.bounds().0).unwrap(), Vec::new());
+    let mut reader = replica.reader(replica.bounds().0).unwrap();
+    let mut offsets = Vec::new();
     while reader.next_offset() < reader.high_watermark() {
         let runs = reader.next(1).await.unwrap();
         for (_, batch) in runs.into_iter().flat_map(|run| batch::split(run.batches)).flatten() {
@@ -171,7 +173,8 @@ test_both_layouts!(
 );
 
 async fn a_last_tombstone_stays_until_a_record_follows_or_the_rule_changes(partitions: u32) {
-    let (world, options) = (start(partitions).await, CompactionOptions { keeps_last_record: true, ..OPTIONS });
+    let world = start(partitions).await;
+    let options = CompactionOptions { keeps_last_record: true, ..OPTIONS };
     for (batch, wanted) in [("abcAB", &[2, 4][..]), ("C", &[5]), ("dD", &[7])] {
         store(&world, &[batch, "x"]).await;
         settle(&world, &options).await;
@@ -183,7 +186,8 @@ async fn a_last_tombstone_stays_until_a_record_follows_or_the_rule_changes(parti
 }
 
 async fn records_within_the_minimum_lag_stay_and_supersede_nothing(partitions: u32) {
-    let (mut world, mut times_ms) = (start(partitions).await, vec![time_between().await]);
+    let mut world = start(partitions).await;
+    let mut times_ms = vec![time_between().await];
     for _ in 0..4 {
         store(&world, &["a", "a"]).await;
         times_ms.push(time_between().await);
@@ -203,7 +207,8 @@ async fn a_record_beyond_the_maximum_lag_is_sealed_and_compacted(partitions: u32
     settle(&world, &OPTIONS).await;
     let early = options(time_between().await);
     store(&world, &["a"]).await;
-    let (late, compactor) = (options(time_between().await), world.replica.compactor());
+    let late = options(time_between().await);
+    let compactor = world.replica.compactor();
     assert!(!compactor.needs_sealing(&early).await && compactor.needs_sealing(&late).await);
     settle(&world, &early).await;
     assert_eq!((offsets_of(&world.replica).await, compactor.needs_sealing(&late).await), (vec![0, 1, 2], false));

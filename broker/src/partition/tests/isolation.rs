@@ -112,7 +112,8 @@ fn reader(world: &World, from: u64, isolation: Isolation) -> Reader {
 async fn read(world: &World, from: u64, isolation: Isolation) -> Vec<u64> {
     let mut results = Vec::new();
     for max_bytes in [1, 1 << 20] {
-        let (mut reader, mut offsets) = (reader(world, from, isolation), Vec::new());
+        let mut reader = reader(world, from, isolation);
+        let mut offsets = Vec::new();
         while reader.next_offset() < reader.end() {
             for run in world.driven(reader.next(max_bytes)).await.unwrap() {
                 let mut next = run.first_offset;
@@ -250,7 +251,8 @@ async fn an_unreadable_marker_is_an_error_and_no_commit(partitions: u32) {
 
 async fn only_committed_records_supersede_others(partitions: u32) {
     for memory_bytes in [1, OPTIONS.memory_bytes] {
-        let (world, mut options) = (start(partitions).await, OPTIONS);
+        let world = start(partitions).await;
+        let mut options = OPTIONS;
         options.memory_bytes = memory_bytes;
         for keys in ["a", "b", "c", "d"] {
             store(&world, &[keys, "x"]).await;
@@ -360,7 +362,8 @@ fn a_scan_finds_the_first_later_marker_or_nothing() {
     for (code, aborts_max) in (0..6_usize.pow(5)).flat_map(|code| [(code, 1), (code, usize::MAX)]) {
         let batch_at =
             |at: u32| BatchSummary { base_offset: Offset::new(at.into()), ..batches[code / 6_usize.pow(at) % 6] };
-        let (log, mut scan) = (Vec::from_iter((0..5).map(batch_at)), MarkerScan::new(Offset::ZERO, aborts_max));
+        let log = Vec::from_iter((0..5).map(batch_at));
+        let mut scan = MarkerScan::new(Offset::ZERO, aborts_max);
         log.iter().for_each(|batch| scan.add(batch));
         for (at, batch) in log.iter().enumerate() {
             let wanted = log[at..].iter().find_map(|later| match later.kind {

@@ -86,8 +86,8 @@ async fn a_reader_gets_each_stored_record_and_no_rejected_one(partitions: u32) {
 async fn a_reader_stays_between_the_log_start_and_the_high_watermark(partitions: u32) {
     let world = World::among(partitions).await;
     store_between_rejected(&world, 2).await;
-    let (mut behind, mut reader) =
-        (world.replica.reader(Offset::ZERO).unwrap(), world.replica.reader(Offset::new(1)).unwrap());
+    let mut behind = world.replica.reader(Offset::ZERO).unwrap();
+    let mut reader = world.replica.reader(Offset::new(1)).unwrap();
     world.driven(world.replica.trim(Offset::new(1))).await.unwrap();
     assert_eq!(behind.next(1).await.unwrap_err().reason, Reason::OffsetOutOfRange);
     assert_eq!(read_values(&world, &mut reader, 1, 1).await, ["1"]);
@@ -112,7 +112,8 @@ async fn a_term_ends_at_the_first_stored_record_of_a_later_one(partitions: u32) 
         ends.push((world.replica.group().leadership().term, world.replica.bounds().1));
     }
     assert!(ends.is_sorted_by(|a, b| a.0 < b.0), "{ends:?}");
-    let (log, (last_term, last_end)) = (world.replica.log(), ends[3]);
+    let log = world.replica.log();
+    let (last_term, last_end) = ends[3];
     for log_start in [0, 3].map(Offset::new) {
         world.driven(world.replica.trim(log_start)).await.unwrap();
         for &(term, end) in &ends {
@@ -133,7 +134,8 @@ async fn retention_needs_the_entry_at_the_log_start_and_no_rejected_offset_misle
         assert_eq!(world.replica.log().first_offset_from(index.prev().unwrap()).await.unwrap(), offset);
     }
     world.fill_segments(1_000, 3).await;
-    let (log, end) = (world.replica.log(), world.replica.bounds().1);
+    let log = world.replica.log();
+    let end = world.replica.bounds().1;
     assert_eq!(log.start_by_size(world.replica.size_bytes().await).await, None);
     let start = log.start_by_size(64 << 10).await.unwrap();
     assert!(start > Offset::new(4) && start < end, "{start} of {end}");
@@ -178,7 +180,8 @@ async fn retention_uses_append_time_and_ignores_record_timestamps(partitions: u3
         let began_ms = SystemClock.unix_ms();
         let world = World::among(partitions).await;
         world.fill_segments(time_ms, 3).await;
-        let (log, end) = (world.replica.log(), world.replica.bounds().1);
+        let log = world.replica.log();
+        let end = world.replica.bounds().1;
         assert_eq!(log.start_by_age(began_ms).await, None);
         assert_eq!(log.start_by_age(SystemClock.unix_ms() + 1).await, Some(end));
         world.stop().await;

@@ -50,7 +50,8 @@ pub(super) fn at(found: Option<TimedOffset>) -> Option<(u64, i64)> {
 /// The offsets of the stored records from `from` on, and whether release 0.1.0 accepts all their batches.
 async fn read(world: &World, from: u64, reads_thinned: bool) -> (Vec<u64>, bool) {
     let mut reader = world.replica.reader(Offset::new(from)).unwrap().reading_thinned(reads_thinned);
-    let (mut offsets, mut is_dense) = (Vec::new(), true);
+    let mut offsets = Vec::new();
+    let mut is_dense = true;
     while reader.next_offset() < reader.high_watermark() {
         for (_, batch) in reader.next(1).await.unwrap().into_iter().flat_map(|run| batch::split(run.batches)).flatten()
         {
@@ -158,7 +159,8 @@ async fn compaction_ignores_a_rejected_entry() {
 #[tokio::test]
 async fn segments_are_merged_only_between_compactions() {
     let world = World::start(compacted()).await;
-    let (log, compactor) = (world.replica.group().log().clone(), world.replica.compactor());
+    let log = world.replica.group().log().clone();
+    let compactor = world.replica.compactor();
     let mut eraser = Eraser::new(&world.engine);
     for _ in 0..5 {
         send(&world, keyed(&[(1, "a")], b"x", ProducerState::NONE)).await.unwrap();

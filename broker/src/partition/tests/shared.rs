@@ -114,7 +114,8 @@ async fn a_segment_with_lasting_read_errors_does_not_hold_up_the_index() {
 #[tokio::test]
 async fn a_leader_reads_past_placeholders_whose_trim_it_never_got() {
     let world = World::among(2).await;
-    let (group, bytes) = (world.replica.group(), batch_of(b"deleted"));
+    let group = world.replica.group();
+    let bytes = batch_of(b"deleted");
     let batches = vec![BatchSummary::of(&batch::verify(&bytes, bytes.len()).unwrap(), Offset::ZERO)];
     let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches };
     let whole = SetHead::new(2, [(PartitionId::new(0), head)]).assemble(|_, out| out.put_slice(&bytes));

@@ -65,7 +65,8 @@ async fn bounds_go_by_the_records_and_let_the_retry_of_a_stored_batch_pass(parti
     let world = World::among(partitions).await;
     let old = |sequence| keyed(&[(1, "a")], b"x", producer(sequence));
     send(&world, old(0)).await.unwrap();
-    let (hour, now_ms) = (Some(HOUR_MS), SystemClock.unix_ms());
+    let hour = Some(HOUR_MS);
+    let now_ms = SystemClock.unix_ms();
     configure(
         &world,
         TimeConfig { timestamp_before_max_ms: hour, timestamp_after_max_ms: hour, ..TimeConfig::default() },

@@ -46,7 +46,8 @@ pub struct Authenticator {
 
 impl Authenticator {
     pub(crate) fn new(node: Arc<LocalNode>, audit: Arc<Audit>) -> Self {
-        let (users, jwts) = (UserVerifier::start(node.clone()), JwtProviders::start(&node));
+        let users = UserVerifier::start(node.clone());
+        let jwts = JwtProviders::start(&node);
         Self { node, audit, users, jwts, failures: Mutex::default() }
     }
 

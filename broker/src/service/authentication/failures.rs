@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn the_delay_grows_for_each_source_and_is_forgotten() {
-        let (mut failures, now) = (Failures::default(), Instant::now());
+        let mut failures = Failures::default();
+        let now = Instant::now();
         let delays = [(); 8].map(|()| failures.record(source("192.0.2.1:1"), now).as_millis());
         assert_eq!(delays, [25, 50, 100, 200, 400, 800, 1000, 1000]);
         assert_eq!(failures.record(source("[::ffff:192.0.2.1]:2"), now), DELAY_MAX, "the same host");
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn many_sources_and_tokens_take_bounded_memory_and_reset_no_delay() {
-        let (mut failures, now) = (Failures::default(), Instant::now());
+        let mut failures = Failures::default();
+        let now = Instant::now();
         for number in 0..SOURCES_MAX * 2 {
             let delay = failures.record(source(&format!("[2001:db8:{number:x}::1]:1")), now);
             assert_eq!(delay, if number < SOURCES_MAX { DELAY_MIN } else { DELAY_MAX });

@@ -92,7 +92,8 @@ pub struct SaltedPassword<'a> {
 impl SaltedPassword<'_> {
     /// `id` must be random.
     pub(crate) fn verifiers(&self, hash: ScramHash, id: [u8; 16]) -> Result<Password, Refusal> {
-        let (&Self { salt, iterations, salted }, algorithm) = (self, algorithm(hash));
+        let &Self { salt, iterations, salted } = self;
+        let algorithm = algorithm(hash);
         let faults = [
             (!ITERATIONS.contains(&iterations), "a password needs 4096 to 16384 iterations"),
             (!SALT_BYTES.contains(&salt.len()), "a password needs a salt of 1 to 128 bytes"),

@@ -19,7 +19,8 @@ pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("no
 
 /// A new token for a user, and its verifiers. Takes milliseconds.
 pub(crate) fn issue(name: &str, random: &mut impl CryptoRng) -> (String, TokenVerifiers) {
-    let (mut secret, mut salt) = ([0; SECRET_BYTES], [0; 16]);
+    let mut secret = [0; SECRET_BYTES];
+    let mut salt = [0; 16];
     random.fill_bytes(&mut secret);
     random.fill_bytes(&mut salt);
     let token = format!("{PREFIX}{name}_{}", secret.map(|byte| format!("{byte:02x}")).concat());

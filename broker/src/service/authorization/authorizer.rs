@@ -37,7 +37,8 @@ impl Authorizer {
     /// Starts the tasks that keep the rules current.
     pub(crate) fn start(node: Arc<LocalNode>, authenticator: Arc<Authenticator>, audit: Arc<Audit>) -> Arc<Self> {
         let authorizer = Arc::new(Self { rules: LocalRules::new(node.clone()), node, audit, authenticator });
-        let (following, confirming) = (authorizer.clone(), authorizer.clone());
+        let following = authorizer.clone();
+        let confirming = authorizer.clone();
         authorizer.node.tasks.spawn("follow ACLs", async move { following.rules.follow().await });
         if authorizer.can_deny() {
             authorizer.node.tasks.spawn("confirm ACLs", async move { confirming.rules.confirm_after_start().await });

@@ -154,7 +154,8 @@ impl Denial {
 
 /// The partition refuses a batch without a valid header.
 fn producer_of(batch: &ChunkedBatch) -> Option<ProducerId> {
-    let (mut header, mut filled) = ([0; HEADER_BYTES], 0);
+    let mut header = [0; HEADER_BYTES];
+    let mut filled = 0;
     for chunk in batch.iter() {
         let bytes = chunk.len().min(HEADER_BYTES - filled);
         header[filled..filled + bytes].copy_from_slice(&chunk[..bytes]);

@@ -204,7 +204,8 @@ impl Cursor {
         let mut deadline = None;
         loop {
             let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
-            (read.runs, self.resume_at) = (runs, resume_at);
+            read.runs = runs;
+            self.resume_at = resume_at;
             read.held_bytes = usize::try_from(self.reader.history_bytes()).unwrap_or(usize::MAX);
             if !read.runs.is_empty() || self.position() >= self.reader.end() || !self.reader.is_downloaded() {
                 break;

@@ -26,7 +26,8 @@ pub(super) fn in_rack(node: &LocalNode, replica: &Replica, rack: &str) -> Vec<No
 /// # Errors
 /// `NOT_LEADER` or `NO_LEADER`.
 pub(super) fn require_following(node: &LocalNode, replica: &Replica) -> Result<(), Refusal> {
-    let (group, leadership) = (replica.group_id(), replica.group().leadership());
+    let group = replica.group_id();
+    let leadership = replica.group().leadership();
     let is_reported = |leader: NodeId| node.leaders.leader(group) == Some((leader, leadership.term));
     let is_following = leadership.leader.is_some_and(|it| it != node.id() && is_reported(it) && responds(node, it))
         && node.leaders.is_in_sync(group, node.id()) == Some(true)

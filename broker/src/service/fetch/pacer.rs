@@ -44,7 +44,9 @@ impl FetchPacer {
     /// # Errors
     /// `THROTTLED` if a limit on connections is reached.
     pub(crate) fn new(node: Arc<LocalNode>, context: &RequestContext, replica: &Replica) -> Result<Self, Refusal> {
-        let (topic, source, context) = (replica.topic(), replica.group_id().get(), context.clone());
+        let topic = replica.topic();
+        let source = replica.group_id().get();
+        let context = context.clone();
         let (meter, wake, prepaid, due, payment) = Default::default();
         let mut pacer =
             Self { node, context, topic, source, meter, wake, prepaid, due, payment, read_bytes: usize::MAX };
@@ -61,7 +63,8 @@ impl FetchPacer {
                 Scope::new(name.as_ref().map_or("", |name| name.as_str()), self.context.caller.principal(), None);
             self.meter = quotas.meter(scope, Resource::CONSUME, self.context.remote_address.as_ref())?;
             quotas.add_client_quota(&mut self.meter, self.context.kafka_client(), Resource::ConsumeBytes);
-            (self.payment, self.read_bytes) = (None, usize::MAX);
+            self.payment = None;
+            self.read_bytes = usize::MAX;
         }
         Ok(())
     }
@@ -76,7 +79,8 @@ impl FetchPacer {
             match self.payment.take_if(Payment::is_complete) {
                 Some(payment) => {
                     payment.spend();
-                    (self.prepaid, self.due) = (self.prepaid + due, None);
+                    self.prepaid = self.prepaid + due;
+                    self.due = None;
                 }
                 None if self.meter.is_current(quotas) => self.wake.notified().await,
                 None => {}
@@ -87,8 +91,8 @@ impl FetchPacer {
     /// Lowers the records and bytes of a lease to what the limits allow in `time`, and at most in a second.
     pub(crate) fn within(&self, time: Duration, records: usize, bytes: usize) -> (usize, usize) {
         let share = |cost| (time.as_secs_f64().min(1.0) / self.meter.seconds_for(cost)).min(1.0);
-        let (by_records, by_bytes) =
-            (Cost { records: records as u64, bytes: 0 }, Cost { records: 0, bytes: bytes as u64 });
+        let by_records = Cost { records: records as u64, bytes: 0 };
+        let by_bytes = Cost { records: 0, bytes: bytes as u64 };
         (((records as f64 * share(by_records)) as usize).max(1), (bytes as f64 * share(by_bytes)) as usize)
     }
 
@@ -115,7 +119,8 @@ impl FetchPacer {
         let unpaid = total.saturating_sub(self.prepaid);
         if let Some(payment) = self.meter.try_pay(&self.node.admission.quotas, self.source, unpaid) {
             payment.spend();
-            (self.prepaid, self.read_bytes) = (self.prepaid.saturating_sub(total), self.read_bytes.saturating_mul(2));
+            self.prepaid = self.prepaid.saturating_sub(total);
+            self.read_bytes = self.read_bytes.saturating_mul(2);
             return None;
         }
         let cut = cut(runs, &mut self.prepaid, |cost| self.meter.seconds_for(cost) >= PAYMENT_SECONDS);
@@ -133,13 +138,15 @@ fn cost(first: Offset, next: Offset, bytes: usize) -> Cost {
 /// Keeps the batches that `prepaid` covers, and deducts them. Returns the offset of the first other batch, and the cost
 /// of the batches from there until `is_enough`.
 fn cut(runs: &mut Vec<Run>, prepaid: &mut Cost, is_enough: impl Fn(Cost) -> bool) -> Option<(Offset, Cost)> {
-    let (mut first_unpaid, mut next) = (None, Cost::default());
+    let mut first_unpaid = None;
+    let mut next = Cost::default();
     'runs: for (at, run) in runs.iter().enumerate() {
         let mut paid_bytes = 0;
         for (header, bytes) in batch::split(run.batches.clone()).map_while(Result::ok) {
             let cost = cost(header.base_offset, header.next_offset(), bytes.len());
             if first_unpaid.is_none() && cost.saturating_sub(*prepaid) == Cost::default() {
-                (*prepaid, paid_bytes) = (prepaid.saturating_sub(cost), paid_bytes + bytes.len());
+                *prepaid = prepaid.saturating_sub(cost);
+                paid_bytes += bytes.len();
                 continue;
             }
             // A large batch does not delay the small ones before it.

@@ -92,7 +92,8 @@ impl<S: FetchSink> Subscription<'_, S> {
 
     /// Cancel safe: the events that were queued have no gap.
     async fn send_records(&self, reader: &mut Reader, pacer: &mut FetchPacer) -> Result<(), Refusal> {
-        let (mut caught_up, mut awaited_turn) = (false, None);
+        let mut caught_up = false;
+        let mut awaited_turn = None;
         // Postponing a timer is cheaper than creating one.
         let mut contact_check = pin!(tokio::time::sleep(CONTACT_CHECK_INTERVAL));
         loop {
@@ -205,7 +206,8 @@ fn steps(offsets: Range<Offset>, runs: Vec<Run>, high_watermark: Offset) -> Vec<
             steps.push(skipped(position, first_offset));
             position = first_offset;
         }
-        let (bytes, records) = (batches.len(), next_offset.distance_from(position));
+        let bytes = batches.len();
+        let records = next_offset.distance_from(position);
         steps.push(Step { event: FetchEvent::Batches { batches, high_watermark }, bytes, from: position, records });
         position = next_offset;
     }

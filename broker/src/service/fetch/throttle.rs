@@ -95,7 +95,8 @@ async fn observe(node: Arc<LocalNode>, history: Arc<Mutex<CatchUpThrottle>>) {
 }
 
 fn sample(node: &LocalNode) -> Sample {
-    let (log, commits) = (node.engine.stats(), node.metrics.replication_duration.snapshot());
+    let log = node.engine.stats();
+    let commits = node.metrics.replication_duration.snapshot();
     Sample {
         at: node.clock.now(),
         written_bytes: log.entry_bytes,

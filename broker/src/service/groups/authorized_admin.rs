@@ -64,7 +64,8 @@ impl AuthorizedGroupAdmin {
     }
 
     pub async fn delete(&self, context: &RequestContext, group: &GroupName, direct: bool) -> Result<(), Refusal> {
-        let (name, delete) = (group.as_str(), self.admin.delete(context, group, direct));
+        let name = group.as_str();
+        let delete = self.admin.delete(context, group, direct);
         self.authorizer.change(context, Access::OnGroup(Operation::Delete, name), ("group.delete", name), delete).await
     }
 }

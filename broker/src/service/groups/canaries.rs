@@ -66,7 +66,10 @@ impl CanaryHandler {
             }
         }
         if let Some(cause) = cause {
-            let (shard, group, context, version) = (shard.clone(), name.clone(), context.clone(), rule.version);
+            let shard = shard.clone();
+            let group = name.clone();
+            let context = context.clone();
+            let version = rule.version;
             self.rollbacks.start(VersionedMember { shard, group, id, joins: member.joins, version, context }, cause);
         }
         let has_stable = |topic: &TopicName| {
@@ -112,10 +115,12 @@ impl CanaryHandler {
         let shard = self.router.led_shard(name)?;
         let machine = shard.read();
         let unknown = || unknown_group(name);
-        let (group, mut response) = (machine.group(name).ok_or_else(unknown)?, ops::DescribeCanaryResponse::default());
+        let group = machine.group(name).ok_or_else(unknown)?;
+        let mut response = ops::DescribeCanaryResponse::default();
         for (id, version, _) in members(group).into_iter().filter(|(_, version, _)| !version.is_empty()) {
             let mut entry = ops::MemberVersion::default();
-            (entry.member_id, entry.version) = (id.get(), version.to_owned());
+            entry.member_id = id.get();
+            entry.version = version.to_owned();
             response.members.push(entry);
         }
         let Some(canary) = group.canary().cloned() else { return Ok(response) };
@@ -174,13 +179,16 @@ fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStat
         let side = members.iter().filter(|(id, ..)| group.is_canary(*id) == is_canary);
         side.flat_map(|(.., topics)| topics.iter().copied()).collect()
     };
-    let (canary_topics, stable_topics) = (topics_of(true), topics_of(false));
+    let canary_topics = topics_of(true);
+    let stable_topics = topics_of(false);
     let is_read = |name| canary_topics.contains(name) || stable_topics.contains(name);
     let slots = Group::consumer(Some(group)).into_iter().flat_map(|kafka| kafka.slots.values());
     let targets = group.partitions().values().filter_map(|it| it.target).chain(slots.filter_map(|it| it.target));
     let mut status = ops::CanaryStatus::default();
-    (status.policy, status.policy_version) = (canary.rule.policy.clone(), canary.rule.policy_version);
-    (status.version, status.percent) = (canary.rule.version.clone(), canary.rule.percent.into());
+    status.policy = canary.rule.policy.clone();
+    status.policy_version = canary.rule.policy_version;
+    status.version = canary.rule.version.clone();
+    status.percent = canary.rule.percent.into();
     status.members = members.iter().filter(|(id, ..)| group.is_canary(*id)).count() as u32;
     status.partitions = targets.filter(|target| group.is_canary(*target)).count() as u32;
     status.total_partitions =
@@ -188,8 +196,10 @@ fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStat
     status.topics_without_stable_members = canary_topics.difference(&stable_topics).map(ToString::to_string).collect();
     status.rollback = canary.rollback.map(|CanaryRollback { at_ms, deliveries, failures, limit }| {
         let mut rollback = ops::CanaryRollback::default();
-        (rollback.at_ms, rollback.limit_percent) = (at_ms, limit.into());
-        (rollback.deliveries, rollback.failures) = (deliveries, failures);
+        rollback.at_ms = at_ms;
+        rollback.limit_percent = limit.into();
+        rollback.deliveries = deliveries;
+        rollback.failures = failures;
         rollback
     });
     status

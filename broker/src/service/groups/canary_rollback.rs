@@ -58,7 +58,9 @@ impl Rollbacks {
                 self.check_queues(&shard, &context);
                 for (group, state) in shard.canaries().lock().iter_mut() {
                     let Some((id, Member { joins, version, .. })) = state.lost.take() else { continue };
-                    let (shard, group, context) = (shard.clone(), group.clone(), context.clone());
+                    let shard = shard.clone();
+                    let group = group.clone();
+                    let context = context.clone();
                     self.start(VersionedMember { shard, group, id, joins, version, context }, Cause::Crash);
                 }
             }
@@ -68,7 +70,8 @@ impl Rollbacks {
     /// Rolls back the canaries of queues that fail too often. The partitions' leaders report that with their commits.
     fn check_queues(&self, shard: &Arc<Shard>, context: &RequestContext) {
         let samples: Vec<_> = {
-            let (machine, states) = (shard.read(), shard.canaries().lock());
+            let machine = shard.read();
+            let states = shard.canaries().lock();
             let samples = states.iter().filter_map(|(name, state)| {
                 let canary = machine.group(name).filter(|group| group.queue().is_some())?.canary()?;
                 let sample = state.failure_rate.sample(&canary.rule);
@@ -79,7 +82,9 @@ impl Rollbacks {
         for (group, version, sample) in samples {
             let limit = self.policy(&group, &version).and_then(|(_, section)| section.rollback_above_failure_percent);
             if limit.is_some_and(|limit| sample.exceed(limit)) {
-                let (shard, id, context) = (shard.clone(), MemberId::new(0), context.clone());
+                let shard = shard.clone();
+                let id = MemberId::new(0);
+                let context = context.clone();
                 self.start(VersionedMember { shard, group, id, joins: 0, version, context }, Cause::Failures(sample));
             }
         }
@@ -106,9 +111,12 @@ impl Rollbacks {
 
     /// Treats it as a crash if the member's session expires, or another instance replaces it, before it has left.
     pub(super) fn watch(&self, context: &RequestContext, membership: &Membership, version: String) {
-        let (shard, group, context) = (membership.shard.clone(), membership.group.clone(), context.clone());
-        let (mut changes, instance, has_left) =
-            (shard.watch_changes(&group), membership.instance.clone(), membership.has_left.clone());
+        let shard = membership.shard.clone();
+        let group = membership.group.clone();
+        let context = context.clone();
+        let mut changes = shard.watch_changes(&group);
+        let instance = membership.instance.clone();
+        let has_left = membership.has_left.clone();
         let Ok(term) = shard.require_leading() else { return };
         let member = VersionedMember { shard, group, id: membership.member, joins: membership.joins, version, context };
         let rollbacks = self.clone();

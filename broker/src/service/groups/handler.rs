@@ -162,7 +162,8 @@ impl GroupHandler {
             other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
         };
         shard.touch(&group, member);
-        let (router, watch) = (self.router.clone(), shard.watch_member(&group, member, joins));
+        let router = self.router.clone();
+        let watch = shard.watch_member(&group, member, joins);
         let membership = Membership {
             router,
             shard,

@@ -163,7 +163,8 @@ impl InspectionHandler {
         self.authorizer.require(context, Access::Group(request.group.as_str())).await?;
         check(&request.answers)?;
         self.require_member(&request)?;
-        let (member, asked) = ((request.group, request.member), Arc::new(Notify::new()));
+        let member = (request.group, request.member);
+        let asked = Arc::new(Notify::new());
         self.exchange.lock().start_poll(&member, request.answers, &asked);
         let _remove = OnDrop(|| self.exchange.lock().end_poll(&member, &asked));
         let rights = [Access::Group(member.0.as_str())];
@@ -217,8 +218,10 @@ impl Exchange {
         }
         self.last_id += 1;
         let mut question = InspectionQuestion::default();
-        (question.id, question.topic_id) = (self.last_id, Bytes::copy_from_slice(key.topic.as_bytes()));
-        (question.partition, question.offset) = (key.partition.get(), offset.get());
+        question.id = self.last_id;
+        question.topic_id = Bytes::copy_from_slice(key.topic.as_bytes());
+        question.partition = key.partition.get();
+        question.offset = offset.get();
         if let Some(poll) = self.polls.get(&member) {
             poll.notify_one();
         }
@@ -278,7 +281,8 @@ mod tests {
         assert_eq!((2..9999).filter(|&id| ask(id).is_ok()).count(), QUESTIONS_MAX - MEMBER_QUESTIONS_MAX);
 
         let mut answer = InspectionAnswer::default();
-        (answer.id, answer.inspection) = (id, Some(RecordInspection::default()));
+        answer.id = id;
+        answer.inspection = Some(RecordInspection::default());
         let [other, replaced, current] = [(); 3].map(|()| Arc::new(Notify::new()));
         exchange.start_poll(&member(2), vec![answer.clone()], &other);
         assert!(answered.try_recv().is_err());

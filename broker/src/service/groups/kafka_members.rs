@@ -21,10 +21,12 @@ pub(super) fn add_members(
 ) -> Owners {
     let mut owners = Owners::new();
     let Some(kafka) = group.kafka() else { return owners };
-    let (now, timers) = (node.clock.now(), shard.kafka_timers().lock());
+    let now = node.clock.now();
+    let timers = shard.kafka_timers().lock();
     response.generation = generation(group);
     for member in kafka.members(machine.topics()) {
-        let (id, instance) = (&member.identity.member_id, member.identity.instance_id.as_ref());
+        let id = &member.identity.member_id;
+        let instance = member.identity.instance_id.as_ref();
         let silence = timers.last_seen(name, id).map(|seen| now.saturating_duration_since(seen)).unwrap_or_default();
         let default_timeout_ms = node.config.kafka.consumer_session_timeout_ms.get();
         response.members.push(v1::describe_group_response::Member {
@@ -56,7 +58,8 @@ pub(super) fn add_owners(node: &LocalNode, mut owners: Owners, response: &mut v1
         let existing = owners.into_iter().filter_map(|((name, partition), owner)| {
             let topic = catalog.topics().by_name(name.as_str()).filter(|topic| partition < topic.partition_count())?;
             let topic_id = Bytes::copy_from_slice(topic.id.as_bytes());
-            let (topic, member_id) = (name.to_string(), owner.get());
+            let topic = name.to_string();
+            let member_id = owner.get();
             Some(v1::describe_group_response::Partition { topic_id, topic, partition, member_id, ..Default::default() })
         });
         response.partitions.extend(existing.take(room));

@@ -171,7 +171,9 @@ impl Membership {
         if self.is_named {
             return Ok(());
         }
-        let (group, member, joins) = (self.group.clone(), self.member, self.joins);
+        let group = self.group.clone();
+        let member = self.member;
+        let joins = self.joins;
         self.shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)
     }
 }

@@ -245,7 +245,8 @@ impl MetadataHandler {
     }
 
     fn empty_response(&self) -> v1::MetadataResponse {
-        let (cluster, version) = (self.node.config.cluster.name.clone(), *self.node.leaders.watch().borrow());
+        let cluster = self.node.config.cluster.name.clone();
+        let version = *self.node.leaders.watch().borrow();
         v1::MetadataResponse { cluster, version, answered_by: self.node.id().get(), ..Default::default() }
     }
 }

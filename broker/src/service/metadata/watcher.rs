@@ -77,7 +77,8 @@ impl Watcher {
     }
 
     fn read(&mut self) -> Result<v1::MetadataResponse, Refusal> {
-        let (handler, context) = (&self.handler, &self.context);
+        let handler = &self.handler;
+        let context = &self.context;
         let response = match &mut self.source {
             Source::Any(_) => handler.current(context, &self.topics),
             Source::Named(subscription) => {

@@ -61,7 +61,9 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
     let without_leader = sizes.iter().filter(|(group, _)| node.leaders.leader(**group).is_none());
     let leaderless: usize = without_leader.map(|(_, (partitions, _))| partitions).sum();
     let replicas = node.replicas.all();
-    let (mut led, mut under_replicated, mut lag_max) = (0_usize, 0_usize, 0);
+    let mut led = 0_usize;
+    let mut under_replicated = 0_usize;
+    let mut lag_max = 0;
     for replica in replicas.iter().filter(|replica| replica.group().leadership().is_self) {
         let state = replica_states::group_state(node, replica);
         let Some(&(partitions, wanted)) = sizes.get(&replica.group_id()) else { continue };

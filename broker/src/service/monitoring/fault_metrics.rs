@@ -5,7 +5,8 @@ use crate::{cluster::LocalNode, service::policies::faults, telemetry::exposition
 pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     let mut counts = Vec::new();
     for ((policy, kind), count) in faults::injected(node) {
-        let (name, version) = (policy.name.to_string(), policy.version.to_string());
+        let name = policy.name.to_string();
+        let version = policy.version.to_string();
         counts.push((vec![("policy", name), ("version", version), ("fault", kind.to_owned())], count));
     }
     out.counters(

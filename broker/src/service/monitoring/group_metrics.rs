@@ -115,7 +115,8 @@ fn groups_in_use(node: &LocalNode) -> BTreeSet<GroupName> {
 }
 
 fn lags(node: &LocalNode, idle_max: usize) -> BTreeMap<Key, Lag> {
-    let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
+    let now = node.clock.now();
+    let now_ms = node.clock.unix_ms();
     let mut lags: BTreeMap<Key, Lag> = BTreeMap::new();
     // Many groups read the same partitions.
     let mut known_bounds = BTreeMap::new();
@@ -176,14 +177,16 @@ mod tests {
 
     #[test]
     fn a_group_that_finishes_nothing_still_ages() {
-        let (metrics, start) = (GroupMetrics::default(), Instant::now());
+        let metrics = GroupMetrics::default();
+        let start = Instant::now();
         let key: Key = ("g".parse().unwrap(), TopicId::from_bytes([1; 16]));
         let seconds_at = |seconds, lag| {
             let mut lags = BTreeMap::from([(key.clone(), lag)]);
             metrics.bound_unknown_ages(&mut lags, start + Duration::from_secs(seconds));
             lags[&key].seconds
         };
-        let (stuck, done) = (lag(&[(None, 4, 10)]), lag(&[(None, 10, 10)]));
+        let stuck = lag(&[(None, 4, 10)]);
+        let done = lag(&[(None, 10, 10)]);
         let seen = [(0, stuck), (30, stuck), (40, done), (50, stuck)].map(|(at, lag)| seconds_at(at, lag));
         assert_eq!(seen, [0.0, 30.0, 0.0, 0.0]);
     }

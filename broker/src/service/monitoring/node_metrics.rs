@@ -108,7 +108,8 @@ fn export_storage(node: &LocalNode, out: &mut Exposition) {
 fn export_repair(node: &LocalNode, out: &mut Exposition) {
     let replicas = node.replicas.all();
     let logs = replicas.iter().map(|replica| replica.group().log()).chain([node.catalog.group().log()]);
-    let (mut damaged, mut unrepaired) = (0_usize, 0_u64);
+    let mut damaged = 0_usize;
+    let mut unrepaired = 0_u64;
     for log in logs {
         damaged += log.damaged().len();
         unrepaired += log.missing().iter().map(|entries| entries.end - entries.start).sum::<u64>();

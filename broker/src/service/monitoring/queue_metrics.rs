@@ -61,7 +61,8 @@ struct Sample {
 impl Sample {
     /// Keeps the series with failing dead letters, and then those with the most waiting records.
     fn new(backlogs: BTreeMap<Key, Backlog>, time_ms: i64) -> Self {
-        let (omitted, mut series) = (backlogs.len().saturating_sub(SERIES_MAX), Vec::from_iter(backlogs));
+        let omitted = backlogs.len().saturating_sub(SERIES_MAX);
+        let mut series = Vec::from_iter(backlogs);
         series.sort_by_key(|(_, backlog)| Reverse((backlog.has_failing_dead_letters, backlog.waiting)));
         series.truncate(SERIES_MAX);
         Self { series, omitted, time_ms }
@@ -113,7 +114,8 @@ impl QueueMetrics {
 }
 
 fn coordinated_queues(node: &LocalNode) -> Vec<GroupName> {
-    let (now, mut names) = (node.clock.now(), Vec::new());
+    let now = node.clock.now();
+    let mut names = Vec::new();
     for shard in node.replicas.shards() {
         if shard.require_leading().is_ok() && node.leaders.leads_with_quorum(shard.group(), now) {
             let machine = shard.read();

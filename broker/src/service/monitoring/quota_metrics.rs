@@ -6,9 +6,11 @@ use crate::{cluster::LocalNode, telemetry::exposition::Exposition};
 
 pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     let quotas = &node.admission.quotas;
-    let (mut requests, mut seconds) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut seconds = Vec::new();
     for ((policy, resource), counters) in quotas.counters() {
-        let (name, version) = (policy.name.to_string(), policy.version.to_string());
+        let name = policy.name.to_string();
+        let version = policy.version.to_string();
         let labels = vec![("policy", name), ("version", version), ("limit", resource.name().to_owned())];
         requests.push((labels.clone(), counters.throttled.load(Relaxed)));
         seconds.push((labels, counters.waited_us.load(Relaxed) as f64 / 1e6));

@@ -108,7 +108,8 @@ impl Readiness {
         response.ready = self.is_ready();
         for (name, failure) in self.checks() {
             let mut check = ops::ReadinessCheck::default();
-            (check.name, check.ok) = (name.to_owned(), failure.is_none());
+            check.name = name.to_owned();
+            check.ok = failure.is_none();
             check.reason = failure.unwrap_or_default().to_owned();
             response.checks.push(check);
         }

@@ -51,14 +51,17 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
 }
 
 fn export_groups(node: &LocalNode, out: &mut Exposition) {
-    let (now_ms, mut by_id) = (node.clock.unix_ms(), BTreeMap::<TopicId, Uploads>::new());
-    let (mut failing, mut reading_source) = (BTreeMap::from(RemoteJob::ALL.map(|job| (job, 0_usize))), 0_usize);
+    let now_ms = node.clock.unix_ms();
+    let mut by_id = BTreeMap::<TopicId, Uploads>::new();
+    let mut failing = BTreeMap::from(RemoteJob::ALL.map(|job| (job, 0_usize)));
+    let mut reading_source = 0_usize;
     for set in remote_status::led_sets(node) {
         let topic = by_id.entry(set.topic()).or_default();
         topic.within_ms = remote_status::upload_within_ms(node, &set.config());
         reading_source += usize::from(set.remote().reads_source(&set.config()));
         let status = set.remote().status.lock();
-        (topic.lag_ms, topic.bytes) = (topic.lag_ms.max(status.lag_ms(now_ms)), topic.bytes + status.bytes);
+        topic.lag_ms = topic.lag_ms.max(status.lag_ms(now_ms));
+        topic.bytes += status.bytes;
         status.failures.keys().for_each(|job| *failing.entry(*job).or_default() += 1);
     }
     let named = node.catalog.read(|catalog| {

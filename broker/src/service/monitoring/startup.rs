@@ -58,12 +58,14 @@ impl Recovery {
     pub(super) async fn track(self: Arc<Self>, node: Arc<LocalNode>) {
         node.catalog.trust.wait_usable().await;
         self.has_catalog.store(true, Relaxed);
-        let (mut fewest, mut since) = (unavailable_replicas(&node), node.clock.now());
+        let mut fewest = unavailable_replicas(&node);
+        let mut since = node.clock.now();
         while fewest > 0 && node.clock.now().saturating_duration_since(since) < OPEN_STALL {
             tokio::time::sleep(pause(fewest)).await;
             let missing = unavailable_replicas(&node);
             if missing < fewest {
-                (fewest, since) = (missing, node.clock.now());
+                fewest = missing;
+                since = node.clock.now();
             }
         }
         let mut lagging: Vec<GroupId> = node.replicas.all().iter().map(|replica| replica.group_id()).collect();

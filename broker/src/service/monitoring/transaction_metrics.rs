@@ -15,14 +15,19 @@ const AGE_MS_MIN: i64 = 5_000;
 const SERIES_MAX: usize = 20;
 
 pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
-    let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
-    let (mut ids, mut open, mut ended, mut starts) = (0_usize, 0_usize, Vec::new(), Vec::new());
+    let now = node.clock.now();
+    let now_ms = node.clock.unix_ms();
+    let mut ids = 0_usize;
+    let mut open = 0_usize;
+    let mut ended = Vec::new();
+    let mut starts = Vec::new();
     for shard in node.replicas.shards() {
         if !node.leaders.leads_with_quorum(shard.group(), now) {
             continue;
         }
         let machine = shard.read();
-        let (coordinator, totals) = (machine.transactions(), machine.transactions().totals());
+        let coordinator = machine.transactions();
+        let totals = machine.transactions().totals();
         ids += coordinator.id_count();
         open += coordinator.unfinished().len();
         starts.extend(coordinator.unfinished().take(SERIES_MAX).map(|(id, it)| (it.began_ms, id.to_string())));

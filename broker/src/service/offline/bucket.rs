@@ -69,10 +69,12 @@ pub struct Selection {
 /// # Errors
 /// The bucket can't be read, or has no such topic.
 pub async fn remote_groups(source: &SourceCluster, only: Option<&str>) -> Result<Vec<RemoteGroup>, String> {
-    let (catalog, mut groups) = (source.catalog.found.as_ref().map(|(catalog, _)| catalog), Vec::new());
+    let catalog = source.catalog.found.as_ref().map(|(catalog, _)| catalog);
+    let mut groups = Vec::new();
     let is_wanted = |name: &str| only.is_none_or(|only| only == name);
     for (catalog, topic) in catalog.into_iter().flat_map(|it| it.topics().iter().map(move |topic| (it, topic))) {
-        let (remote, name) = (topic.config.remote, topic.name.as_str());
+        let remote = topic.config.remote;
+        let name = topic.name.as_str();
         if remote.is_enabled && !remote.is_restoring && is_wanted(name) {
             groups.extend(catalog.placement().sets_of(topic).map(|set| RemoteGroup {
                 topic: name.to_owned(),
@@ -124,7 +126,8 @@ pub async fn verify_backups(source: &SourceCluster) -> Result<(usize, Vec<Remote
     for shard in shards {
         dirs.push((groups.join(shard), |bytes| SavedGroups::decode(bytes).map(drop)));
     }
-    let (mut count, mut causes) = (0, Vec::new());
+    let mut count = 0;
+    let mut causes = Vec::new();
     for (dir, check) in dirs {
         let names = dir.names::<BackupName>().await?;
         causes.extend(names.is_empty().then(|| format!("{dir} has no backup")));
@@ -151,7 +154,8 @@ impl RemoteGroup {
         selection: Selection,
         mut each: impl FnMut(Scanned) -> Result<(), E>,
     ) -> Result<usize, E> {
-        let (mut trees, mut damage) = (Vec::new(), Vec::new());
+        let mut trees = Vec::new();
+        let mut damage = Vec::new();
         // A topic that only another history had is all of that history, and nothing of it was set aside.
         let is_diverged = selection.is_diverged && !self.is_only_of_other_history;
         if is_diverged {
@@ -164,7 +168,8 @@ impl RemoteGroup {
             }
         } else {
             let newest = newest_tree(&self.dir).await?;
-            (trees, damage) = (newest.found.into_iter().collect(), newest.damage);
+            trees = newest.found.into_iter().collect();
+            damage = newest.damage;
             if trees.is_empty() && damage.is_empty() && !self.partitions.is_empty() {
                 damage.push(BucketError::Missing(format!("{} has no manifest", self.dir)));
             }
@@ -226,7 +231,8 @@ impl<E: From<BucketError>, F: FnMut(Scanned) -> Result<(), E>> Scan<'_, F> {
                     for (partition, left) in &mut self.left {
                         left.start = left.start.max(tree.manifest().offsets_of(*partition).start);
                     }
-                    (stack, self.tree) = (roots(&tree), tree);
+                    stack = roots(&tree);
+                    self.tree = tree;
                 }
                 Err(BucketError::Damaged(_)) if part.kind == PartKind::Footer && self.salvage(&part).await? => {}
                 Err(error) => self.lose(&part.extents, &error)?,

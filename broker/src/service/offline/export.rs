@@ -66,9 +66,11 @@ pub fn export<E>(
     only: Option<u32>,
     mut each: impl FnMut(Exported) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (machine, sole) = (offline.replay::<SetMachine>(log).ok(), offline.owner(log).sole_partition().unwrap_or(0));
+    let machine = offline.replay::<SetMachine>(log).ok();
+    let sole = offline.owner(log).sole_partition().unwrap_or(0);
     for (slot, state) in machine.iter().flat_map(SetMachine::partitions) {
-        let (partition, local_start) = (slot.map_or(sole, |partition| partition.get()), state.local_start());
+        let partition = slot.map_or(sole, |partition| partition.get());
+        let local_start = state.local_start();
         if state.log_start() < local_start && only.is_none_or(|only| only == partition) {
             each(Exported::Remote { partition, local_start })?;
         }
@@ -77,11 +79,14 @@ pub fn export<E>(
     if machine.is_none() {
         each(Exported::Unfiltered)?;
     }
-    let (first_uncommitted, mut announced) = (log.committed().map_or(0, |at| at.index + 1), BTreeSet::new());
-    let (mut markers, mut undecided) = (None, BTreeSet::new());
+    let first_uncommitted = log.committed().map_or(0, |at| at.index + 1);
+    let mut announced = BTreeSet::new();
+    let mut markers = None;
+    let mut undecided = BTreeSet::new();
     for (index, batches) in entries(log, machine.as_ref(), first) {
         for (slot, summary, batch) in batches.or_else(|why| each(Exported::Unreadable(why)).map(|()| Vec::new()))? {
-            let (partition, offset) = (slot.map_or(sole, |partition| partition.get()), summary.base_offset);
+            let partition = slot.map_or(sole, |partition| partition.get());
+            let offset = summary.base_offset;
             if only.is_some_and(|only| only != partition) || summary.is_compacted() || summary.is_marker() {
                 continue;
             }

@@ -28,7 +28,8 @@ pub struct Finding {
 
 impl Finding {
     pub(super) fn new(owner: Owner, log: &InspectedLog, Corruption { entries, location, .. }: Corruption) -> Self {
-        let (before, after) = (entries.start.checked_sub(1).and_then(|index| peek(log, index)), peek(log, entries.end));
+        let before = entries.start.checked_sub(1).and_then(|index| peek(log, index));
+        let after = peek(log, entries.end);
         // Without a catalog, only the entries show that a group is shared.
         let has_sections = |entry: &Entry| SetHead::decode(&entry.payload[..entry.head_len as usize]).is_ok();
         let mut offsets = match owner.partitions.len() > 1 || before.iter().chain(&after).any(has_sections) {
@@ -49,7 +50,8 @@ fn peek(log: &InspectedLog, index: u64) -> Option<Entry> {
 
 fn shared_offsets(owner: &Owner, log: &InspectedLog, entries: &Range<u64>) -> Vec<(Option<u32>, Offsets)> {
     let mut found = SharedOffsets::new(owner.partitions.iter().copied().map(PartitionId::new));
-    let (state, may_have_more) = (log.state(), owner.partitions.is_empty());
+    let state = log.state();
+    let may_have_more = owner.partitions.is_empty();
     let before = (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX);
     before.filter_map(|index| peek(log, index)).all(|entry| found.note_before(offsets_in(&entry)) || may_have_more);
     let after = (entries.end..state.last.map_or(0, |last| last.index + 1)).take(NEIGHBOURS_MAX);

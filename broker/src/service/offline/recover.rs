@@ -148,8 +148,8 @@ impl Planner<'_> {
         let mut takeovers = Vec::new();
         for kind in [TopicKind::Records, TopicKind::Groups] {
             for topic in catalog.topics().iter().filter(|topic| topic.kind == kind) {
-                let (groups, reported) =
-                    (BTreeSet::from_iter(topic.partitions.iter().copied()), self.report.partitions.len());
+                let groups = BTreeSet::from_iter(topic.partitions.iter().copied());
+                let reported = self.report.partitions.len();
                 for set in groups.into_iter().filter_map(|group| catalog.placement().set(group)) {
                     takeovers.push(match kind {
                         TopicKind::Records => self.plan_set(topic.name.as_str(), set),
@@ -187,10 +187,12 @@ impl Planner<'_> {
     fn plan_shard(&mut self, group: GroupId) -> Takeover {
         let shard = self.logs.get(&group).and_then(|log| self.offline.replay::<GroupShard>(log).ok());
         self.report.lost_group_shards += u32::from(shard.is_none());
-        let (shard, mut commands) = (shard.unwrap_or_default(), Vec::new());
+        let shard = shard.unwrap_or_default();
+        let mut commands = Vec::new();
         for (name, state) in shard.groups() {
             let rewind = |(key, position): (&PartitionKey, &group::Position)| {
-                let (committed, end) = (position.committed.as_ref()?, *self.ends.get(key)?);
+                let committed = position.committed.as_ref()?;
+                let end = *self.ends.get(key)?;
                 // The state may acknowledge records beyond the offset. Without it they are delivered again.
                 let offset = committed.offset.min(end);
                 (offset < committed.offset || !committed.state.is_empty()).then_some(ResetEntry { key: *key, offset })

@@ -18,8 +18,11 @@ use crate::{
 /// # Errors
 /// A checkpoint or an entry is missing or damaged.
 pub(super) fn replay<M: Machine>(log: &InspectedLog, store: Option<&dyn StateStore>) -> Result<M, String> {
-    let (state, mut machine, mut next) = (log.state(), M::default(), 0);
-    let (group, last) = (GroupId::new(log.id().0), state.last.map(|at| at.index));
+    let state = log.state();
+    let mut machine = M::default();
+    let mut next = 0;
+    let group = GroupId::new(log.id().0);
+    let last = state.last.map(|at| at.index);
     if let Some(row) = store.and_then(|store| checkpoint::newest(store, group, last).ok()?) {
         machine.restore(&row.state, row.installed).map_err(|error| error.to_string())?;
         next = row.at.index() + 1;

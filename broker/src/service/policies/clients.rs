@@ -67,7 +67,8 @@ impl Clients {
         let mut response = ops::ListPolicyClientsResponse::default();
         for (version, clients) in counts.into_values() {
             let mut used = ops::PolicyUse::default();
-            (used.policy, used.clients) = (Some(id_of(version)), clients);
+            used.policy = Some(id_of(version));
+            used.clients = clients;
             response.uses.push(used);
         }
         response.client_count = u32::try_from(all.len()).unwrap_or(u32::MAX);
@@ -85,15 +86,17 @@ impl Client {
         report.library = self.library.clone();
         report.topics = self.topics.clone();
         let mut client = ops::PolicyClient::default();
-        (client.address, client.principal, client.report) =
-            (self.address.clone(), self.principal.clone(), Some(report));
+        client.address = self.address.clone();
+        client.principal = self.principal.clone();
+        client.report = Some(report);
         client
     }
 }
 
 fn id_of(version: &Arc<PolicyVersion>) -> ops::PolicyId {
     let mut id = ops::PolicyId::default();
-    (id.name, id.version) = (version.document.name.clone(), version.version);
+    id.name = version.document.name.clone();
+    id.version = version.version;
     id
 }
 

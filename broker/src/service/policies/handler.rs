@@ -105,7 +105,8 @@ impl PolicyHandler {
         action: PolicyAction,
         expected_version: Option<u64>,
     ) -> Result<PolicyCommand, Refusal> {
-        let (author, now_ms) = (context.caller.principal().to_owned(), self.node.clock.unix_ms());
+        let author = context.caller.principal().to_owned();
+        let now_ms = self.node.clock.unix_ms();
         let command = PolicyCommand { number: rand::random(), author, now_ms, expected_version, action };
         let bytes = Command::Policies(command.clone()).encode().len();
         if bytes > COMMAND_BYTES_MAX {
@@ -162,13 +163,18 @@ impl PolicyHandler {
     pub async fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let mut response = self.clients.list();
-        (response.node, response.revision) = (self.node.id().get(), self.revision());
+        response.node = self.node.id().get();
+        response.revision = self.revision();
         response.lists_all_kafka_clients = self.kafka_clients.list(&self.node, &mut response.kafka_clients);
         response.acts_on_kafka_clients = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
         for ((policy, kind), count) in faults::injected(&self.node) {
-            let (mut id, mut injected) = (ops::PolicyId::default(), ops::InjectedFaults::default());
-            (id.name, id.version) = (policy.name.to_string(), policy.version);
-            (injected.policy, injected.fault, injected.count) = (Some(id), kind.to_owned(), count);
+            let mut id = ops::PolicyId::default();
+            let mut injected = ops::InjectedFaults::default();
+            id.name = policy.name.to_string();
+            id.version = policy.version;
+            injected.policy = Some(id);
+            injected.fault = kind.to_owned();
+            injected.count = count;
             response.injected_faults.push(injected);
         }
         Ok(response)
@@ -211,12 +217,14 @@ fn describe(policies: &Policies, outcome: &PolicyOutcome) -> ops::PolicyChanges 
         let find = |number: u64| {
             let stored = policies.versions(&change.name).find(|stored| stored.version == number);
             let mut version = stored.map(|stored| view(stored)).unwrap_or_default();
-            (version.name, version.version) = (change.name.clone(), number);
+            version.name = change.name.clone();
+            version.version = number;
             version
         };
         let mut entry = ops::PolicyChange::default();
-        (entry.name, entry.before, entry.after) =
-            (change.name.clone(), change.before.map(find), change.after.map(find));
+        entry.name = change.name.clone();
+        entry.before = change.before.map(find);
+        entry.after = change.after.map(find);
         described.changes.push(entry);
     }
     described
@@ -232,7 +240,8 @@ fn view(stored: &PolicyVersion) -> ops::PolicyVersion {
     version.author = stored.applied.author.clone();
     version.rollback_of = stored.rollback_of;
     if let Some(deleted) = &stored.deleted {
-        (version.deleted_at_ms, version.deleted_by) = (Some(deleted.at_ms), deleted.author.clone());
+        version.deleted_at_ms = Some(deleted.at_ms);
+        version.deleted_by = deleted.author.clone();
     }
     version
 }

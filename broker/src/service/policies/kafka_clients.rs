@@ -43,7 +43,8 @@ impl KafkaClients {
     pub(super) fn register(self: &Arc<Self>, context: &RequestContext, client_id: &str) -> KafkaRegistration {
         let mut client = ops::ConnectedKafkaClient::default();
         client.address = context.remote_address.as_deref().unwrap_or_default().to_owned();
-        (client.principal, client.client_id) = (context.caller.principal().to_owned(), printable(client_id));
+        client.principal = context.caller.principal().to_owned();
+        client.client_id = printable(client_id);
         let connection = Arc::new(Mutex::new(Connection { client, ..Connection::default() }));
         let mut all = self.0.lock();
         let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -78,7 +79,8 @@ impl KafkaClients {
                 for member in group.members(machine.topics()) {
                     let key = member_key(name.as_str(), &member.identity.member_id);
                     let Some(mut client) = by_member.get(&key).map(|it| it.lock().client.clone()) else { continue };
-                    (client.group, client.classic) = (name.to_string(), matches!(group, KafkaGroup::Classic(_)));
+                    client.group = name.to_string();
+                    client.classic = matches!(group, KafkaGroup::Classic(_));
                     client.topics = member.topics.iter().map(ToString::to_string).collect();
                     if !add(client) {
                         return false;

@@ -112,7 +112,8 @@ impl PolicyWatch {
             return None;
         }
         let mut update = ops::PolicyUpdate::default();
-        (update.revision, update.principal) = (revision, names.principal().to_owned());
+        update.revision = revision;
+        update.principal = names.principal().to_owned();
         update.policies = self.sent.insert(latest).1.iter().map(Visible::to_wire).collect();
         Some(update)
     }
@@ -122,7 +123,9 @@ impl Visible {
     fn to_wire(&self) -> ops::PolicyVersion {
         let PolicyVersion { version: number, applied, document, .. } = &*self.stored;
         let mut version = ops::PolicyVersion::default();
-        (version.name, version.version, version.applied_at_ms) = (document.name.clone(), *number, applied.at_ms);
+        version.name = document.name.clone();
+        version.version = *number;
+        version.applied_at_ms = applied.at_ms;
         version.document = self.edited.as_ref().unwrap_or(&document.json).clone();
         version
     }

@@ -166,7 +166,8 @@ fn users(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
 
 /// The quotas and the configs of groups. Apart from the defaults, those of brokers are about the source's nodes.
 fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
-    let (configs, mut all) = (catalog.entity_configs(), BTreeMap::<_, (EntityValues, QueueTexts)>::new());
+    let configs = catalog.entity_configs();
+    let mut all = BTreeMap::<_, (EntityValues, QueueTexts)>::new();
     for (entity, values) in configs.iter().filter(|(entity, _)| !matches!(entity, Entity::Broker(_))) {
         all.entry(entity.clone()).or_default().0 = values.clone();
     }
@@ -177,7 +178,8 @@ fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
 }
 
 fn configs(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
-    let (mut commands, own) = (Vec::new(), entities(&trial.catalog));
+    let mut commands = Vec::new();
+    let own = entities(&trial.catalog);
     for (entity, wanted) in entities(theirs) {
         match own.get(&entity) {
             Some(own) if *own == wanted => {}
@@ -245,7 +247,8 @@ fn entity_text(entity: &Entity) -> String {
 fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
     let mut commands = Vec::new();
     for version in theirs.policies().in_force() {
-        let (document, applied) = (&version.document, &version.applied);
+        let document = &version.document;
+        let applied = &version.applied;
         let own = trial.catalog.policies().in_force().find(|own| own.document.name == document.name);
         match own.map(|own| own.document.json == document.json) {
             Some(true) => {}

@@ -85,7 +85,8 @@ impl Source {
             let sets = description.sets.iter().filter(|_| description.config.remote.is_enabled);
             let known: BTreeSet<String> = sets.map(|members| members[0].to_string()).collect();
             if let Some(first) = names.iter().find(|name| !known.contains(*name)) {
-                let (name, dir) = (&description.name, dir.join(first));
+                let name = &description.name;
+                let dir = dir.join(first);
                 incomplete(report, format!("topic {name}: {dir} is newer than the catalog's backup, and is left out"));
             }
         }

@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn another_change_keeps_what_only_the_catalog_or_the_native_api_has_set() {
         let mut base = create("local.retention.ms=6").unwrap();
-        (base.retention_ms, base.remote.expires_from_ms) = (Some(5), Some(7));
+        base.retention_ms = Some(5);
+        base.remote.expires_from_ms = Some(7);
         let changed = change(&Config::default(), FeatureLevel::V8, base, "max.message.bytes=2000");
         assert_eq!(changed, Ok(TopicConfig { max_batch_bytes: 2000, ..base }));
     }

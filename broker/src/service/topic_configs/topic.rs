@@ -103,7 +103,8 @@ impl<'a> TopicConfigs<'a> {
                 limits::LARGE_BATCH_BYTES_MAX
             )));
         }
-        let (default, replicas) = (key.default(self.node, &self.base), self.base.replicas);
+        let default = key.default(self.node, &self.base);
+        let replicas = self.base.replicas;
         let is_honoured = match key.support {
             Support::Applied | Support::Ignored => true,
             // Kafka also asks for no more replicas than there are.
@@ -111,7 +112,8 @@ impl<'a> TopicConfigs<'a> {
             Support::Fsync => self.base.durability == Durability::Fsync,
         };
         if !is_honoured && value != default {
-            let (shown, note) = (quoted(&value), key.note);
+            let shown = quoted(&value);
+            let note = key.note;
             return Err(invalid(format!(
                 "Busbar can't honour {name} = {shown}: {note}. Leave it out, or use {default}"
             )));
@@ -233,7 +235,8 @@ impl<'a> TopicConfigs<'a> {
 
 /// The configs that say the same as `config`; `None` for a default.
 fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 15] {
-    let (times, remote) = (&config.times, &config.remote);
+    let times = &config.times;
+    let remote = &config.remote;
     let text = |number: Option<u64>| number.map(|number| number.min(i64::MAX as u64).to_string());
     let policy = match config.cleanup {
         Cleanup::Delete => None,

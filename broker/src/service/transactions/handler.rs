@@ -83,7 +83,8 @@ impl TransactionHandler {
         init: InitProducer,
     ) -> Result<Producer, Refusal> {
         self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
-        let (wanted, most) = (init.timeout_ms, self.node.config.transactions.timeout_max_ms.get());
+        let wanted = init.timeout_ms;
+        let most = self.node.config.transactions.timeout_max_ms.get();
         if !(1..=most).contains(&wanted) {
             let message =
                 format!("a transaction's timeout is 1 to {most} ms (transactions.timeout_max_ms), not {wanted}");
@@ -234,7 +235,8 @@ impl TransactionHandler {
 
     /// Like [`Self::abort`], for a transaction that was found in a partition.
     pub async fn abort_by_ref(&self, context: &RequestContext, transaction: TransactionRef) -> Result<bool, Refusal> {
-        let (access, name) = (Access::OnCluster(Operation::Alter), transaction.to_string());
+        let access = Access::OnCluster(Operation::Alter);
+        let name = transaction.to_string();
         self.authorizer.change(context, access, ("transaction.abort", &name), self.abort_if_open(transaction)).await
     }
 

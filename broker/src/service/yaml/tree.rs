@@ -106,7 +106,8 @@ fn first_line(text: &str, line: usize) -> usize {
 
 /// Names the cause if it is a common one. The parser notices those late, or describes them in its own terms.
 fn syntax_problem(text: &str, error: &ScanError) -> Problem {
-    let (line, column) = (error.marker().line(), error.marker().col() + 1);
+    let line = error.marker().line();
+    let column = error.marker().col() + 1;
     let cause = |line: &str| match line.split('#').next().unwrap_or_default() {
         code if code.starts_with("```") => Some("remove the Markdown fence around the document"),
         code if code.trim_start().starts_with("//") => Some("a comment starts with #, not with //"),
@@ -142,7 +143,9 @@ impl<'a> Reader<'a> {
 
     /// Reads the node that starts with this event.
     fn node(&mut self, (event, span): (Event<'a>, Span), depth: usize) -> Result<Node, Problem> {
-        let (line, size_before, anchor) = (span.start.line(), self.size, event.anchor_id());
+        let line = span.start.line();
+        let size_before = self.size;
+        let anchor = event.anchor_id();
         let fail = |message: &str| Err(Problem::new(message).at(line));
         if depth > DEPTH_MAX {
             return fail(&format!("lists and mappings are nested more than {DEPTH_MAX} deep"));

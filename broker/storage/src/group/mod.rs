@@ -41,7 +41,8 @@ impl Group {
     /// Creates a group of the engine whose directory is `dir`.
     pub(crate) fn new(dir: &Path, id: GroupId, inner: GroupState) -> Arc<Group> {
         let segments = SegmentSet::new(dir.join("groups").join(id.to_string()));
-        let (inner, changed) = (Mutex::new(inner), Notify::new());
+        let inner = Mutex::new(inner);
+        let changed = Notify::new();
         let (repair_backoff, copied, expects_readers) = Default::default();
         Arc::new(Group { id, inner, segments, changed, repair_backoff, copied, expects_readers })
     }

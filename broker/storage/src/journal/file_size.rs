@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn files_grow_with_the_groups_that_share_them_as_long_as_that_helps() {
-        let (usual, least) = (64 << 20, 512 << 10);
+        let usual = 64 << 20;
+        let least = 512 << 10;
         let of = |groups: u64, file_bytes: u64| {
             size_factor(&vec![file_bytes / groups; groups as usize], file_bytes, usual, least, 3)
         };

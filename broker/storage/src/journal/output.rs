@@ -53,7 +53,8 @@ impl JournalOutput {
     pub(super) fn write_out(&mut self, sync: bool) -> io::Result<()> {
         let Some(active) = &mut self.active else { return Ok(()) };
         if self.batch.bytes > 0 {
-            let (start, len) = (self.batch.start, self.batch.bytes);
+            let start = self.batch.start;
+            let len = self.batch.bytes;
             // A direct write must follow durable data, or the frame chain could get a gap.
             let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
@@ -67,7 +68,8 @@ impl JournalOutput {
                 refused => {
                     if let Some(Err(error)) = refused {
                         tracing::warn!(%error, "the disk rejects direct writes: the journal will use the page cache");
-                        (active.direct, self.refuses_direct) = (None, true);
+                        active.direct = None;
+                        self.refuses_direct = true;
                     }
                     let slices: Vec<_> = self.batch.slices().map(IoSlice::new).collect();
                     overwrite(&*active.file.file, &slices, start, true)?;
@@ -133,7 +135,8 @@ impl JournalOutput {
         let active = self.active.as_mut().expect("a file is active once the first roll is done");
         let pos = active.pos;
         let header = head.encode(&active.salt, pos, active.prev, active.synced);
-        (active.prev, active.pos) = (crc_of(&header), pos + head.size());
+        active.prev = crc_of(&header);
+        active.pos = pos + head.size();
         active.file.note(head);
         self.batch.push(&header, payload);
         (active.file.generation, pos)

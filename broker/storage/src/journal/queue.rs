@@ -308,7 +308,8 @@ impl Queue {
     /// Called when the writer exits. Rejects all further operations and returns those still queued.
     pub(crate) fn shut_down(&self) -> Vec<Pending> {
         let mut lanes = self.lanes.lock();
-        (lanes.closed, lanes.writer_exited) = (true, true);
+        lanes.closed = true;
+        lanes.writer_exited = true;
         self.space.notify_all();
         self.capacity.notify_waiters();
         let lanes = &mut *lanes;

@@ -57,14 +57,17 @@ impl Run {
     /// Reads and verifies the run. Returns the frames before the first bad one.
     pub(crate) fn read(&self, group: &Group) -> Result<Vec<(FrameHeader, Bytes)>, RunError> {
         let Some((first, last)) = self.slots.first().zip(self.slots.last()) else { return Ok(Vec::new()) };
-        let (start, end) = (first.pos(), last.pos() + last.size());
+        let start = first.pos();
+        let end = last.pos() + last.size();
         let bytes = read_vec(&*self.file.file, start, (end - start) as usize).map_err(RunError::Io)?;
-        let (bytes, salt) = (Bytes::from(bytes), self.file.salt());
+        let bytes = Bytes::from(bytes);
+        let salt = self.file.salt();
         let mut frames = Vec::with_capacity(self.slots.len());
         for (index, slot) in (self.first..).zip(&self.slots) {
             let at = (slot.pos() - start) as usize;
             let read = bytes.get(at..).and_then(|b| decode(b, &salt, slot.pos())).filter(|read| {
-                let (h, kind) = (&read.head, read.head.kind);
+                let h = &read.head;
+                let kind = read.head.kind;
                 let is_it = matches!(kind, Kind::Entry | Kind::Relocated) && h.group == group.id;
                 is_it && h.index == index && h.term == slot.term && h.len == slot.len
             });

@@ -82,7 +82,9 @@ impl Superblock {
         }
         let Parsed::Header(header) = FileHeader::parse(&b[64..]) else { return None };
         let snapshot = rest.get(..u32_at(b, 24) as usize).filter(|s| crc32fast::hash(s) == u32_at(b, 28))?;
-        let (pos, chain, snapshot) = (u64_at(b, 16), u32_at(b, 12), Snapshot::decode(snapshot)?);
+        let pos = u64_at(b, 16);
+        let chain = u32_at(b, 12);
+        let snapshot = Snapshot::decode(snapshot)?;
         let within = (FileHeader::data_start(header.snapshot_bytes.into())..=header.file_bytes).contains(&pos);
         within.then_some(Superblock { header, pos, chain, snapshot })
     }
@@ -128,13 +130,16 @@ impl SuperblockWriter {
     /// Writes a superblock if one is due, or if `force` is set and the journal has grown. On a full disk the previous
     /// superblock stays valid.
     pub(super) fn write(&mut self, core: &Core, active: &Active, written: &Snapshot, force: bool) -> io::Result<()> {
-        let (generation, start) = (active.file.generation, active.file.start);
+        let generation = active.file.generation;
+        let start = active.file.start;
         let last = Some(self.last).filter(|last| last.0 == generation).map_or(start, |last| last.1);
         let due = (active.file.bytes.min(core.options.file_bytes) / DUE_AT_PART).max(DUE_AT_TIMES * written.size());
         if active.synced != active.pos || active.pos <= last || (!force && active.pos - last < due) {
             return Ok(());
         }
-        let (header, pos, chain) = (active.header, active.pos, active.prev);
+        let header = active.header;
+        let pos = active.pos;
+        let chain = active.prev;
         let bytes = Superblock { header, pos, chain, snapshot: written.clone() }.encode();
         let copy = self.copy;
         let written = self.file(core, copy).and_then(|file| {
@@ -148,7 +153,8 @@ impl SuperblockWriter {
             }
             Err(error) => return Err(error),
         }
-        (self.copy, self.last) = (1 - copy, (generation, pos));
+        self.copy = 1 - copy;
+        self.last = (generation, pos);
         Ok(())
     }
 
@@ -156,7 +162,8 @@ impl SuperblockWriter {
         if let Some(file) = &self.files[copy] {
             return Ok(Arc::clone(file));
         }
-        let (vfs, dir) = (&core.vfs, core.journal_dir());
+        let vfs = &core.vfs;
+        let dir = core.journal_dir();
         let path = dir.join(name(copy));
         let file = match vfs.open(&path, Open::Existing) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -351,7 +351,8 @@ impl Writer {
             Op::Relocate(_) => return self.encode_relocated(pending),
             Op::Barrier => return Ok(true),
             Op::Truncate(after, (term, mark)) => {
-                let (subtype, index) = (u8::from(after.is_some()), after.unwrap_or(0));
+                let subtype = u8::from(after.is_some());
+                let index = after.unwrap_or(0);
                 (
                     FrameHeader { subtype, index, term: *term, mark: *mark, ..FrameHeader::bare(Kind::Truncate, id) },
                     none,
@@ -369,7 +370,8 @@ impl Writer {
             Op::Freed(generation) => (FrameHeader { index: *generation, ..FrameHeader::bare(Kind::Freed, id) }, none),
             Op::Retired(end) => {
                 let payload = Bytes::copy_from_slice(&end.encode());
-                let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
+                let len = payload.len() as u32;
+                let payload_crc = crc32fast::hash(&payload);
                 (FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Retired, id) }, payload)
             }
         };
@@ -390,7 +392,9 @@ impl Writer {
         self.core.stats.entry_bytes.fetch_add(slots.iter().map(Slot::size).sum(), Relaxed);
         pending.written += slots.len();
         let complete = pending.written == entries.len();
-        let (group, epoch, from) = (Arc::clone(&pending.group), pending.epoch, first.index);
+        let group = Arc::clone(&pending.group);
+        let epoch = pending.epoch;
+        let from = first.index;
         self.out.batch.placed.push(Placed { group, epoch, from, slots, cost });
         Ok(complete)
     }
@@ -401,8 +405,10 @@ impl Writer {
             let head = relocated.head;
             let Some((generation, pos)) = self.frame(&head, &relocated.payload, true)? else { return Ok(false) };
             let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
-            let (group, index, from, repaired) =
-                (Arc::clone(&pending.group), head.index, relocated.from, relocated.repaired);
+            let group = Arc::clone(&pending.group);
+            let index = head.index;
+            let from = relocated.from;
+            let repaired = relocated.repaired;
             self.out.batch.moved.push(Moved { group, index, from, slot, repaired });
             self.core.stats.relocated_bytes.fetch_add(head.size(), Relaxed);
             pending.written += 1;
@@ -458,7 +464,8 @@ impl Writer {
         });
         self.out.batch.restart(0);
         self.out.batch.gather(&header.encode(&snapshot));
-        let (salt, prev) = (file.salt(), header.chain());
+        let salt = file.salt();
+        let prev = header.chain();
         self.core.ring.rolled(Arc::clone(&file));
         self.out.active = Some(Active { file, header, salt, pos, prev, synced: 0, direct: None });
         self.out.open_direct();

@@ -87,7 +87,8 @@ pub(crate) fn promote(
     if is_too_long || parts.iter().map(|(_, bytes)| bytes).sum::<u64>() < file.bytes / 4 * QUARTERS {
         return Ok(false);
     }
-    let (mut wanted_frames, mut cached_segment) = (Vec::new(), None);
+    let mut wanted_frames = Vec::new();
+    let mut cached_segment = None;
     for (group, _) in parts {
         let next = directory::next_index(core, group)?;
         let extent = {
@@ -188,14 +189,18 @@ fn write_sidecars(
 
 /// The part of `file` that can become the group's next segment, starting at entry `next`. `None` if there is none.
 fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> Option<Extent> {
-    let (from, tag) = (inner.slots.base.max(next), file.generation as u32);
+    let from = inner.slots.base.max(next);
+    let tag = file.generation as u32;
     let until = retirable_end(inner, from, tag, |other| other == tag);
     let here = |index: &u64| *index < until && inner.slots.get(*index).is_some_and(|slot| slot.tag == tag);
     let first = *inner.slots.get(from).filter(|_| here(&from))?;
     let begin = SegmentEnd { promoted: true, ..SegmentEnd::empty(from) };
     let mut end = SegmentEnd { bytes: first.pos(), first_mark: first.mark, ..begin };
     let mut indexer = IndexBuilder::new(interval, first.pos(), 0, i64::MIN);
-    let (mut points, mut positions, mut last, mut bytes) = (Vec::new(), Positions::default(), first.pos(), 0);
+    let mut points = Vec::new();
+    let mut positions = Positions::default();
+    let mut last = first.pos();
+    let mut bytes = 0;
     for index in (from..).take_while(here) {
         let slot = inner.slots.get(index)?;
         if slot.pos() < end.bytes || inner.damaged.contains(&index) {
@@ -203,9 +208,12 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
         }
         points.extend(indexer.pass(index, slot.pos(), slot.mark, slot.time_ms));
         positions.push(slot.pos());
-        (last, end.bytes, bytes) = (slot.pos(), slot.pos() + slot.size(), bytes + slot.size());
+        last = slot.pos();
+        end.bytes = slot.pos() + slot.size();
+        bytes += slot.size();
         end.last = Position { term: slot.term, index };
-        (end.mark, end.max_time_ms) = (slot.mark, end.max_time_ms.max(slot.time_ms));
+        end.mark = slot.mark;
+        end.max_time_ms = end.max_time_ms.max(slot.time_ms);
     }
     Some(Extent { end, points, positions, start: first.pos(), last, bytes })
 }

@@ -252,7 +252,8 @@ impl Retirer {
     /// Gathers a run of entries for a segment, from the cache where possible and otherwise from journal files. Returns
     /// `None` if the first entry was dropped or is damaged.
     fn read_run(&self, group: &Group, from: u64, end: u64, step: u64) -> io::Result<Option<Vec<(FrameHeader, Bytes)>>> {
-        let (mut frames, mut bytes): (Vec<(FrameHeader, Bytes)>, u64) = (Vec::new(), 0);
+        let mut frames: Vec<(FrameHeader, Bytes)> = Vec::new();
+        let mut bytes: u64 = 0;
         let mut next = from;
         // Gaps between entries use up a read's budget but not the step. The last quarter of the step is not worth
         // another read.
@@ -272,7 +273,8 @@ impl Retirer {
             };
             if let Some(slot) = lost {
                 frames.push((damaged_header(group.id, next, &slot, &Bytes::new()), Bytes::new()));
-                (next, bytes) = (next + 1, bytes + slot.size());
+                next += 1;
+                bytes += slot.size();
                 continue;
             }
             let Some(run) = run else { break };
@@ -287,7 +289,8 @@ impl Retirer {
                 Err(RunError::Bad(index)) if group.inner.lock().is_unrepairable(index) => {
                     let slot = run.slots[0];
                     let raw = read_raw(group, &run.file, index, &slot)?;
-                    (next, bytes) = (next + 1, bytes + slot.size());
+                    next += 1;
+                    bytes += slot.size();
                     frames.push((raw.head, raw.payload));
                 }
                 Err(RunError::Bad(index)) => {
@@ -303,7 +306,8 @@ impl Retirer {
     /// Yields the disk to the journal when there is no urgency, and adds files when the ring needs them.
     fn pace(&mut self, took: Duration, bytes: u64) -> io::Result<()> {
         let core = Arc::clone(&self.core);
-        let (options, ring) = (&core.options, &core.ring);
+        let options = &core.options;
+        let ring = &core.ring;
         if options.threading == Threading::Manual || ring.is_stopping() {
             return Ok(());
         }
@@ -413,7 +417,8 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
     let committed = inner.hard.committed.map_or(0, |at| at.index + 1);
     let limit = committed.max(inner.movable).min(inner.durable_next);
     let mut known: (HashSet<u32>, HashSet<u32>) = Default::default();
-    let (mut end, mut needed) = (from, false);
+    let mut end = from;
+    let mut needed = false;
     for (index, slot) in inner.slots.iter() {
         if index < from {
             continue;

@@ -164,7 +164,9 @@ impl Rewrite {
         if let Some(input) = next_input.as_ref().filter(|_| self.pos >= self.end.bytes) {
             // `next` stays, so an input that does not continue the previous one counts as damaged.
             (self.opened, self.end) = open_input(core, group, input)?;
-            (self.pos, self.prev, self.old) = (input.start().pos, input.start().chain, Arc::clone(input));
+            self.pos = input.start().pos;
+            self.prev = input.start().chain;
+            self.old = Arc::clone(input);
             return Ok(None);
         }
         let frames = if self.found.is_some() && self.builder.is_none() { Vec::new() } else { self.read(core)? };
@@ -216,7 +218,9 @@ impl Rewrite {
                     continue;
                 }
             };
-            (self.pos, self.prev, self.next) = (scanner.pos(), scanner.prev().or(self.prev), self.next + 1);
+            self.pos = scanner.pos();
+            self.prev = scanner.prev().or(self.prev);
+            self.next += 1;
             let new = self.decide(&head, &payload, PAYLOAD_BYTES_MAX)?;
             if self.builder.is_some() {
                 frames.push(new.map_or((head, payload), |new| with_payload(head, new)));
@@ -254,7 +258,8 @@ impl Rewrite {
             let location = format!("{} at byte {}", self.old.path.display(), self.pos);
             return Err(RewriteError::Damaged { group, location });
         }
-        (self.pos, self.prev) = (scanner.pos(), scanner.prev().or(self.prev));
+        self.pos = scanner.pos();
+        self.prev = scanner.prev().or(self.prev);
         self.replaced += frames.len() as u64;
         Ok(frames)
     }
@@ -272,7 +277,8 @@ impl Rewrite {
         };
         if let Some(NewPayload { head_len, payload }) = &new {
             if payload.len() > limit || *head_len as usize > payload.len() {
-                let (group, index) = (self.request.group.id, head.index);
+                let group = self.request.group.id;
+                let index = head.index;
                 return Err(RewriteError::BadPayload { group, index, bytes: payload.len() });
             }
             // The first changed entry is seen twice, by the probe and by the write. Count it once.
@@ -293,7 +299,9 @@ impl Rewrite {
 
     /// Replaces the inputs with the new file and returns the new size.
     fn swap(&mut self, core: &Core, mut builder: SegmentBuilder) -> Result<u64, RewriteError> {
-        let (old, group, end) = (Arc::clone(&self.old), Arc::clone(&self.request.group), builder.end);
+        let old = Arc::clone(&self.old);
+        let group = Arc::clone(&self.request.group);
+        let end = builder.end;
         // A repair relies on its segment's boundaries, and reads wait for it. So the merge gives way.
         let _no_repair =
             self.is_merge().then(|| group.repair_backoff.try_lock()).transpose().map_err(|_| self.missing())?;
@@ -325,7 +333,8 @@ impl Rewrite {
 
     /// Gives the new files their names, durably.
     fn rename(&self, core: &Core) -> Result<(), RewriteError> {
-        let (group, [log, index]) = (&self.request.group, unfinished(&self.new));
+        let group = &self.request.group;
+        let [log, index] = unfinished(&self.new);
         let failed = |source: io::Error| self.failed(source);
         let rename_index = || core.vfs.rename(&index, &self.new.index_path());
         let opened = self.inputs.iter().map(|input| open_input(core, group, input)).collect::<Result<Vec<_>, _>>()?;
@@ -386,6 +395,7 @@ fn unfinished(segment: &Segment) -> [PathBuf; 2] {
 
 fn with_payload(head: FrameHeader, new: NewPayload) -> (FrameHeader, Bytes) {
     let NewPayload { head_len, payload } = new;
-    let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
+    let len = payload.len() as u32;
+    let payload_crc = crc32fast::hash(&payload);
     (FrameHeader { len, payload_crc, head_len, ..head }, payload)
 }

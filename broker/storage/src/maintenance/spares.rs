@@ -23,7 +23,8 @@ pub(crate) fn add_file(core: &Core) -> io::Result<()> {
     if free < usual {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let (ring, dir) = (&core.ring, core.journal_dir());
+    let ring = &core.ring;
+    let dir = core.journal_dir();
     let bytes = Some(ring.file_bytes(usual)).filter(|bytes| core.has_space_for(*bytes)).unwrap_or(usual);
     if ring.defers_zero_fill() {
         let spare = match preallocate(&*core.vfs, &dir, ring.new_slot(), bytes) {
@@ -81,7 +82,8 @@ pub(crate) fn enlarge(core: &Core, spare: &mut Spare, needed: u64) -> io::Result
 
 /// Writes zeros over a spare's preallocated blocks. Stops early if the ring urgently needs the file.
 pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
-    let (ring, usual) = (&core.ring, core.options.file_bytes);
+    let ring = &core.ring;
+    let usual = core.options.file_bytes;
     let zeros = vec![0; ZERO_STEP_QUIET as usize];
     let mut result = Ok(());
     // An enlarged file that was never used shrinks to the configured size.
@@ -151,7 +153,9 @@ pub(crate) fn new_file(
     let unfinished = path.with_extension("new");
     let file = vfs.open(&unfinished, Open::Fresh)?;
     let zeros = vec![0; ZERO_STEP.min(bytes) as usize];
-    let (mut pos, mut took, mut len) = (0, Duration::ZERO, 0);
+    let mut pos = 0;
+    let mut took = Duration::ZERO;
+    let mut len = 0;
     while pos < bytes {
         len = pace(took, len).min(zeros.len() as u64).min(bytes - pos);
         let began = Instant::now();

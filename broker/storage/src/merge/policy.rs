@@ -17,7 +17,8 @@ pub(super) fn small_bytes(segment_bytes: u64) -> u64 {
 
 /// Disjoint ranges of `sizes` to merge. A segment without a size must stay.
 pub(super) fn choose(sizes: &[Option<u64>], segment_bytes: u64) -> Vec<Range<usize>> {
-    let (mut merges, mut at) = (Vec::new(), 0);
+    let mut merges = Vec::new();
+    let mut at = 0;
     while at < sizes.len() {
         let count = input_count(&sizes[at..], segment_bytes);
         if count > 1 {
@@ -30,9 +31,12 @@ pub(super) fn choose(sizes: &[Option<u64>], segment_bytes: u64) -> Vec<Range<usi
 
 /// The length of the longest prefix that is worth merging, or 1.
 fn input_count(sizes: &[Option<u64>], segment_bytes: u64) -> usize {
-    let (mut total, mut largest, mut best) = (0, 0, 1);
+    let mut total = 0;
+    let mut largest = 0;
+    let mut best = 1;
     for (count, bytes) in (1..=INPUTS_MAX).zip(sizes.iter().map_while(|bytes| *bytes)) {
-        (total, largest) = (total + bytes, bytes.max(largest));
+        total += bytes;
+        largest = bytes.max(largest);
         if total <= segment_bytes / 2 && (total <= CHEAP_BYTES || total >= 2 * largest) {
             best = count;
         }
@@ -74,7 +78,9 @@ mod tests {
         let shapes: [fn(u64) -> u64; 5] =
             [|_| 300, |_| 300_000, |n| 300 + n * 50, |n| 300 << (n * 7 % 13), |n| 300 * 3u64.pow(n.trailing_zeros())];
         for (shape, size_of) in shapes.into_iter().enumerate() {
-            let (mut sizes, mut added, mut copied) = (Vec::new(), 0, 0);
+            let mut sizes = Vec::new();
+            let mut added = 0;
+            let mut copied = 0;
             for n in 1..=2_000 {
                 sizes.push(size_of(n));
                 added += size_of(n);

@@ -77,7 +77,8 @@ impl Draft {
 }
 
 pub(super) async fn gap_at(log: &GroupLog, index: u64) -> Result<Option<Range<u64>>, RepairError> {
-    let (core, group) = (Arc::clone(&log.core), Arc::clone(&log.group));
+    let core = Arc::clone(&log.core);
+    let group = Arc::clone(&log.group);
     Ok(log.run_blocking(move || find_gap(&core, &group, index)).await?)
 }
 
@@ -91,7 +92,9 @@ pub(super) async fn repair_gap(
     whole: bool,
 ) -> Result<(Range<u64>, RepairReport), RepairError> {
     let failed = |source| RepairError::Io { group: log.id(), source };
-    let (mut next, mut draft, mut missing) = (gap.start, None::<Draft>, Vec::new());
+    let mut next = gap.start;
+    let mut draft = None::<Draft>;
+    let mut missing = Vec::new();
     let has_space = |d: &Draft| whole || d.builder.end.bytes < log.core.options.segment_bytes;
     while next < gap.end && draft.as_ref().is_none_or(has_space) {
         let responses = fetch(log, next..gap.end, None).await;
@@ -108,7 +111,8 @@ pub(super) async fn repair_gap(
         };
         response.entries.truncate(count);
         next += count as u64;
-        let (core, group) = (Arc::clone(&log.core), Arc::clone(&log.group));
+        let core = Arc::clone(&log.core);
+        let group = Arc::clone(&log.group);
         let write = move || -> io::Result<Draft> {
             let draft = match (draft, response.entries.first()) {
                 (None, Some(first)) => Draft::create(&core, &group, first)?,
@@ -134,7 +138,8 @@ pub(super) async fn repair_gap(
 }
 
 async fn install(log: &GroupLog, draft: Draft) -> Result<(), RepairError> {
-    let (core, group) = (Arc::clone(&log.core), Arc::clone(&log.group));
+    let core = Arc::clone(&log.core);
+    let group = Arc::clone(&log.group);
     let finish = move || -> io::Result<(Segment, SegmentEnd, [PathBuf; 2])> {
         let Draft { segment, builder, files } = draft;
         let end = builder.end;

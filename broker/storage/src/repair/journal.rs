@@ -23,7 +23,8 @@ use crate::types::{Entry, Position, RepairData};
 use crate::vfs::read_vec;
 
 pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot) -> Result<RepairReport, RepairError> {
-    let (core, group) = (Arc::clone(&log.core), Arc::clone(&log.group));
+    let core = Arc::clone(&log.core);
+    let group = Arc::clone(&log.group);
     let Some(payload_crc) = log.run_blocking(move || damaged_slot(&core, &group, index, slot)).await? else {
         return Ok(RepairReport::default());
     };
@@ -55,7 +56,8 @@ pub(super) async fn repair_lost_entries(
     log: &GroupLog,
     lost: Range<u64>,
 ) -> Result<(Range<u64>, RepairReport), RepairError> {
-    let (mut repaired, mut next) = (RepairReport::default(), lost.start);
+    let mut repaired = RepairReport::default();
+    let mut next = lost.start;
     while next < lost.end {
         let left = log.group.inner.lock().lost_from(next);
         if left.is_empty() {

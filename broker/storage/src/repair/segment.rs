@@ -33,19 +33,24 @@ enum Outcome {
 }
 
 pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<u64>, RepairReport), RepairError> {
-    let (core, group) = (Arc::clone(&log.core), Arc::clone(&log.group));
+    let core = Arc::clone(&log.core);
+    let group = Arc::clone(&log.group);
     let found = log.run_blocking(move || segment_of(&core, &group, index)).await?;
     let Some((segment, sealed)) = found else { return Ok((index..index + 1, RepairReport::default())) };
     let around = move |core: &Core, segment: &Arc<Segment>| {
-        let (file, end) = (uncached::open(&*core.vfs, &segment.path)?, segment.end(&core.store)?);
+        let file = uncached::open(&*core.vfs, &segment.path)?;
+        let end = segment.end(&core.store)?;
         Ok(verify_header_and_footer(segment, &*file, &end, sealed)?)
     };
     for damage in read_blocking(log, &segment, around).await? {
         fill(log, &segment, &damage, &[]).await?;
     }
-    let (mut repaired, mut others) = (RepairReport::default(), BTreeMap::new());
-    let (start, mut before) = (log.group.inner.lock().hard.first, false);
-    let (mut at, mut filled) = (segment.start(), None);
+    let mut repaired = RepairReport::default();
+    let mut others = BTreeMap::new();
+    let start = log.group.inner.lock().hard.first;
+    let mut before = false;
+    let mut at = segment.start();
+    let mut filled = None;
     loop {
         let verify = move |core: &Core, segment: &Arc<Segment>| {
             let file = uncached::open(&*core.vfs, &segment.path)?;
@@ -68,7 +73,8 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         match outcome {
             Outcome::Filled => {
                 repaired.entries += indexes.end - indexes.start;
-                (at, filled) = (damage.at, Some((damage.at, damage.missing_entries())));
+                at = damage.at;
+                filled = Some((damage.at, damage.missing_entries()));
                 continue;
             }
             Outcome::Other(entries) => others.extend(entries.into_iter().map(|entry| (entry.index, entry))),
@@ -146,7 +152,8 @@ async fn fill_from_copies(
         fill(log, segment, damage, &[]).await?;
         return Ok(Outcome::Filled);
     };
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     let mut next = indexes.start;
     while next < indexes.end && bytes <= HOLE_MAX {
         let responses = fetch(log, next..indexes.end, term).await;
@@ -185,7 +192,8 @@ async fn fill(
     // An outage may have begun since the repair did.
     check_disk(log).await?;
     let (done, written) = oneshot::channel();
-    let (group, segment) = (Arc::clone(&log.group), Arc::clone(segment));
+    let group = Arc::clone(&log.group);
+    let segment = Arc::clone(segment);
     let is_end = damage.is_footer();
     log.core.add_job(Job::PatchSegment(SegmentPatch { group, segment, pos, bytes, is_end, done }));
     if log.core.stopped().is_some() {
@@ -201,7 +209,9 @@ async fn read_blocking<T: Send + 'static>(
     segment: &Arc<Segment>,
     read: impl FnOnce(&Core, &Arc<Segment>) -> Result<T, SegmentError> + Send + 'static,
 ) -> Result<T, RepairError> {
-    let (core, group, segment) = (Arc::clone(&log.core), Arc::clone(&log.group), Arc::clone(segment));
+    let core = Arc::clone(&log.core);
+    let group = Arc::clone(&log.group);
+    let segment = Arc::clone(segment);
     let looked = move || read(&core, &segment).map_err(|error| corrupt(&group, segment.first, error));
     log.run_blocking(looked).await.map_err(RepairError::from)
 }

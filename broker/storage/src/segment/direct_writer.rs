@@ -58,7 +58,8 @@ impl DirectWriter {
             Ok(()) => Ok(true),
             Err(error) if Direct::is_unsupported(&error) => {
                 tracing::warn!(%error, "the disk rejects direct writes: segments will use the page cache");
-                (self.refused, self.file) = (true, None);
+                self.refused = true;
+                self.file = None;
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -104,10 +105,12 @@ impl DirectWriter {
             while !rest.is_empty() {
                 let (now, later) = rest.split_at(rest.len().min(CHUNK - filled));
                 buf[filled..filled + now.len()].copy_from_slice(now);
-                (filled, rest) = (filled + now.len(), later);
+                filled += now.len();
+                rest = later;
                 if filled == CHUNK {
                     direct.write_at(&[IoSlice::new(buf)], pos)?;
-                    (pos, filled) = (pos + CHUNK as u64, 0);
+                    pos += CHUNK as u64;
+                    filled = 0;
                 }
             }
         }
@@ -128,7 +131,8 @@ mod tests {
     #[test]
     fn runs_of_any_length_at_any_offset_preserve_earlier_bytes() {
         let vfs = SimVfs::new();
-        let (dir, path) = (Path::new("/d"), Path::new("/d/segment"));
+        let dir = Path::new("/d");
+        let path = Path::new("/d/segment");
         vfs.create_dir_all(dir).unwrap();
         let file = vfs.open(path, Open::Fresh).unwrap();
         let direct = vfs.open_direct(path, false).unwrap();

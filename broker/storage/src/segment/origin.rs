@@ -47,7 +47,9 @@ impl Origin {
         let name = name.strip_suffix(".log")?;
         let Some((first, journal)) = name.split_once('.') else { return Some((name.parse().ok()?, Origin::Written)) };
         let mut parts = journal.split('-').map(|part| u64::from_str_radix(part, 16).ok());
-        let (slot, generation, start) = (parts.next()??, parts.next()??, parts.next()??);
+        let slot = parts.next()??;
+        let generation = parts.next()??;
+        let start = parts.next()??;
         let bytes = parts.next().unwrap_or(Some(0))?;
         let origin = Origin::Journal { slot: u32::try_from(slot).ok()?, generation, start, bytes };
         parts.next().is_none().then_some((first.parse().ok()?, origin))
@@ -118,9 +120,11 @@ mod tests {
 
     #[test]
     fn an_end_file_round_trips_or_is_rejected() {
-        let (vfs, path) = (SimVfs::new(), Path::new("/d/x.end"));
+        let vfs = SimVfs::new();
+        let path = Path::new("/d/x.end");
         vfs.create_dir_all(Path::new("/d")).unwrap();
-        let (salt, end) = (FileSalt::journal(1, 2), SegmentEnd { bytes: 4096, chain: 7, ..SegmentEnd::empty(5) });
+        let salt = FileSalt::journal(1, 2);
+        let end = SegmentEnd { bytes: 4096, chain: 7, ..SegmentEnd::empty(5) };
         assert_eq!(read_end(&vfs, path, &salt).unwrap(), None);
         write_end(&vfs, path, &salt, &end).unwrap();
         assert_eq!(read_end(&vfs, path, &salt).unwrap(), Some(end));

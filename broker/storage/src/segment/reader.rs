@@ -60,7 +60,8 @@ enum Visited<'a> {
 pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Result<Vec<Entry>, SegmentError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    let (mut damaged, mut is_full) = (None, false);
+    let mut damaged = None;
+    let mut is_full = false;
     let chunk = (range.bytes as u64).saturating_add(core.options.index_interval_bytes).min(CHUNK_MAX);
     let opened = segment.opened(&core.store)?;
     let start = segment.seek(&opened, range.from);
@@ -189,7 +190,8 @@ fn walk_from(
     mut visit: impl FnMut(Visited<'_>, u64, u64) -> bool,
 ) -> Result<(), SegmentError> {
     let end = segment.end(&core.store)?;
-    let ((mut expected, start), begin) = (start, Cursor { chain: None, ..segment.start() });
+    let (mut expected, start) = start;
+    let begin = Cursor { chain: None, ..segment.start() };
     let from = Cursor { index: expected, pos: start, chain: None };
     let mut scanner =
         segment.scan(&*opened.file, from, end.bytes).reading(chunk).starting_small().reusing(&core.buffers);
@@ -210,7 +212,8 @@ fn walk_from(
             }
             _ if first && start > begin.pos => {
                 scanner = segment.scan(&*opened.file, begin, end.bytes).reading(chunk);
-                (expected, first) = (segment.first, false);
+                expected = segment.first;
+                first = false;
                 continue;
             }
             Found::Bad => {
@@ -218,7 +221,8 @@ fn walk_from(
                 // No entry is lost if the damage is in another group's frames.
                 let proceed =
                     next == expected || next > expected && visit(Visited::Lost(expected..next), pos, scanner.pos());
-                (expected, first) = (next, false);
+                expected = next;
+                first = false;
                 if !proceed {
                     return Ok(());
                 }
@@ -226,7 +230,8 @@ fn walk_from(
             }
             Found::Frame(..) | Found::BadPayload(_) => return Err(segment.bad_entry(expected, pos)),
         };
-        (expected, first) = (expected + 1, false);
+        expected += 1;
+        first = false;
         if !proceed {
             return Ok(());
         }

@@ -79,7 +79,8 @@ impl SharedFiles {
         if bytes == 0 || bytes >= large(self.file_bytes) {
             return;
         }
-        let (file, share) = ((slot, generation), Share { first: segment.first, bytes });
+        let file = (slot, generation);
+        let share = Share { first: segment.first, bytes };
         let mut known = self.known.lock();
         let before = known.files.entry(file).or_default().insert(segment.group, share);
         known.count += usize::from(is_small(self.file_bytes, bytes));
@@ -90,9 +91,11 @@ impl SharedFiles {
     /// Stops tracking a deleted segment. Calls `schedule` if a check for underused files must be queued.
     pub(crate) fn remove(&self, group: GroupId, origin: Origin, schedule: impl FnOnce()) {
         let Origin::Journal { slot, generation, .. } = origin else { return };
-        let (mut known, file) = (self.known.lock(), (slot, generation));
+        let mut known = self.known.lock();
+        let file = (slot, generation);
         let Some(sharers) = known.files.get_mut(&file) else { return };
-        let (was, is_last) = (sharers.remove(&group), sharers.is_empty());
+        let was = sharers.remove(&group);
+        let is_last = sharers.is_empty();
         known.count -= usize::from(was.is_some_and(|was| is_small(self.file_bytes, was.bytes)));
         match is_last {
             true => drop(known.files.remove(&file)),

@@ -113,7 +113,8 @@ fn verify_frames(
 /// Finds the end of a segment without a footer: the end of the last valid frame in its `len` bytes. `None` if there is
 /// none.
 pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> io::Result<Option<SegmentEnd>> {
-    let (mut found, first): (Option<SegmentEnd>, _) = (None, segment.first);
+    let mut found: Option<SegmentEnd> = None;
+    let first = segment.first;
     let mut scanner = segment.scan(file, Cursor { chain: None, ..segment.start() }, len);
     while scanner.pos() < len {
         let read = match scanner.next()? {
@@ -129,7 +130,9 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
         }
         let begin = || SegmentEnd { first_mark: head.mark, ..SegmentEnd::empty(first) };
         let end = found.get_or_insert_with(begin);
-        (end.bytes, end.chain, end.mark) = (scanner.pos(), read.crc, head.mark);
+        end.bytes = scanner.pos();
+        end.chain = read.crc;
+        end.mark = head.mark;
         end.last = Position { term: head.term, index: head.index };
         end.max_time_ms = end.max_time_ms.max(head.time_ms);
     }

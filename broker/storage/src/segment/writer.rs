@@ -42,7 +42,8 @@ pub(crate) fn append(
     let start = at.bytes;
     let last_point = opened.points.lock().last().map_or(SEGMENT_HEADER_BYTES, |point| point.pos);
     let mut indexer = IndexBuilder::new(core.options.index_interval_bytes, last_point, at.mark, at.max_time_ms);
-    let (mut points, mut positions) = (Vec::new(), Positions::default());
+    let mut points = Vec::new();
+    let mut positions = Positions::default();
     let mut headers = Vec::with_capacity(run.len());
     for (head, _) in run {
         assert!(
@@ -57,7 +58,8 @@ pub(crate) fn append(
     for (bytes, (_, payload)) in headers.iter().zip(run) {
         slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));
     }
-    let (len, is_kept) = (at.bytes - start, core.page_cache.wants(group));
+    let len = at.bytes - start;
+    let is_kept = core.page_cache.wants(group);
     if is_kept || !direct_writer.write(core, (&segment, &*opened.file), (start, len), &slices)? {
         opened.file.write_at(&slices, start)?;
     }

@@ -25,7 +25,8 @@ pub struct EntryLocation {
 /// The entries in a journal or segment file, in order. Empty for other files.
 pub fn entries(path: &Path, bytes: &[u8]) -> Vec<EntryLocation> {
     let Some((salt, is_journal)) = salt_of(path, bytes) else { return Vec::new() };
-    let (mut frames, mut pos) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut pos = 0;
     while pos + HEADER <= bytes.len() {
         if u32_at(bytes, pos + 8) == salt.tag()
             && let Some(read) = decode(&bytes[pos..], &salt, pos as u64)
@@ -42,7 +43,9 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<EntryLocation> {
     for (pos, read) in frames.into_iter().rev() {
         if matches!(read.head.kind, Kind::Entry | Kind::Relocated) {
             let from = pos + HEADER as u64;
-            let (group, index, payload) = (read.head.group, read.head.index, from..from + u64::from(read.head.len));
+            let group = read.head.group;
+            let index = read.head.index;
+            let payload = from..from + u64::from(read.head.len);
             found.push(EntryLocation { group, index, payload, is_known_durable: durable > pos });
         }
         durable = durable.max(read.synced);
@@ -81,6 +84,7 @@ fn salt_of(path: &Path, bytes: &[u8]) -> Option<(FileSalt, bool)> {
         return Some((FileSalt::journal(slot.parse().ok()?, generation), true));
     }
     let group = path.parent()?.file_name()?.to_str()?;
-    let (group, (first, origin)) = (u64::from_str_radix(group, 16).ok()?, Origin::parse(name)?);
+    let group = u64::from_str_radix(group, 16).ok()?;
+    let (first, origin) = Origin::parse(name)?;
     Some((origin.salt(GroupId(group), first), false))
 }

@@ -187,7 +187,8 @@ mod tests {
     /// The original write is still in the trace, and a crash replays it.
     #[test]
     fn corruption_survives_every_crash() {
-        let (vfs, path) = (SimVfs::new(), Path::new("/file"));
+        let vfs = SimVfs::new();
+        let path = Path::new("/file");
         vfs.create_dir_all(Path::new("/")).unwrap();
         vfs.record();
         let file = vfs.open(path, Open::Fresh).unwrap();
@@ -209,7 +210,8 @@ mod tests {
 
     #[test]
     fn a_block_is_lost_or_read_wrong_until_it_is_written() {
-        let (vfs, path) = (SimVfs::new(), Path::new("/file"));
+        let vfs = SimVfs::new();
+        let path = Path::new("/file");
         vfs.create_dir_all(Path::new("/")).unwrap();
         let file = vfs.open(path, Open::Fresh).unwrap();
         file.write_at(&[IoSlice::new(&[7; 12_000])], 0).unwrap();

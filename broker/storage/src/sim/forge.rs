@@ -43,7 +43,8 @@ fn seal_journal(slot: u32, bytes: &mut [u8]) {
         return;
     }
     let len = u32_at(bytes, 48) as usize;
-    let (from, copy) = (SNAPSHOT_AT as usize, FileHeader::copy_at(len as u64) as usize);
+    let from = SNAPSHOT_AT as usize;
+    let copy = FileHeader::copy_at(len as u64) as usize;
     if copy + len <= bytes.len() {
         let crc = crc32fast::hash(&bytes[from..from + len]);
         bytes[52..56].copy_from_slice(&crc.to_le_bytes());

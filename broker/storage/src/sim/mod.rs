@@ -208,8 +208,9 @@ impl SimVfs {
                 border.saturating_sub(pos as usize)
             }),
         };
-        let (next_inode, read_fails, bad_blocks) =
-            (state.next_inode, state.read_fails.clone(), state.bad_blocks.after_reboot());
+        let next_inode = state.next_inode;
+        let read_fails = state.read_fails.clone();
+        let bad_blocks = state.bad_blocks.after_reboot();
         let found = State { disk, next_inode, read_fails, bad_blocks, ..State::default() };
         SimVfs { state: Arc::new(Mutex::new(found)) }
     }
@@ -218,8 +219,10 @@ impl SimVfs {
     /// visible, but a later power loss can still lose the unsynced ones. Recording continues.
     pub fn killed_at(&self, changes: usize) -> SimVfs {
         let state = self.state.lock();
-        let (base, trace) = (state.base.clone(), state.trace[..changes.min(state.trace.len())].to_vec());
-        let (disk, next_inode) = (replay_all(&base, &trace), state.next_inode);
+        let base = state.base.clone();
+        let trace = state.trace[..changes.min(state.trace.len())].to_vec();
+        let disk = replay_all(&base, &trace);
+        let next_inode = state.next_inode;
         let found = State { disk, base, trace, recording: true, next_inode, ..State::default() };
         SimVfs { state: Arc::new(Mutex::new(found)) }
     }
@@ -256,7 +259,9 @@ impl SimVfs {
     /// A copy that shares nothing.
     pub fn fork(&self) -> SimVfs {
         let state = self.state.lock();
-        let (disk, next_inode, bad_blocks) = (state.disk.clone(), state.next_inode, state.bad_blocks.after_reboot());
+        let disk = state.disk.clone();
+        let next_inode = state.next_inode;
+        let bad_blocks = state.bad_blocks.after_reboot();
         let copy = State { disk, next_inode, bad_blocks, ..State::default() };
         SimVfs { state: Arc::new(Mutex::new(copy)) }
     }
@@ -318,13 +323,15 @@ fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) 
         match change {
             Change::Write(inode, ..) | Change::SetLen(inode, _) if synced_later(n, *inode) => disk.apply(change),
             Change::Write(inode, pos, bytes) => {
-                let (mut pos, mut rest) = (*pos, &bytes[..]);
+                let mut pos = *pos;
+                let mut rest = &bytes[..];
                 while !rest.is_empty() {
                     let (sector, behind) = rest.split_at(rest.len().min(SECTOR - pos as usize % SECTOR));
                     if survives(n) {
                         disk.write(*inode, pos, sector);
                     }
-                    (pos, rest) = (pos + sector.len() as u64, behind);
+                    pos += sector.len() as u64;
+                    rest = behind;
                 }
             }
             Change::SetLen(..) => {

@@ -64,7 +64,8 @@ fn failed(trace: &[Change]) -> BTreeSet<Inode> {
 
 fn has_lost_writes(trace: &[Change], inode: Inode) -> bool {
     // Going backwards: whether the next sync succeeded, and the byte ranges that are durable.
-    let (mut next, mut durable) = (None, Vec::new());
+    let mut next = None;
+    let mut durable = Vec::new();
     for change in trace.iter().rev() {
         match change {
             Change::SyncAll => next = Some(true),
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn a_removed_file_stays_while_it_is_open() {
-        let (vfs, root) = (SimVfs::new(), Path::new("/"));
+        let vfs = SimVfs::new();
+        let root = Path::new("/");
         vfs.create_dir_all(root).unwrap();
         vfs.record();
         let file = vfs.open(&root.join("file"), Open::Fresh).unwrap();
@@ -152,11 +154,14 @@ mod tests {
     #[test]
     fn a_settled_recording_loses_what_the_whole_one_loses() {
         for seed in 0..200 {
-            let (whole, settled) = (SimVfs::new(), SimVfs::new());
+            let whole = SimVfs::new();
+            let settled = SimVfs::new();
             let mut random = Random(seed);
             [&whole, &settled].into_iter().for_each(SimVfs::record);
             for _ in 0..60 {
-                let (what, which, value) = (random.next() % 9, random.next() % 4, random.next());
+                let what = random.next() % 9;
+                let which = random.next() % 4;
+                let value = random.next();
                 for vfs in [&whole, &settled] {
                     let dir = Path::new("/d");
                     let path = dir.join(format!("{which}"));

@@ -47,7 +47,8 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
 /// an expected false positive, not a bug.
 pub(super) fn is_mistaken_for_bit_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
     let (path, pos) = damaged.location.split_once(" at byte ").unwrap();
-    let (file, pos) = (vfs.content(Path::new(path)).unwrap(), pos.parse::<usize>().unwrap());
+    let file = vfs.content(Path::new(path)).unwrap();
+    let pos = pos.parse::<usize>().unwrap();
     let found = &file[pos + HEADER..][..u32_at(&file, pos + 16) as usize];
     let right = entry(damaged.index, damaged.term, found.len()).payload;
     let by_chance = is_bit_rot(found, (pos + HEADER) as u64, u32_at(&file, pos + 20));

@@ -41,7 +41,8 @@ fn erase(engine: &LogEngine, eraser: &mut Eraser, removal: Removal) {
 fn purged_entries_leave_the_journal_and_a_segment_with_newer_entries() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, mut eraser) = (store(&engine, 1..=6), Eraser::new(&engine));
+    let log = store(&engine, 1..=6);
+    let mut eraser = Eraser::new(&engine);
     for purged in [2, 4, 5] {
         log.purge(Position { term: 1, index: purged });
         engine.drive();
@@ -62,7 +63,8 @@ fn purged_entries_leave_the_journal_and_a_segment_with_newer_entries() {
 fn a_second_run_without_changes_writes_nothing() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, mut eraser) = (store(&engine, 1..=3), Eraser::new(&engine));
+    let log = store(&engine, 1..=3);
+    let mut eraser = Eraser::new(&engine);
     for purged in [1, 2] {
         log.purge(Position { term: 1, index: purged });
         engine.drive();
@@ -77,7 +79,8 @@ fn a_second_run_without_changes_writes_nothing() {
 fn a_run_for_other_groups_does_not_make_the_next_repeat_its_work() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, mut eraser) = (store(&engine, 1..=3), Eraser::new(&engine));
+    let log = store(&engine, 1..=3);
+    let mut eraser = Eraser::new(&engine);
     for purged in [1, 2] {
         log.purge(Position { term: 1, index: purged });
         engine.drive();
@@ -102,7 +105,8 @@ fn a_saved_torn_tail_outlasts_erasures_of_the_journal() {
     engine.drive();
     let torn = vfs.crashed_at(before + 1, Loss::TornLast(120));
     let (engine, report) = open(&torn);
-    let (saved, mut eraser) = (report.torn.unwrap().saved_as.unwrap(), Eraser::new(&engine));
+    let saved = report.torn.unwrap().saved_as.unwrap();
+    let mut eraser = Eraser::new(&engine);
     for _ in 0..2 {
         erase(&engine, &mut eraser, Removal::Rewrites);
         assert!(torn.content(&saved).is_some());
@@ -116,7 +120,8 @@ fn deleted_entries_leave_the_promoted_files_of_other_groups() {
     for is_removed in [false, true] {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
-        let (log, busy) = (store(&engine, 1..=2), engine.group(BUSY).unwrap());
+        let log = store(&engine, 1..=2);
+        let busy = engine.group(BUSY).unwrap();
         append(&engine, &busy, 1, 200);
         let mut eraser = Eraser::new(&engine);
         erase(&engine, &mut eraser, Removal::Purges);
@@ -155,7 +160,8 @@ fn after_a_run_a_rewrite_removes_the_only_copy() {
 fn rewrites_up_to_an_index_leave_later_files_alone() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, busy) = (store(&engine, 1..=2), engine.group(BUSY).unwrap());
+    let log = store(&engine, 1..=2);
+    let busy = engine.group(BUSY).unwrap();
     append(&engine, &busy, 1, 100);
     store(&engine, 3..=4);
     append(&engine, &busy, 101, 100);
@@ -174,7 +180,8 @@ fn rewrites_up_to_an_index_leave_later_files_alone() {
 fn an_entry_that_is_committed_after_a_run_leaves_the_journal_in_the_next() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, mut eraser) = (store(&engine, 1..=1), Eraser::new(&engine));
+    let log = store(&engine, 1..=1);
+    let mut eraser = Eraser::new(&engine);
     log.append(vec![secret(2)], Box::new(|_| ())).unwrap();
     engine.drive();
     erase(&engine, &mut eraser, Removal::Rewrites);

@@ -26,7 +26,8 @@ fn sample(closed: bool) -> (SimVfs, Vec<Entry>, Vec<Entry>) {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let calls = CallbackLog::default();
-    let (a, b) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
+    let a = engine.group(GroupId(1)).unwrap();
+    let b = engine.group(GroupId(2)).unwrap();
     for i in 1..=5 {
         a.append(vec![entry(i, 1, 40)], calls.expect(i)).unwrap();
         b.append(vec![entry(i, 2, 25)], calls.expect(i)).unwrap();
@@ -56,7 +57,8 @@ fn one_bad_byte_in_the_journal_loses_nothing() {
     let (killed, ..) = sample(false);
     for (vfs, way) in [(closed, "closed"), (killed, "killed")] {
         let used = vfs.content(&journal(0)).unwrap().iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        let (mut damaged, mut corrected) = (0, 0);
+        let mut damaged = 0;
+        let mut corrected = 0;
         for byte in 0..used as u64 {
             let vfs = vfs.fork();
             vfs.flip_bit(&journal(0), byte, (byte % 8) as u8);
@@ -210,7 +212,8 @@ fn segments_without_a_journal_are_damage() {
 fn a_stuck_group_does_not_pin_the_ring() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (stuck, busy) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
+    let stuck = engine.group(GroupId(1)).unwrap();
+    let busy = engine.group(GroupId(2)).unwrap();
     stuck.append((1..=5).map(|i| entry(i, 1, 800)).collect(), Box::new(|_| ())).unwrap();
     let calls = CallbackLog::default();
     for i in 1..=1500 {
@@ -371,7 +374,8 @@ fn relocated_damage_is_not_a_torn_tail() {
 fn damaged_entries_survive_the_recycling_of_their_file_as_damaged() {
     let vfs = SimVfs::new();
     let (engine, _) = open_with_promotion(&vfs, false);
-    let (a, b) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
+    let a = engine.group(GroupId(1)).unwrap();
+    let b = engine.group(GroupId(2)).unwrap();
     a.append((1..=6).map(|i| entry(i, 1, 900)).collect(), Box::new(|_| ())).unwrap();
     a.save_committed(Some(Position { term: 1, index: 6 }));
     engine.drive();

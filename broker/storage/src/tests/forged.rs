@@ -98,7 +98,8 @@ fn forged_hard_state_flags_cause_no_panic() {
     let flags = SNAPSHOT_AT as usize + 24; // after the counts and the first group's id
     for path in dir.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "journal")) {
         for bit in 0..8 {
-            let (vfs, mut bytes) = (dir.fork(), dir.content(path).unwrap());
+            let vfs = dir.fork();
+            let mut bytes = dir.content(path).unwrap();
             bytes[flags] ^= 1 << bit;
             forge::seal(path, &mut bytes);
             vfs.set_content(path, bytes);
@@ -111,7 +112,8 @@ fn forged_hard_state_flags_cause_no_panic() {
 #[test]
 fn a_forged_index_causes_no_overflow() {
     for path in LOG_DIR.paths() {
-        let (vfs, mut bytes) = (LOG_DIR.fork(), LOG_DIR.content(&path).unwrap());
+        let vfs = LOG_DIR.fork();
+        let mut bytes = LOG_DIR.content(&path).unwrap();
         for at in (0..bytes.len().saturating_sub(HEADER)).step_by(ALIGN) {
             if u64_at(&bytes, at + 32) == GROUP.0
                 && bytes[at + 24] == Kind::Entry as u8
@@ -132,7 +134,8 @@ fn a_superblock_beyond_the_end_of_its_file_is_rejected() {
     let is_journal = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "journal");
     let generation = |path: &PathBuf| u64_at(&LOG_DIR.content(path).unwrap(), 16);
     let newest = LOG_DIR.paths().into_iter().filter(is_journal).max_by_key(generation).unwrap();
-    let (vfs, mut bytes) = (LOG_DIR.fork(), LOG_DIR.content(&newest).unwrap());
+    let vfs = LOG_DIR.fork();
+    let mut bytes = LOG_DIR.content(&newest).unwrap();
     let first_frame = FileHeader::data_start(u32_at(&bytes, 48).into());
     bytes[24..32].copy_from_slice(&first_frame.to_le_bytes()); // the file's size
     forge::seal(&newest, &mut bytes);

@@ -82,7 +82,8 @@ fn any_damage_to_a_segment_is_found_and_repaired() {
 
 /// Scrubs the whole log and returns the first entry of each damaged range.
 pub(super) fn scrubbed(engine: &LogEngine, log: &GroupLog) -> Vec<u64> {
-    let (mut at, mut damaged) = (None, Vec::new());
+    let mut at = None;
+    let mut damaged = Vec::new();
     loop {
         let found = driven(engine, log.scrub(at, 10_000)).unwrap();
         damaged.extend(found.damaged);
@@ -166,7 +167,8 @@ fn a_gap_is_closed_as_far_as_there_are_copies() {
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let lost: Vec<u64> = read_driven(&engine, &log).into_iter().filter_map(Result::err).collect();
-    let (first, last) = (lost[0], lost[lost.len() - 1]);
+    let first = lost[0];
+    let last = lost[lost.len() - 1];
     let entries = intact().into_iter().filter(|entry| entry.index != first + 20).collect();
     engine.set_repair_source(Arc::new(Peer { entries, committed: last - 3 }));
     let repaired = driven(&engine, log.repair(first)).unwrap();

@@ -130,7 +130,8 @@ fn without(lost: RangeInclusive<usize>) -> (SimVfs, Vec<Entry>) {
     let path = &journals(&vfs)[0];
     let bytes = vfs.content(path).unwrap();
     let place = |index: usize| bytes.windows(900).position(|window| window == &entries[index - 1].payload[..]).unwrap();
-    let (from, to) = (place(*lost.start()) - 72, place(*lost.end()) + 900);
+    let from = place(*lost.start()) - 72;
+    let to = place(*lost.end()) + 900;
     wipe(&vfs, path, from, to - from);
     (vfs, entries)
 }
@@ -205,7 +206,8 @@ fn unrepairable_entries_do_not_fill_the_ring() {
     };
     // Destroy two consecutive frames, and one payload elsewhere.
     let pair = (1..COUNT - 1).rev().find(|index| at(*index).0 == at(index + 1).0).unwrap();
-    let ((path, from), (_, to)) = (at(pair), at(pair + 1));
+    let (path, from) = at(pair);
+    let (_, to) = at(pair + 1);
     let bad = [pair - 4, pair, pair + 1];
     let (other, place) = at(bad[0]);
     wipe(&vfs, &path, from - 72, to - from + 100);
@@ -287,7 +289,8 @@ fn a_torn_first_write_does_not_hide_a_lost_header() {
     };
     let mut files: Vec<_> = journals(&vfs).into_iter().filter_map(|path| Some((header(&path)?, path))).collect();
     files.sort_by_key(|(header, _)| header.generation);
-    let ((newest, path), (old, begun)) = (files.pop().unwrap(), files.remove(0));
+    let (newest, path) = files.pop().unwrap();
+    let (old, begun) = files.remove(0);
     wipe(&vfs, &path, 0, 8192);
     let next = FileHeader { generation: newest.generation + 1, snapshot_crc: !old.snapshot_crc, ..old };
     let mut bytes = vfs.content(&begun).unwrap();

@@ -121,7 +121,8 @@ fn assert_no_leftovers(vfs: &SimVfs, log: &GroupLog, at: &str) {
 fn small_segments_become_one_and_their_readers_continue() {
     let vfs = filled();
     let (engine, log) = start(&vfs);
-    let (old, bytes) = (directory::list(&log.core, &log.group).unwrap(), log.size_bytes());
+    let old = directory::list(&log.core, &log.group).unwrap();
+    let bytes = log.size_bytes();
     assert_eq!((merge(&engine, &log), merge(&engine, &log)), (3, 0));
     assert_eq!((firsts(&log), files(&vfs).len()), (MERGED.to_vec(), 6));
     assert_eq!(log.size_bytes(), bytes - 3 * 200, "three headers and footers fewer");
@@ -186,9 +187,11 @@ fn a_power_loss_during_the_recovery_from_a_kill_loses_nothing() {
 /// The releases ignore the marker, and otherwise list a directory as this version does.
 #[test]
 fn every_state_can_be_read_and_purged_without_the_marker() {
-    let (vfs, mut overlaps) = (recorded(), 0);
+    let vfs = recorded();
+    let mut overlaps = 0;
     for (changes, seed) in (0..=vfs.trace_len()).flat_map(|changes| (0..4).map(move |seed| (changes, seed))) {
-        let (found, at) = (vfs.crashed_at(changes, Loss::Some(changes as u64 * 4 + seed)), format!("{changes} {seed}"));
+        let found = vfs.crashed_at(changes, Loss::Some(changes as u64 * 4 + seed));
+        let at = format!("{changes} {seed}");
         for marker in files(&found).iter().filter(|path| path.extension().is_some_and(|it| it == "merge")) {
             found.remove_file(marker).unwrap();
         }
@@ -220,7 +223,8 @@ fn reads_appends_purges_and_removals_may_come_between_any_two_steps() {
     let whole = filled();
     for (purged, is_removed) in [(0, false), (2, false), (10, false), (20, false), (0, true)] {
         for steps in 1..100 {
-            let (vfs, at) = (whole.fork(), format!("purged {purged} after {steps} steps"));
+            let vfs = whole.fork();
+            let at = format!("purged {purged} after {steps} steps");
             let (engine, log) = start(&vfs);
             let between = || {
                 assert!(read_all(&log) == entries(1, 20), "{at}");
@@ -281,7 +285,8 @@ fn damaged_and_missing_segments_are_merged_only_after_their_repair() {
             true => vfs.remove_file(&path).unwrap(),
             false => vfs.flip_bit(&path, 300, 0),
         }
-        let ((engine, log), before) = (start(&vfs), files(&vfs));
+        let (engine, log) = start(&vfs);
+        let before = files(&vfs);
         assert_eq!(driven(&engine, log.merge_segments()).ok(), is_missing.then_some(0));
         assert_eq!(files(&vfs), before);
         engine.set_repair_source(Arc::new(Peer { entries: entries(1, 20), committed: 20 }));
@@ -294,7 +299,8 @@ fn damaged_and_missing_segments_are_merged_only_after_their_repair() {
 #[test]
 fn a_full_disk_keeps_the_inputs() {
     let vfs = filled();
-    let ((engine, log), before) = (start(&vfs), files(&vfs));
+    let (engine, log) = start(&vfs);
+    let before = files(&vfs);
     for free_bytes in [0, 100, 6_000, 10_900] {
         vfs.set_capacity(Some(vfs.used_bytes() + free_bytes));
         assert!(driven(&engine, log.merge_segments()).is_err(), "{free_bytes}");

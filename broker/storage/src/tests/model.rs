@@ -138,7 +138,9 @@ impl World {
     }
 
     fn ack(&self, id: u64) -> FlushCallback {
-        let (acks, vfs, step) = (Arc::clone(&self.acks), self.vfs.clone(), self.steps.len() - 1);
+        let acks = Arc::clone(&self.acks);
+        let vfs = self.vfs.clone();
+        let step = self.steps.len() - 1;
         Box::new(move |result| {
             // Fails only when the engine is closed while it is stuck.
             if result.is_ok() {
@@ -169,7 +171,8 @@ impl World {
                 self.next.insert(id, (upto.index + 1, term));
                 self.committed.insert(id, upto);
                 let model = self.model.entry(id).or_default();
-                (model.entries, model.purged) = (Vec::new(), Some(upto));
+                model.entries = Vec::new();
+                model.purged = Some(upto);
                 model.clear_reached_tombstone();
                 self.step();
             }
@@ -322,7 +325,8 @@ impl World {
         );
         for (id, _) in found {
             let Some(log) = engine.find(GroupId(id)) else { continue };
-            let (state, committed) = (log.state(), log.read_committed());
+            let state = log.state();
+            let committed = log.read_committed();
             assert!(committed <= state.last || committed.map(|c| c.index) <= state.last.map(|l| l.index), "{what}");
             assert!(committed.map(|c| c.index) >= state.purged.map(|p| p.index), "{what}");
         }
@@ -364,7 +368,9 @@ pub(super) fn observe(engine: &LogEngine) -> Model {
             let heads = block(log.read(first, first + 1, 1, ReadMode::HeadOnly)).unwrap();
             assert_eq!(heads[0].payload.len(), entries[0].2.min(8));
         }
-        let (state, vote, replica_tombstone) = (log.state(), log.read_vote(), log.replica_tombstone());
+        let state = log.state();
+        let vote = log.read_vote();
+        let replica_tombstone = log.replica_tombstone();
         found.insert(id.0, ModelGroup { entries, purged: state.purged, vote, replica_tombstone });
     }
     for id in engine.left_groups() {

@@ -44,7 +44,8 @@ pub(super) fn indexed(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> Log
 
 /// Asserts that parts of all entries have the same bytes as whole reads.
 pub(super) fn assert_parts_match(log: &GroupLog, entries: &[Entry]) {
-    let (mut parts, mut want) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut want = Vec::new();
     for entry in entries {
         let len = entry.payload.len();
         for range in [0..len / 3, len / 4..len / 2, len..len, len - len.min(1)..len] {
@@ -75,7 +76,8 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
     for (promote_files, groups) in [(false, 1), (true, 1), (true, 2)] {
         // A hundredth of each entry, or half of every fiftieth.
         for (len, step, part) in [(400 << 10, 1, 4 << 10), (20 << 10, 1, 200), (2 << 10, 50, 1 << 10)] {
-            let (vfs, count) = (SimVfs::new(), (7 << 20) / len as u64 / groups);
+            let vfs = SimVfs::new();
+            let count = (7 << 20) / len as u64 / groups;
             let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), large(promote_files));
             let log = fill(&engine, groups, 1..=count, len);
             let in_segments = log.oldest_segments().last().unwrap().last_index;
@@ -84,8 +86,9 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
             let overhead = log.oldest_segments().len() as u64 * 4 * BLOCK + 4 * count;
             vfs.count_reads();
             let parts = read_slice(&log, count, step, len, 777..777 + part);
+            let read = vfs.bytes_read();
             // On average a part crosses `part / BLOCK` block boundaries.
-            let (read, most) = (vfs.bytes_read(), parts * (BLOCK + part as u64) * 11 / 10 + overhead);
+            let most = parts * (BLOCK + part as u64) * 11 / 10 + overhead;
             assert!(read <= most, "{read} bytes for {parts} parts of {part}, promoted: {promote_files}");
         }
     }
@@ -94,7 +97,9 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
 #[test]
 fn an_entry_that_exceeds_the_budget_is_not_read() {
     for (promote_files, groups) in [(false, 1), (true, 1), (true, 2)] {
-        let (vfs, len, count) = (SimVfs::new(), 200 << 10, 36 / groups);
+        let vfs = SimVfs::new();
+        let len = 200 << 10;
+        let count = 36 / groups;
         let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), large(promote_files));
         let log = fill(&engine, groups, 1..=count, len);
         let entries = read_all(&log);
@@ -131,9 +136,12 @@ fn the_kernel_does_not_read_ahead() {
         let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
         counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
     };
-    let (dir, vfs) = (tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap(), Arc::new(RealVfs::default()));
+    let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+    let vfs = Arc::new(RealVfs::default());
     let engine = indexed(vfs.clone(), dir.path(), large(false));
-    let (count, len, part) = (300, 24 << 10, 6 << 10);
+    let count = 300;
+    let len = 24 << 10;
+    let part = 6 << 10;
     let log = fill(&engine, 1, 1..=count, len);
     let read_all_of = |n: usize| {
         let before = from_disk();
@@ -147,7 +155,8 @@ fn the_kernel_does_not_read_ahead() {
             file.drop_page_cache(0..file.len().unwrap());
         }
     }
-    let (first, all) = (read_all_of(0), count * len as u64);
+    let first = read_all_of(0);
+    let all = count * len as u64;
     assert!(first <= all / 2, "{first} of {all} bytes were read for a quarter");
     let rest: u64 = (1..4).map(read_all_of).sum();
     assert!(rest <= 2 * all, "{rest} of {all} bytes were read for the other quarters");
@@ -219,7 +228,8 @@ fn a_damaged_position_file_costs_only_speed() {
     let vfs = SimVfs::new();
     let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), options());
     let log = fill(&engine, 1, 1..=200, 900);
-    let (entries, paths) = (read_all(&log), vfs.paths());
+    let entries = read_all(&log);
+    let paths = vfs.paths();
     let mut files = paths.iter().filter(|path| path.extension().is_some_and(|it| it == "positions"));
     vfs.lose_block(files.next().unwrap(), 0);
     vfs.set_content(files.next().unwrap(), vec![0xff; 42]);

@@ -50,7 +50,8 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
                 1 | 2 => vfs.set_capacity(None),
                 3 if step % 5 == 0 => {
                     drop(engine.remove_group(GroupId(ids[at])));
-                    (ids[at], next[at]) = (ids[at] + 10, 1);
+                    ids[at] += 10;
+                    next[at] = 1;
                 }
                 4..=7 => log.save_committed(log.durable_index().map(|index| Position { term: 1, index })),
                 _ => {
@@ -161,7 +162,8 @@ fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
 fn an_entry_larger_than_a_file_waits_for_disk_space() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, calls) = (engine.group(GroupId(1)).unwrap(), CallbackLog::default());
+    let log = engine.group(GroupId(1)).unwrap();
+    let calls = CallbackLog::default();
     let entries: Vec<_> = (1..=8).map(|index| entry(index, 1, 5 * options().file_bytes as usize)).collect();
     for large in &entries {
         let index = large.index;
@@ -255,7 +257,8 @@ fn removing_a_group_on_a_full_disk_stops_nothing() {
     for later in (251..600).step_by(3) {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
-        let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
+        let gone = engine.group(GroupId(1)).unwrap();
+        let log = engine.group(GroupId(2)).unwrap();
         let calls = CallbackLog::default();
         let append = |range: std::ops::RangeInclusive<u64>| {
             for i in range {
@@ -298,7 +301,8 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
         let waiting: Vec<_> = logs[1..]
             .iter()
             .map(|log| {
-                let (log, done) = (log.clone(), calls.expect(log.id().0 * 10));
+                let done = calls.expect(log.id().0 * 10);
+                let log = log.clone();
                 tokio::spawn(async move {
                     log.wait_for_capacity(&[entry(1, 1, 12_000)]).await;
                     log.append_admitted(vec![entry(1, 1, 12_000)], false, done)
@@ -337,7 +341,8 @@ fn removing_a_group_is_enough_on_a_full_disk() {
     for free_bytes in (0..200_000).step_by(9_000) {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
-        let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
+        let gone = engine.group(GroupId(1)).unwrap();
+        let log = engine.group(GroupId(2)).unwrap();
         let calls = CallbackLog::default();
         let append = |log: &GroupLog, index: u64, call: u64| {
             log.append(vec![entry(index, 1, 9_000)], calls.expect(call)).unwrap();

@@ -30,7 +30,8 @@ pub(super) fn append(engine: &LogEngine, log: &GroupLog, from: u64, count: u64) 
 /// Fills a few files with one group's entries, interleaved with small writes of another group.
 fn filled(vfs: &SimVfs, count: u64) -> (LogEngine, GroupLog) {
     let (engine, _) = open(vfs);
-    let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
+    let log = engine.group(GROUP).unwrap();
+    let other = engine.group(GroupId(2)).unwrap();
     for index in (1..=count).step_by(5) {
         other.append(vec![entry(index / 5 + 1, 1, 50)], Box::new(|_| ())).unwrap();
         other.save_vote(Vote { term: index, node: 1, committed: false }, Box::new(|_| ())).unwrap();
@@ -164,7 +165,8 @@ fn a_file_with_lost_frames_is_not_promoted() {
     let path = Path::new(DIR).join("journal").join(file_name(0));
     let mut bytes = vfs.content(&path).unwrap();
     let find = |payload: &[u8]| bytes.windows(payload.len()).position(|window| window == payload).unwrap();
-    let (old, new) = (find(&entry(5, 1, 100).payload) + 100, find(&entry(5, 2, SIZE).payload) - HEADER);
+    let old = find(&entry(5, 1, 100).payload) + 100;
+    let new = find(&entry(5, 2, SIZE).payload) - HEADER;
     bytes[old..new].fill(0);
     vfs.set_content(&path, bytes);
 

@@ -157,7 +157,9 @@ fn power_loss_under_racing_threads() {
         let acks = Acks::default();
         let tasks: Vec<_> = (0..3u64)
             .map(|id| {
-                let (log, vfs, acks) = (engine.group(GroupId(id)).unwrap(), vfs.clone(), Arc::clone(&acks));
+                let log = engine.group(GroupId(id)).unwrap();
+                let vfs = vfs.clone();
+                let acks = Arc::clone(&acks);
                 std::thread::spawn(move || drive_one(&log, &vfs, &acks, id, round))
             })
             .collect();
@@ -190,12 +192,15 @@ fn power_loss_under_racing_threads() {
 
 /// Appends entries, and commits and purges behind them. Occasionally truncates unacknowledged entries.
 fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
-    let (mut next, mut term) = (1u64, 1u64);
+    let mut next = 1u64;
+    let mut term = 1u64;
     for step in 0..120u64 {
         let entries: Vec<Entry> = (next..next + 3).map(|i| entry(i, term, 200 + (i * 97 % 900) as usize)).collect();
         next += 3;
         let (sender, receiver) = channel();
-        let (acks, vfs, last) = (Arc::clone(acks), vfs.clone(), next - 1);
+        let acks = Arc::clone(acks);
+        let vfs = vfs.clone();
+        let last = next - 1;
         let done = move |result: std::io::Result<()>| {
             result.unwrap();
             acks.lock().push((vfs.trace_len(), id, last));
@@ -205,7 +210,8 @@ fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
             // Never acknowledged, and truncated right away.
             log.append_lazy(entries, Box::new(|_| ())).unwrap();
             log.truncate_after(Some(next - 4)).unwrap();
-            (next, term) = (next - 3, term + 1);
+            next -= 3;
+            term += 1;
             continue;
         }
         log.append(entries, Box::new(done)).unwrap();
@@ -271,7 +277,8 @@ async fn scattered_entries_are_read_in_few_calls_to_the_blocking_pool() {
 
     let engine = open();
     let log = engine.group(GroupId(1)).unwrap();
-    let (mut read, mut polls) = (std::pin::pin!(log.read(1, 101, 1 << 20, ReadMode::Full)), 0);
+    let mut read = std::pin::pin!(log.read(1, 101, 1 << 20, ReadMode::Full));
+    let mut polls = 0;
     let counted = std::future::poll_fn(|cx| {
         polls += 1;
         read.as_mut().poll(cx)

@@ -68,7 +68,8 @@ fn data_recovered_after_a_kill_survives_a_power_loss() {
         let added = entry(want.last().map_or(1, |last| last.index + 1), 2, 50);
         want.push(added.clone());
         let acknowledged = Arc::new(AtomicUsize::new(0));
-        let (at, files) = (Arc::clone(&acknowledged), killed.clone());
+        let at = Arc::clone(&acknowledged);
+        let files = killed.clone();
         let done = move |result: std::io::Result<()>| {
             result.unwrap();
             at.store(files.trace_len(), Ordering::Relaxed);

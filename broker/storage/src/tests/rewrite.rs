@@ -79,7 +79,9 @@ fn searches_agree(log: &GroupLog) {
 fn a_purged_segment_does_not_count_while_it_waits_for_its_deletion() {
     let vfs = SimVfs::new();
     let (_engine, log) = filled(&vfs);
-    let (oldest, before, files) = (sealed(&log).remove(0), log.size_bytes(), vfs.paths().len());
+    let oldest = sealed(&log).remove(0);
+    let before = log.size_bytes();
+    let files = vfs.paths().len();
     log.purge(Position { term: 1, index: oldest.last_index });
     assert_eq!((log.size_bytes(), vfs.paths().len()), (before - oldest.bytes, files));
 }
@@ -179,7 +181,8 @@ fn a_power_loss_at_any_moment_leaves_the_old_or_the_new_segment() {
     }
     let firsts = [segments[0].first_index, segments[1].first_index];
     let states = [want(&segments, &[]), want(&segments, &firsts[..1]), want(&segments, &firsts)];
-    let (mut seen, mut leftovers) = ([0; 3], 0);
+    let mut seen = [0; 3];
+    let mut leftovers = 0;
     for changes in 0..=vfs.trace_len() {
         let losses =
             [Loss::All, Loss::None, Loss::TornLast(100), Loss::Some(changes as u64), Loss::Some(!(changes as u64))];
@@ -231,7 +234,8 @@ fn a_reader_of_the_old_file_keeps_reading_it() {
 fn a_damaged_segment_is_left_alone() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
-    let (first, last) = (sealed(&log)[0].first_index, sealed(&log)[0].last_index);
+    let first = sealed(&log)[0].first_index;
+    let last = sealed(&log)[0].last_index;
     engine.close();
     let path = segment_path(first);
     let bytes = vfs.content(&path).unwrap().len() as u64;
@@ -272,7 +276,8 @@ fn a_full_disk_keeps_the_old_segment() {
 fn a_ring_that_needs_a_file_does_not_block_rewrites_on_a_full_disk() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
-    let (first, bytes) = (sealed(&log)[0].first_index, log.size_bytes());
+    let first = sealed(&log)[0].first_index;
+    let bytes = log.size_bytes();
     engine.close();
     let options = LogOptions { files_min: 12, files_max: 12, ..options() };
     vfs.set_capacity(Some(vfs.used_bytes() + options.file_bytes - 1));

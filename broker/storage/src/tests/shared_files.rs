@@ -88,7 +88,8 @@ fn a_larger_file_than_usual_is_shared_too() {
 fn nothing_counts_twice_while_it_moves() {
     let vfs = SimVfs::new();
     let (_engine, logs) = filled(&vfs, 20);
-    let (log, size) = (&logs[0], logs[0].size_bytes());
+    let log = &logs[0];
+    let size = logs[0].size_bytes();
     let segment = Segment::new(&log.group.segments.dir, log.id(), 1000, None);
     vfs.set_content(&segment.path, vec![0; 5000]);
     log.group.segments.add(Arc::new(segment));
@@ -191,7 +192,8 @@ fn the_last_share_is_copied_out() {
     for removes in [false, true] {
         let vfs = SimVfs::new();
         let (engine, mut logs) = filled(&vfs, 80);
-        let (before, last) = (vfs.used_bytes(), logs.remove(2));
+        let before = vfs.used_bytes();
+        let last = logs.remove(2);
         vfs.record();
         for log in &logs {
             match removes {

@@ -20,7 +20,8 @@ fn a_bad_block_in_the_journal_is_repaired_and_overwritten() {
     let whole = filled();
     for path in journals(&whole) {
         for block in (0..(used(&whole, &path) as u64).div_ceil(BLOCK)).step_by(3) {
-            let (vfs, place) = (whole.fork(), format!("block {block} of {}", path.display()));
+            let vfs = whole.fork();
+            let place = format!("block {block} of {}", path.display());
             vfs.lose_block(&path, block);
             let engine = match LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()) {
                 Ok((engine, _)) => engine,
@@ -51,7 +52,8 @@ fn a_bad_block_in_the_journal_is_repaired_and_overwritten() {
 fn a_journal_file_with_a_bad_block_is_retired() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
+    let log = engine.group(GROUP).unwrap();
+    let other = engine.group(GroupId(2)).unwrap();
     let entries: Vec<Entry> = (1..=9).map(|index| entry(index, 1, 900)).collect();
     log.append(entries.clone(), Box::new(|_| ())).unwrap();
     log.save_committed(Some(Position { term: 1, index: 9 }));
@@ -93,7 +95,8 @@ fn a_bad_block_in_a_segment_is_repaired() {
     let mut lost = 0;
     for path in segments(&whole) {
         for block in 0..(whole.content(&path).unwrap().len() as u64).div_ceil(BLOCK) {
-            let (vfs, place) = (whole.fork(), format!("block {block} of {}", path.display()));
+            let vfs = whole.fork();
+            let place = format!("block {block} of {}", path.display());
             vfs.lose_block(&path, block);
             let (engine, _) = open(&vfs);
             let log = engine.group(GROUP).unwrap();
@@ -122,7 +125,8 @@ fn a_bad_block_in_a_segment_is_repaired() {
 fn an_unavailable_disk_triggers_no_repair() {
     let vfs = SimVfs::new();
     let (engine, _) = open_with_promotion(&vfs, false);
-    let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
+    let log = engine.group(GROUP).unwrap();
+    let other = engine.group(GroupId(2)).unwrap();
     let entries: Vec<Entry> = (1..=9).map(|index| entry(index, 1, 90)).collect();
     log.append(entries.clone(), Box::new(|_| ())).unwrap();
     log.save_committed(Some(Position { term: 1, index: 9 }));
@@ -153,7 +157,8 @@ fn a_log_keeps_growing_after_a_bad_block() {
     let whole = filled();
     let newest = segments(&whole).pop().unwrap();
     for path in [newest.with_extension("index"), newest] {
-        let (vfs, place) = (whole.fork(), path.display());
+        let vfs = whole.fork();
+        let place = path.display();
         vfs.lose_block(&path, (vfs.content(&path).unwrap().len() as u64).saturating_sub(1) / BLOCK);
         let (engine, _) = open(&vfs);
         engine.set_repair_source(peer());

@@ -170,7 +170,9 @@ pub(crate) fn is_unreadable(error: &io::Error) -> bool {
 fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error) -> io::Result<usize> {
     let bytes = file.len()?;
     let len = usize::try_from(bytes.saturating_sub(pos)).unwrap_or(usize::MAX).min(buf.len());
-    let (mut done, mut lost, mut is_there) = (0, 0, false);
+    let mut done = 0;
+    let mut lost = 0;
+    let mut is_there = false;
     while done < len {
         let at = pos + done as u64;
         let next = done + (BLOCK - at % BLOCK) as usize;
@@ -202,8 +204,11 @@ pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last
         written => return written,
     }
     let bytes = bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat();
-    let (start, end, len) = (pos - pos % BLOCK, pos + bytes.len() as u64, file.len()?);
-    let (before, whole) = ((pos - start) as usize, (end.next_multiple_of(BLOCK) - start) as usize);
+    let start = pos - pos % BLOCK;
+    let end = pos + bytes.len() as u64;
+    let len = file.len()?;
+    let before = (pos - start) as usize;
+    let whole = (end.next_multiple_of(BLOCK) - start) as usize;
     let mut blocks = if last { Vec::new() } else { read_vec(file, start, whole)? };
     blocks.resize(whole, 0);
     if last {
@@ -221,7 +226,8 @@ mod tests {
 
     /// A file of 20,000 bytes whose second block, of five, is bad.
     fn file_with_a_bad_block() -> (SimVfs, Arc<dyn VfsFile>, Vec<u8>) {
-        let (vfs, path) = (SimVfs::new(), Path::new("/file"));
+        let vfs = SimVfs::new();
+        let path = Path::new("/file");
         vfs.create_dir_all(Path::new("/")).unwrap();
         let bytes: Vec<u8> = (0..20_000).map(|at: u32| (at % 100) as u8).collect();
         let file = vfs.open(path, Open::Fresh).unwrap();

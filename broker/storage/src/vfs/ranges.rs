@@ -58,7 +58,10 @@ fn spans(ranges: &[Range<u64>]) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     for range in ranges {
         match spans.last_mut().filter(|span| span.reaches(range)) {
-            Some(span) => (span.bytes.end, span.count) = (span.bytes.end.max(range.end), span.count + 1),
+            Some(span) => {
+                span.bytes.end = span.bytes.end.max(range.end);
+                span.count += 1;
+            }
             None => spans.push(Span { bytes: range.clone(), count: 1 }),
         }
     }

@@ -46,7 +46,10 @@ mod tests {
 
     #[test]
     fn only_recent_kernels_and_known_file_systems_qualify() {
-        let (ext4, nfs, zfs, overlay) = (0xEF53, 0x6969, 0x2FC1_2FC1, 0x794C_7630);
+        let ext4 = 0xEF53;
+        let nfs = 0x6969;
+        let zfs = 0x2FC1_2FC1;
+        let overlay = 0x794C_7630;
         for (release, file_system, want) in [
             ("6.1.0-18-amd64", ext4, true),
             ("5.17", ext4, true),

@@ -62,12 +62,15 @@ impl VfsFile for Uncached {
         while done < buf.len() {
             let at = pos + done as u64;
             if !(window.pos..window.pos + window.len as u64).contains(&at) {
-                let (start, base) = (at - at % BLOCK, window.base);
+                let start = at - at % BLOCK;
+                let base = window.base;
                 let is_seek = window.len > 0 && !(window.pos..=window.pos + window.len as u64).contains(&start);
                 window.stride = if is_seek { SEEK_READ_BYTES } else { window.stride.saturating_mul(2) };
                 // Invalidate the buffer first, in case the read fails.
-                (window.pos, window.len) = (start, 0);
-                let (block, capacity) = (BLOCK as usize, window.memory.len() - BLOCK as usize);
+                window.pos = start;
+                window.len = 0;
+                let block = BLOCK as usize;
+                let capacity = window.memory.len() - BLOCK as usize;
                 let chunk = window.stride.min(capacity);
                 let size = if start < window.blocks_to { block } else { chunk };
                 let read = self.file.read_at(&mut window.memory[base..base + size], start);

@@ -110,7 +110,8 @@ impl Reach {
             let Ok(mut policy) = Policy::from_json(&version.document) else { continue };
             policy.fault.take_if(|fault| fault.expires_at_ms(version.applied_at_ms) <= now_ms);
             for ((section, reason), clients) in gaps(&policy, &listed, only) {
-                let (client_count, clients) = (clients.len(), clients.into_iter().take(NAMED_MAX).collect());
+                let client_count = clients.len();
+                let clients = clients.into_iter().take(NAMED_MAX).collect();
                 reach.unreached.push(Unreached {
                     policy: version.name.clone(),
                     section,
@@ -235,8 +236,12 @@ mod tests {
         node.acts_on_kafka_clients = true;
         for (id, group) in [("writer", ""), ("writer", ""), ("hasty", ""), ("classic", "old"), ("member", "new")] {
             let mut client = ConnectedKafkaClient::default();
-            (client.client_id, client.group, client.principal) = (id.into(), group.into(), format!("{id}-user"));
-            (client.classic, client.unacknowledged, client.topics) = (id == "classic", id == "hasty", vec!["t".into()]);
+            client.client_id = id.into();
+            client.group = group.into();
+            client.principal = format!("{id}-user");
+            client.classic = id == "classic";
+            client.unacknowledged = id == "hasty";
+            client.topics = vec!["t".into()];
             client.address = format!("10.0.0.1:{}", node.kafka_clients.len());
             node.kafka_clients.push(client);
         }
@@ -269,7 +274,8 @@ mod tests {
         ] {
             assert_eq!(unreached(fields, &node(), ClientFilter::default()), want, "{fields}");
         }
-        let (mut old, only) = (node(), ClientFilter { group: Some("new"), ..ClientFilter::default() });
+        let mut old = node();
+        let only = ClientFilter { group: Some("new"), ..ClientFilter::default() };
         old.acts_on_kafka_clients = false;
         let fields = "'breaker': {}, 'canary': {'group': 'new', 'version': 'v', 'percent': 1}";
         assert_eq!(unreached(fields, &old, only), "breaker member, canary member");

@@ -24,7 +24,8 @@ fn states() -> impl Strategy<Value = (Offset, State)> {
     let parts = (base, done, histories, 0_u64..100_000, seen, delayed);
     parts.prop_map(|(base, ranges, histories, delivered_up_to, seen, delayed)| {
         let offset = Offset::new(base);
-        let (mut done, mut at) = (Ranges::default(), offset);
+        let mut done = Ranges::default();
+        let mut at = offset;
         for (gap, length) in ranges {
             done.insert(at.advance(gap), at.advance(gap + length));
             at = at.advance(gap + length);
@@ -34,7 +35,8 @@ fn states() -> impl Strategy<Value = (Offset, State)> {
         let range = |(gap, length, one_ms, other_ms): (u64, u64, i64, i64)| {
             let start = end.advance(gap);
             end = start.advance(length);
-            let (released_before_ms, due_ms) = (one_ms.min(other_ms), one_ms.max(other_ms));
+            let released_before_ms = one_ms.min(other_ms);
+            let due_ms = one_ms.max(other_ms);
             DelayedRange { start, end, released_before_ms, due_ms, waiting: length }
         };
         let delayed = delayed.into_iter().map(range).collect();
@@ -56,7 +58,8 @@ fn encoding_is_stable() {
     assert_eq!(state.encode(offset)[..], with_seen);
     assert_eq!(State::decode(offset, &[]), Ok(State::fresh(offset)));
     assert_eq!(State::decode(offset, &with_seen).as_ref(), Ok(&state));
-    let (start, end) = (Offset::new(1001), Offset::new(1003));
+    let start = Offset::new(1001);
+    let end = Offset::new(1003);
     state.delayed.push(DelayedRange { start, end, released_before_ms: 20, due_ms: 50, waiting: 2 });
     state.seen.clear();
     assert_eq!(state.encode(offset)[..], [3, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 1, 2, 20, 30, 2, 0]);
@@ -67,8 +70,11 @@ fn encoding_is_stable() {
 
 #[test]
 fn the_encoding_of_a_queue_is_stable_and_its_reasons_are_truncated_to_fit() {
-    let (offset, mut state) = (Offset::new(10), State::fresh(Offset::new(10)));
-    let (start, end, wait) = (Offset::new(11), Offset::new(14), Duration::from_millis(5));
+    let offset = Offset::new(10);
+    let mut state = State::fresh(Offset::new(10));
+    let start = Offset::new(11);
+    let end = Offset::new(14);
+    let wait = Duration::from_millis(5);
     state.leases.push(LeaseRun { start, end, holder: 0x0102, wait });
     state.given_up.push((end, "no".into()));
     let bytes = [4, 0, 0, 0, 0, 1, 1, 3, 2, 1, 0, 0, 0, 0, 0, 0, 5, 1, 4, 2, b'n', b'o', 0];
@@ -83,7 +89,8 @@ fn the_encoding_of_a_queue_is_stable_and_its_reasons_are_truncated_to_fit() {
 
 #[test]
 fn a_run_is_a_repeated_history_entry_in_the_first_version() {
-    let (start, mut state) = (Offset::new(2), State::fresh(Offset::ZERO));
+    let start = Offset::new(2);
+    let mut state = State::fresh(Offset::ZERO);
     let wait = Duration::from_millis(5);
     state.history.insert(start, DeliveryHistory { deliveries: 3, in_flight: false, first_ms: 1, wait });
     state.runs.insert(start, Offset::new(100));
@@ -94,7 +101,8 @@ fn a_run_is_a_repeated_history_entry_in_the_first_version() {
 
 #[test]
 fn oldest_identities_are_dropped_to_fit() {
-    let (offset, mut state) = (Offset::ZERO, State::fresh(Offset::ZERO));
+    let offset = Offset::ZERO;
+    let mut state = State::fresh(Offset::ZERO);
     let ids = STATE_BYTES_MAX as u64 / 8;
     state.seen = (0..ids).collect();
     (0..20_000).for_each(|n| state.done.insert(Offset::new(2 * n + 1), Offset::new(2 * n + 2)));

@@ -109,7 +109,9 @@ impl<R> Window<R> {
         };
         let mut history: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
         history.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.history(now)?))));
-        let (mut done, mut seen, mut record_time_ms) = (self.done.clone(), self.seen.to_vec(), self.newest_ms);
+        let mut done = self.done.clone();
+        let mut seen = self.seen.to_vec();
+        let mut record_time_ms = self.newest_ms;
         for (&offset, entry) in acked.iter().filter_map(|offset| self.entries.get_key_value(offset)) {
             history.remove(&offset);
             done.insert(offset, offset.advance(1));
@@ -117,7 +119,8 @@ impl<R> Window<R> {
             record_time_ms = record_time_ms.max(entry.timestamp_ms);
         }
         let done_up_to = done.absorb(self.done_up_to);
-        let (offset, up_to) = (self.first_unfinished(done_up_to), up_to.max(done_up_to));
+        let offset = self.first_unfinished(done_up_to);
+        let up_to = up_to.max(done_up_to);
         done.insert(offset, done_up_to);
         let delayed = self.ranges.as_slice().to_vec();
         let mut state = State { done, delivered_up_to: up_to, history, seen, delayed, ..State::default() };

@@ -137,8 +137,10 @@ fn of_history(stage: RecordStage, history: Option<&DeliveryHistory>) -> RecordIn
 fn of_run(run: &Run, clock: &Clock) -> RecordInspection {
     let wait = run.until.saturating_duration_since(clock.now);
     let mut inspection = of_history(if wait.is_zero() { RecordStage::Queued } else { RecordStage::Backoff }, None);
-    (inspection.attempts, inspection.uncounted_attempts) = (run.deliveries.attempts(), run.deliveries.uncounted);
-    (inspection.wait_ms, inspection.last_reason) = (millis(wait), reason_of(run.failure.as_ref()));
+    inspection.attempts = run.deliveries.attempts();
+    inspection.uncounted_attempts = run.deliveries.uncounted;
+    inspection.wait_ms = millis(wait);
+    inspection.last_reason = reason_of(run.failure.as_ref());
     inspection
 }
 

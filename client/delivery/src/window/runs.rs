@@ -35,13 +35,15 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn history(&self, now: Instant) -> DeliveryHistory {
-        let (deliveries, wait) = (self.deliveries.to_commit(0), self.until.saturating_duration_since(now));
+        let deliveries = self.deliveries.to_commit(0);
+        let wait = self.until.saturating_duration_since(now);
         DeliveryHistory { deliveries, in_flight: false, first_ms: self.first_ms, wait }
     }
 
     /// One run for this and the next, if their records are alike.
     fn merged(&self, next: &Self, lateness_divisor: u32, now: Instant) -> Option<Self> {
-        let (earliest, until) = (self.earliest.min(next.earliest), self.until.max(next.until));
+        let earliest = self.earliest.min(next.earliest);
+        let until = self.until.max(next.until);
         let lateness_max = (earliest.saturating_duration_since(now) / lateness_divisor).max(PAUSE);
         let is_shared = |own: &(Arc<str>, i64)| next.failure.as_ref().is_some_and(|other| other.0 == own.0);
         (self.deliveries == next.deliveries && until - earliest <= lateness_max).then(|| Self {
@@ -94,7 +96,8 @@ impl Runs {
             && done.first_missing(previous.end) == start
             && let Some(merged) = previous.merged(&run, divisor, now)
         {
-            (start, run) = (before, merged);
+            start = before;
+            run = merged;
         }
         let after = done.first_missing(run.end);
         if let Some(merged) = self.by_start.get(&after).and_then(|next| run.merged(next, divisor, now)) {
@@ -111,7 +114,8 @@ impl Runs {
         else {
             return;
         };
-        let (rest_start, rest) = (done.first_missing(end), run.clone());
+        let rest_start = done.first_missing(end);
+        let rest = run.clone();
         run.end = start;
         if first == start {
             self.by_start.remove(&first);

@@ -139,7 +139,8 @@ impl PolicyStore {
         if update.revision < known.revision() {
             return false;
         }
-        let (mut policies, mut skipped) = (Vec::new(), Vec::new());
+        let mut policies = Vec::new();
+        let mut skipped = Vec::new();
         for version in update.policies {
             match Policy::from_json(&version.document) {
                 Ok(policy) => {
@@ -166,7 +167,8 @@ impl PolicyStore {
     fn report(&self) -> ops::PolicyReport {
         let to_wire = |policy: &PolicyRef| {
             let mut id = ops::PolicyId::default();
-            (id.name, id.version) = (policy.name.to_string(), policy.version);
+            id.name = policy.name.to_string();
+            id.version = policy.version;
             id
         };
         let set = self.current.borrow().set.clone();
@@ -184,7 +186,8 @@ impl PolicyStore {
 /// # Errors
 /// No node sends them. To go on without them could send records to the wrong topic.
 pub(crate) async fn wait_loaded(cluster: &Cluster) -> Result<(), ClientError> {
-    let (mut phase, waited) = (cluster.policies.phase.subscribe(), cluster.request_timeout);
+    let mut phase = cluster.policies.phase.subscribe();
+    let waited = cluster.request_timeout;
     match tokio::time::timeout(waited, phase.wait_for(|phase| *phase != Phase::Loading)).await {
         Ok(phase) => match phase.as_deref() {
             Ok(Phase::Denied(refusal)) => Err(ClientError::Refused(refusal.clone())),

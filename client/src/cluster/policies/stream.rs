@@ -32,7 +32,8 @@ const REPORTED_TOPICS_MAX: usize = 8;
 /// Runs until it is dropped.
 pub(super) async fn run(cluster: &Cluster) {
     let store = &cluster.policies;
-    let (mut backoff, mut timeout) = (BACKOFF, FIRST_UPDATE_TIMEOUT);
+    let mut backoff = BACKOFF;
+    let mut timeout = FIRST_UPDATE_TIMEOUT;
     loop {
         for address in cluster.candidates() {
             let mut first_update = None;

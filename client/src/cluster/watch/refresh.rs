@@ -50,7 +50,9 @@ impl MetadataRefresh {
     pub(super) async fn query_all_nodes(&self) -> bool {
         let addresses = self.cluster.members();
         let mut pending: FuturesUnordered<_> = addresses.iter().map(|address| self.query(address)).collect();
-        let (mut responded, mut known, mut any_change) = (0, 0, false);
+        let mut responded = 0;
+        let mut known = 0;
+        let mut any_change = false;
         while let Some(response) = pending.next().await {
             let Some(lookup) = response else { continue };
             responded += 1;

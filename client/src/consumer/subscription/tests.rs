@@ -163,7 +163,9 @@ proptest! {
         let mut subscription = Subscription::new(PARTITION, StartAt::Offset(0), OnLoss::Earliest, WINDOW);
         let mut credit = subscription.subscribe(stream(1), now).credit as i64;
         subscription.opened(Offset::ZERO, Offset::ZERO);
-        let (mut end, mut unread, mut largest) = (0, VecDeque::new(), 0);
+        let mut end = 0;
+        let mut unread = VecDeque::new();
+        let mut largest = 0;
         for (send, records) in steps {
             if send && credit > 0 {
                 let message = batch(end, records);
@@ -186,7 +188,8 @@ proptest! {
 
 #[test]
 fn an_open_transaction_keeps_the_readable_end_below_the_high_watermark() {
-    let (mut subscription, end) = (open_at(10, Instant::now()), Offset::new(100));
+    let mut subscription = open_at(10, Instant::now());
+    let end = Offset::new(100);
     subscription.passed(Offset::new(40), end).expect("open");
     assert_eq!(subscription.readable_end(), Some(end));
     subscription.caught_up(end);

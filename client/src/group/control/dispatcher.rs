@@ -224,7 +224,8 @@ impl<C> Dispatcher<C> {
     where
         C: Clone,
     {
-        let (mut events, position) = (Vec::new(), (self.partition, id.offset));
+        let mut events = Vec::new();
+        let position = (self.partition, id.offset);
         if let Some(active) = self.settings.fault_policy.as_deref() {
             self.faults.delivered(id.offset);
             let is_own = |event: &mut DeliveryEvent| event.record.is_some_and(|(_, offset)| offset == id.offset.get());
@@ -360,7 +361,8 @@ impl<C> Dispatcher<C> {
             }
         }
         if let Some(policy) = policy {
-            (inspection.policy, inspection.policy_version) = (policy.name.to_string(), policy.version);
+            inspection.policy = policy.name.to_string();
+            inspection.policy_version = policy.version;
         }
         inspection.max_deliveries = self.settings.max_deliveries;
         inspection

@@ -91,17 +91,20 @@ impl DeliverySettings {
         // Without a dead-letter topic, a record that is given up is dropped.
         let is_safe = |deliveries: &u32| has_dlq || limit(*deliveries) >= limit(self.max_deliveries);
         if let Some(deliveries) = section.max_deliveries.filter(is_safe) {
-            (self.max_deliveries, self.max_deliveries_policy) = (deliveries, Some(id.clone()));
+            self.max_deliveries = deliveries;
+            self.max_deliveries_policy = Some(id.clone());
         }
         if let Some(lease) = section.lease {
-            (self.lease, self.lease_policy) = (bounded(lease).max(LEASE_MIN), Some(id.clone()));
+            self.lease = bounded(lease).max(LEASE_MIN);
+            self.lease_policy = Some(id.clone());
         }
         if let Some(percent) = section.budget_percent {
             self.retry_budget =
                 Some(RetryBudget { percent: f64::from(percent).round() as u32, ..RetryBudget::default() });
             self.retry_budget_policy = Some(id.clone());
         }
-        let (base, cap) = (section.backoff.map(bounded), section.backoff_max.map(bounded));
+        let base = section.backoff.map(bounded);
+        let cap = section.backoff_max.map(bounded);
         if base.or(cap).is_some() {
             // If the policy sets only one bound, the other gives way.
             self.backoff_max = cap.unwrap_or(self.backoff_max.max(base.unwrap_or_default()));

@@ -37,13 +37,16 @@ impl Controls {
     pub(in crate::group) fn update(member: &Member) -> Option<Duration> {
         let policies = member.cluster.policies.watch().borrow().clone();
         let now_ms = member.clock().shared_ms;
-        let (mut changed, mut repeat_after) = (false, None);
+        let mut changed = false;
+        let mut repeat_after = None;
         for topic in &member.options.topics {
             let scope = policies.scope(topic, Some(&member.options.group));
             let mut settings = member.controls.code.under(&policies.set, scope, member.dlq.keeps(topic), now_ms);
             if member.options.is_queue {
                 // Neither reaches a queue.
-                (settings.fault_policy, settings.retry_budget, settings.retry_budget_policy) = (None, None, None);
+                settings.fault_policy = None;
+                settings.retry_budget = None;
+                settings.retry_budget_policy = None;
             }
             let left = settings.fault_policy.as_deref().map(|active| faults::time_left(active, now_ms));
             repeat_after = repeat_after.into_iter().chain(left).min();

@@ -59,7 +59,8 @@ impl Fixture {
     }
 
     fn take_of_key(&mut self, record: u64, key: Option<u64>) -> bool {
-        let (offset, times) = (Offset::new(record), Times::default());
+        let offset = Offset::new(record);
+        let times = Times::default();
         self.window.insert(NewRecord { offset, timestamp_ms: 0, bytes: 10, key, id: None, times, record }, &self.clock)
     }
 
@@ -146,7 +147,9 @@ impl Model {
         let events = Arc::new(EventLog::new("g".to_owned(), Arc::default(), None));
         let control = Arc::new(TopicControl::new("t".into(), DeliverySettings::of_code(&policy(), None), events));
         let dispatcher = Dispatcher::new(PartitionId::new(0), control.clone(), &mut fixture.window);
-        let (records, out, deliveries) = (Vec::new(), Vec::new(), Vec::new());
+        let records = Vec::new();
+        let out = Vec::new();
+        let deliveries = Vec::new();
         Self { fixture, dispatcher, control, by_key, random: Cell::new(seed), records, out, deliveries }
     }
 
@@ -159,7 +162,8 @@ impl Model {
         let document = json!({"name": "p", "groups": ["g"], "breaker": breaker, "fault": fault});
         let now_ms = self.fixture.clock.shared_ms;
         let active = ActivePolicy::new(serde_json::from_value(document).expect("a policy"), 1, now_ms);
-        let (set, scope) = (PolicySet::new(1, vec![Arc::new(active)]), Scope::new("t", "shop", Some("g")));
+        let set = PolicySet::new(1, vec![Arc::new(active)]);
+        let scope = Scope::new("t", "shop", Some("g"));
         self.control.replace(DeliverySettings::of_code(&policy(), None).under(&set, scope, true, now_ms));
         self.dispatcher.refresh(&mut self.fixture.window);
         if failures == 0 {
@@ -234,7 +238,8 @@ impl Model {
 
     fn settle(&mut self, index: usize, succeeds: impl Fn(u64) -> bool) {
         let Some(index) = index.checked_rem(self.out.len()) else { return };
-        let (Leased { id, may_be_lone, .. }, was_closed) = (self.out.remove(index), self.is_closed());
+        let Leased { id, may_be_lone, .. } = self.out.remove(index);
+        let was_closed = self.is_closed();
         let succeeds = succeeds(id.offset.get());
         let settlement =
             if succeeds { Settlement::Ack } else { Settlement::Nack { after: None, reason: "why".into() } };

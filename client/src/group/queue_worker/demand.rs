@@ -35,13 +35,16 @@ impl Demand {
     }
 
     pub(super) fn took(&mut self, now: Instant) {
-        (self.is_waiting, self.busy_since) = (false, Some(now));
+        self.is_waiting = false;
+        self.busy_since = Some(now);
     }
 
     pub(super) fn arrived(&mut self, records: usize) {
-        (self.is_waiting, self.limit) = (false, (self.limit + records + 1).min(AHEAD_MAX));
+        self.is_waiting = false;
+        self.limit = (self.limit + records + 1).min(AHEAD_MAX);
         if self.taken >= 2.0 {
-            (self.taken, self.busy) = (self.taken / 2.0, self.busy / 2);
+            self.taken /= 2.0;
+            self.busy /= 2;
         }
     }
 
@@ -51,7 +54,8 @@ impl Demand {
 
     /// Records were leased in vain.
     pub(super) fn overestimated(&mut self) {
-        (self.is_waiting, self.limit) = (false, 0);
+        self.is_waiting = false;
+        self.limit = 0;
     }
 
     /// How many records to ask for, with `buffered` at hand.
@@ -74,7 +78,10 @@ mod tests {
 
     /// The most records at hand, for an application that takes `each` for one.
     fn most_buffered(each: Duration, round_trip: Duration) -> usize {
-        let (mut demand, mut now, mut buffered, mut most) = (Demand::default(), Instant::now(), 0, 0);
+        let mut demand = Demand::default();
+        let mut now = Instant::now();
+        let mut buffered = 0;
+        let mut most = 0;
         (0..100).for_each(|_| demand.measured(round_trip));
         let refill = |demand: &mut Demand, buffered: &mut usize, now| {
             let wanted = demand.wanted(*buffered, now);
@@ -90,7 +97,8 @@ mod tests {
             buffered -= 1;
             demand.took(now);
             refill(&mut demand, &mut buffered, now);
-            (most, now) = (most.max(buffered), now + each);
+            most = most.max(buffered);
+            now += each;
         }
         most
     }
@@ -111,7 +119,8 @@ mod tests {
 
     #[test]
     fn an_application_that_stops_asking_gets_nothing() {
-        let (mut demand, now) = (Demand::default(), Instant::now());
+        let mut demand = Demand::default();
+        let now = Instant::now();
         assert_eq!(demand.wanted(0, now), 0);
         demand.arrived(100);
         for _ in 0..100 {

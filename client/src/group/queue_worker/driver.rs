@@ -82,10 +82,12 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(worker: Arc<QueueWorker>, request: ops::LeaseRequest) -> Self {
-        let (now, leaders) = (worker.now(), exchange::by_leader(&worker.topics.lock()));
+        let now = worker.now();
+        let leaders = exchange::by_leader(&worker.topics.lock());
         // Workers that start together begin with different leaders.
         let first = leaders.keys().nth(worker.member.cluster.env.random() as usize % leaders.len().max(1));
-        let (turn, (leaders, settling, calls)) = ((first.copied().unwrap_or(NodeId::new(0)), now), Default::default());
+        let turn = (first.copied().unwrap_or(NodeId::new(0)), now);
+        let (leaders, settling, calls) = Default::default();
         Self {
             worker,
             request,
@@ -116,15 +118,18 @@ impl Driver {
     }
 
     fn start_calls(&mut self) {
-        let (worker, now) = (self.worker.clone(), self.worker.now());
+        let worker = self.worker.clone();
+        let now = self.worker.now();
         self.wake_at = now + ROUTES_MAX_AGE;
         self.update_routes(now);
-        let (admission, is_urgent) = (worker.admission(now), worker.member.urgent.swap(false, Ordering::AcqRel));
+        let admission = worker.admission(now);
+        let is_urgent = worker.member.urgent.swap(false, Ordering::AcqRel);
         let is_paused = matches!(admission, Admission::Nothing(_));
         let mut state = worker.state.lock();
         let release_at = state.release_buffered(|at| is_paused || at <= now, now);
         let (renewals, renew_at) = state.renewals(now);
-        let (wanted, is_waiting) = (if is_paused { 0 } else { state.wanted(now) }, state.demand.is_waiting);
+        let wanted = if is_paused { 0 } else { state.wanted(now) };
+        let is_waiting = state.demand.is_waiting;
         let wanted = if admission == Admission::Probe {
             usize::from(is_waiting && wanted > 0) * state.probe_choice()
         } else {
@@ -240,9 +245,11 @@ impl Driver {
             request.settlements.push(of_partition(*key, wire.collect()));
         }
         request.partitions.clone_from(&leader.partitions);
-        (request.max_records, request.wait_ms) = (wanted as u32, wait.as_millis() as u32);
+        request.max_records = wanted as u32;
+        request.wait_ms = wait.as_millis() as u32;
         leader.call = Some(Call { started: now, waits: !wait.is_zero(), settlements: Vec::from_iter(settlements) });
-        let (queue, topics) = (self.worker.queue.clone(), self.worker.topics.lock().clone());
+        let queue = self.worker.queue.clone();
+        let topics = self.worker.topics.lock().clone();
         self.calls.push(Box::pin(async move {
             let response = match queue.exchange(node, request, wait + RESPONSE_TIMEOUT).await {
                 Ok(response) => response,
@@ -261,8 +268,8 @@ impl Driver {
 
     /// Sends settlements on their own, and retries through elections.
     fn settle(&self, node: Option<NodeId>, pending: Vec<Pending>) {
-        let (queue, all) =
-            (self.worker.queue.clone(), pending.iter().map(|it| (it.receipt.clone(), it.settle.clone())));
+        let queue = self.worker.queue.clone();
+        let all = pending.iter().map(|it| (it.receipt.clone(), it.settle.clone()));
         let all = all.collect();
         self.calls.push(async move { Event::Settled(node, pending, queue.settle(all).await) }.boxed());
     }
@@ -288,7 +295,8 @@ impl Driver {
     }
 
     fn handle(&mut self, event: Event) {
-        let (worker, now) = (self.worker.clone(), self.worker.now());
+        let worker = self.worker.clone();
+        let now = self.worker.now();
         match event {
             Event::Leased(node, settled, records, error) => {
                 self.leased(node, &settled, records.is_empty(), error, now);
@@ -347,10 +355,12 @@ impl Driver {
     }
 
     fn confirm(&self, all: &[Pending], results: Results) {
-        let (counters, mut state) = (&self.worker.member.counters, self.worker.state.lock());
+        let counters = &self.worker.member.counters;
+        let mut state = self.worker.state.lock();
         counters.commits.add(u64::from(results.iter().any(Result::is_ok)));
         for (pending, result) in all.iter().zip(results) {
-            let (partition, offset) = (pending.receipt.partition(), pending.receipt.offset());
+            let partition = pending.receipt.partition();
+            let offset = pending.receipt.offset();
             let failure = match result {
                 Ok(Settled::Applied | Settled::AlreadyDone) => None,
                 Ok(Settled::NotHeld) => {

@@ -94,7 +94,8 @@ impl QueueWorker {
         if admission == Admission::Probe {
             state.choose_probe();
         }
-        let (was_waiting, taken) = (state.demand.is_waiting, state.take(now));
+        let was_waiting = state.demand.is_waiting;
+        let taken = state.take(now);
         let has_news = if taken.is_some() { state.calls == 0 } else { !was_waiting };
         if has_news && (admission == Admission::Probe || state.wanted(now) > 0) {
             self.wake_driver.notify_one();
@@ -112,7 +113,9 @@ impl QueueWorker {
         counters.delivered.add(1);
         counters.redelivered.add(u64::from(leased.deliveries > 1));
         counters.tried.add(u64::from(leased.is_isolated));
-        let (receipt, attempt, deliveries) = (leased.receipt, leased.attempt, leased.deliveries);
+        let receipt = leased.receipt;
+        let attempt = leased.attempt;
+        let deliveries = leased.deliveries;
         let last_failure = leased.last_failure.map(Arc::from);
         let lease = Lease { worker: self.clone(), id, receipt, attempt, deliveries, last_failure };
         Ok(Received::leased(Arc::new(leased.record), self.member.clone(), lease, events))
@@ -126,7 +129,8 @@ impl QueueWorker {
     /// Waits until the settlements so far are confirmed. Fails if an acknowledgement or a rejection has not taken
     /// effect since the last call that returned. Cancel safe.
     pub(super) async fn commit(&self) -> Result<(), GroupError> {
-        let (started, (number, reported)) = (self.now(), self.with_state(|state| (state.last_number, state.reported)));
+        let started = self.now();
+        let (number, reported) = self.with_state(|state| (state.last_number, state.reported));
         self.member.urgent.store(true, Ordering::Release);
         self.wake_driver.notify_one();
         self.member.wait_until(|| self.state.lock().is_confirmed(number)).await?;
@@ -152,13 +156,15 @@ impl QueueWorker {
 
     /// Releases the records that the application has not taken, waits for it to settle the others, and leaves.
     pub(super) async fn close(&self) -> Result<(), GroupError> {
-        let (member, started) = (&self.member, self.now());
+        let member = &self.member;
+        let started = self.now();
         if member.tasks.is_stopped() {
             return member.fatal_error().map_or(Ok(()), Err);
         }
         self.with_state(|state| state.reported = state.failures);
         self.begin_closing();
-        let (timeouts, holds_nothing) = (member.options.revoke_timeouts, || self.state.lock().holds_nothing());
+        let timeouts = member.options.revoke_timeouts;
+        let holds_nothing = || self.state.lock().holds_nothing();
         let mut until = started + timeouts.settle;
         while tokio::time::timeout_at(until, member.wait_until(holds_nothing)).await.is_err() {
             let extended = self.state.lock().extended_until().map(|at| at.min(started + timeouts.renewed));
@@ -183,7 +189,8 @@ impl QueueWorker {
             std::mem::take(&mut state.unsent)
         });
         if !unsent.is_empty() {
-            let (queue, all) = (self.queue.clone(), unsent.into_iter().map(|it| (it.receipt, it.settle)).collect());
+            let queue = self.queue.clone();
+            let all = unsent.into_iter().map(|it| (it.receipt, it.settle)).collect();
             self.member.cluster.tasks.spawn(Kind::QueueCall, async move { drop(queue.settle(all).await) });
         }
     }
@@ -191,7 +198,8 @@ impl QueueWorker {
 
 impl Lease {
     pub(super) fn settle(&self, record: &ConsumedRecord, settlement: Settlement) -> Result<(), SettleError> {
-        let (worker, now) = (&self.worker, self.worker.now());
+        let worker = &self.worker;
+        let now = self.worker.now();
         self.require_open(record)?;
         if let Some(breaker) = &worker.breaker {
             let record = (self.receipt.partition, Offset::new(self.receipt.offset));
@@ -231,7 +239,8 @@ impl Lease {
     }
 
     fn require_open(&self, record: &ConsumedRecord) -> Result<(), SettleError> {
-        let (partition, offset) = (record.partition(), record.offset());
+        let partition = record.partition();
+        let offset = record.offset();
         match self.worker.member.tasks.is_stopped() {
             true => Err(SettleError::Revoked { topic: record.topic().to_owned(), partition, offset }),
             false => Ok(()),
@@ -239,7 +248,9 @@ impl Lease {
     }
 
     fn expired(&self, record: &ConsumedRecord) -> SettleError {
-        let (topic, partition, offset) = (record.topic().to_owned(), record.partition(), record.offset());
+        let topic = record.topic().to_owned();
+        let partition = record.partition();
+        let offset = record.offset();
         SettleError::Expired { topic, partition, offset, delivery: self.deliveries }
     }
 }

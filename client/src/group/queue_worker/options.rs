@@ -62,9 +62,13 @@ pub(super) fn adopt(options: &mut Options, settings: &[(String, Option<String>)]
         match name.as_str() {
             "share.record.lock.duration.ms" if !options.is_push => policy.lease = time,
             "share.delivery.count.limit" => policy.deliveries_max = number.try_into().unwrap_or(u32::MAX),
-            "busbar.backoff.ms" => (policy.backoff.base, policy.backoff.cap) = (time, policy.backoff.cap.max(time)),
+            "busbar.backoff.ms" => {
+                policy.backoff.base = time;
+                policy.backoff.cap = policy.backoff.cap.max(time);
+            }
             "busbar.backoff.max.ms" => {
-                (policy.backoff.base, policy.backoff.cap) = (policy.backoff.base.min(time), time)
+                policy.backoff.base = policy.backoff.base.min(time);
+                policy.backoff.cap = time;
             }
             _ => {}
         }

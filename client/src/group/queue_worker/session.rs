@@ -31,7 +31,8 @@ pub(in crate::group) async fn join(
     mut options: Options,
     dead_letter: &DeadLetterPolicy,
 ) -> Result<GroupConsumer, ClientError> {
-    let (queue, mut topics) = (Queue::new(cluster.clone(), options.group.clone()), Vec::new());
+    let queue = Queue::new(cluster.clone(), options.group.clone());
+    let mut topics = Vec::new();
     for topic in &options.topics {
         topics.push(queue.watch(topic).await?);
     }
@@ -56,7 +57,9 @@ pub(in crate::group) async fn join(
     Controls::update(&member);
     let first_topic = member.options.topics.first();
     let breaker = first_topic.filter(|_| member.options.is_push).map(|topic| member.controls.get_or_add(topic));
-    let (topics, state, wake_driver) = (Mutex::new(topics), Mutex::default(), Notify::new());
+    let topics = Mutex::new(topics);
+    let state = Mutex::default();
+    let wake_driver = Notify::new();
     let worker = Arc::new(QueueWorker { member: member.clone(), queue, id, topics, breaker, state, wake_driver });
     let request = worker.queue.request(&worker.pull_options())?;
     // It fails for a group that has other members, whose settings must stay as they are.
@@ -83,13 +86,16 @@ impl QueueWorker {
         let options = &self.member.options;
         // Up to half of the last response may still be there when the next arrives.
         let max_bytes = u32::try_from(options.credit_bytes / 2).unwrap_or(u32::MAX).max(1);
-        let (version, worker) = (options.version.clone(), Some(self.id.clone()));
+        let version = options.version.clone();
+        let worker = Some(self.id.clone());
         PullOptions { max_bytes, start: options.from, version, worker, ..PullOptions::default() }
     }
 
     fn heartbeat_request(&self) -> ops::WorkerHeartbeatRequest {
-        let (options, mut request) = (&self.member.options, ops::WorkerHeartbeatRequest::default());
-        (request.group, request.worker) = (options.group.clone(), self.id.clone());
+        let options = &self.member.options;
+        let mut request = ops::WorkerHeartbeatRequest::default();
+        request.group = options.group.clone();
+        request.worker = self.id.clone();
         request.topics.clone_from(&options.topics);
         request.name = match options.member_name.as_str() {
             "" => self.member.cluster.pool.name.as_str().to_owned(),

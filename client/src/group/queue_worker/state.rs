@@ -146,7 +146,9 @@ impl State {
         };
         self.demand.took(now);
         self.last_number += 1;
-        let (receipt, is_isolated, until) = (leased.receipt.clone(), leased.is_isolated, arrived_at + leased.lease);
+        let receipt = leased.receipt.clone();
+        let is_isolated = leased.is_isolated;
+        let until = arrived_at + leased.lease;
         let renew_at = Some(arrived_at + leased.lease / 3);
         self.held
             .insert(self.last_number, Held { receipt, is_isolated, until, wanted: until, renew_at, is_lost: false });
@@ -206,7 +208,8 @@ impl State {
 
     /// The extensions that are due, and when the next one is.
     pub(super) fn renewals(&mut self, now: Instant) -> (Vec<Renewal>, Option<Instant>) {
-        let (mut due, mut next) = (Vec::new(), None);
+        let mut due = Vec::new();
+        let mut next = None;
         self.extended.retain(|&id| {
             let Some(held) = self.held.get_mut(&id).filter(|held| held.wanted > held.until) else { return false };
             if held.renew_at.take_if(|at| *at <= now).is_some() {
@@ -235,7 +238,8 @@ impl State {
     pub(super) fn confirm(&mut self, pending: &Pending, failure: Option<String>) {
         self.unconfirmed.remove(&pending.number);
         if let Some(failure) = failure.filter(|_| matches!(pending.settle, Settle::Ack | Settle::Reject { .. })) {
-            (self.failures, self.last_failure) = (self.failures + 1, failure);
+            self.failures += 1;
+            self.last_failure = failure;
         }
     }
 
@@ -276,7 +280,8 @@ mod tests {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         builder.push(0, None, None, NO_HEADERS).unwrap();
         let view = batch::records(builder.build(ProducerState::NONE)).unwrap().next().unwrap().unwrap();
-        let (topic, partition) = (TopicId::from_bytes([1; 16]), PartitionId::new(0));
+        let topic = TopicId::from_bytes([1; 16]);
+        let partition = PartitionId::new(0);
         LeasedRecord {
             record: ConsumedRecord::new("t".into(), partition, view),
             receipt: Receipt { topic, partition, offset, lease_id: 1 },
@@ -296,7 +301,8 @@ mod tests {
 
     #[test]
     fn an_isolated_record_is_held_with_no_other() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         state.arrive(vec![leased(0, false), leased(1, false)], now);
         let (first, _) = state.take(now).unwrap();
         state.arrive(vec![leased(2, true)], now);
@@ -312,7 +318,8 @@ mod tests {
 
     #[test]
     fn records_that_are_not_taken_are_released_before_their_lease_ends() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         assert!(state.take(now).is_none());
         state.arrive(vec![leased(0, false), leased(1, false)], now);
         let later = now + AHEAD_TIMEOUT;
@@ -340,9 +347,11 @@ mod tests {
 
     #[test]
     fn an_extension_is_sent_only_for_a_record_that_is_held_for_long() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         state.arrive(vec![leased(0, false)], now);
-        let ((id, _), due) = (state.take(now).unwrap(), now + LEASE / 3);
+        let (id, _) = state.take(now).unwrap();
+        let due = now + LEASE / 3;
         assert!(state.extend(id, now + 2 * LEASE, now));
         assert!(matches!(state.renewals(now), (none, next) if none.is_empty() && next == Some(due)));
         let renewal = state.renewals(due).0.remove(0);

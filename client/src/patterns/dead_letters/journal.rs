@@ -74,7 +74,8 @@ struct Offsets<'a>(&'a Ranges);
 impl fmt::Display for Offsets<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (start, end)) in self.0.iter().enumerate() {
-            let (first, last) = (start.get(), end.get() - 1);
+            let first = start.get();
+            let last = end.get() - 1;
             f.write_str(if index == 0 { "" } else { "," })?;
             match first == last {
                 true => write!(f, "{first}")?,
@@ -125,7 +126,10 @@ impl FromStr for Entry {
         }
         let mut fields = text.split(' ');
         let mut field = || fields.next().ok_or_else(invalid);
-        let (of, partition, letters, to) = (field()?, field()?, field()?, field()?);
+        let of = field()?;
+        let partition = field()?;
+        let letters = field()?;
+        let to = field()?;
         if fields.next().is_some() {
             return Err(invalid());
         }

@@ -59,8 +59,9 @@ impl Originals {
     }
 
     pub(super) async fn compare(&mut self, letter: &DeadLetterRecord) -> Result<Original, DeadLetterError> {
-        let (topic, partition, offset) =
-            (&letter.metadata().topic, letter.metadata().partition, letter.metadata().offset);
+        let topic = &letter.metadata().topic;
+        let partition = letter.metadata().partition;
+        let offset = letter.metadata().offset;
         let has_offset = |span: &&Span| span.partition == partition && (span.from..span.to).contains(&offset);
         let span = match self.spans(topic).await? {
             Ok(spans) => spans.iter().find(has_offset).copied(),

@@ -120,7 +120,8 @@ impl DeadLetterFilter {
             from = from.max(to.saturating_sub(records));
         }
         if let Some(offset) = self.offset {
-            (from, to) = (from.max(offset), to.min(offset.saturating_add(1)));
+            from = from.max(offset);
+            to = to.min(offset.saturating_add(1));
         }
         match self.after {
             Some((last, _)) if partition < last => return None,
@@ -129,7 +130,8 @@ impl DeadLetterFilter {
         }
         if let Some(among) = &self.among {
             let offsets = || among.range((partition, 0)..=(partition, u64::MAX)).map(|(_, offset)| *offset);
-            (from, to) = (from.max(offsets().next()?), to.min(offsets().next_back()?.saturating_add(1)));
+            from = from.max(offsets().next()?);
+            to = to.min(offsets().next_back()?.saturating_add(1));
         }
         (from < to).then_some(Span { partition, from, to })
     }

@@ -238,8 +238,10 @@ impl<'a> Replay<'a> {
     /// Replays dead letters, grouped into journal entries.
     async fn run(&mut self, letters: &mut DeadLetterReader, to: Option<&str>) -> Result<(), DeadLetterError> {
         let mut waiting: Vec<DeadLetterRecord> = Vec::new();
-        let (mut batch_set, mut target) = (BatchSet::default(), String::new());
-        let (mut wrote, mut gone) = (false, BTreeSet::new());
+        let mut batch_set = BatchSet::default();
+        let mut target = String::new();
+        let mut wrote = false;
+        let mut gone = BTreeSet::new();
         while let Some(letter) = letters.next().await? {
             if !letter.metadata().is_replayable() {
                 self.report.left_out += 1;
@@ -328,7 +330,8 @@ impl<'a> Replay<'a> {
             if error.is_fenced() {
                 return Err(DeadLetterError::Fenced { topic: self.dead.topic.clone() });
             }
-            let (letter, to) = (letters[index].location(), to.to_owned());
+            let letter = letters[index].location();
+            let to = to.to_owned();
             return Err(match error {
                 Undelivered::Refused(source) => DeadLetterError::Refused { letter, to, source },
                 Undelivered::Failed(source) => DeadLetterError::Undelivered { letter, to, source },
@@ -348,7 +351,8 @@ impl<'a> Replay<'a> {
         if let Entry::Replay(Batch { partitions: Some(partitions), .. }) = entry {
             record = record.header(journal::PARTITIONS_HEADER, partitions.to_string());
         }
-        let (journal, to) = (&self.journal, self.journal.topic().to_owned());
+        let journal = &self.journal;
+        let to = self.journal.topic().to_owned();
         let fenced = || DeadLetterError::Fenced { topic: self.dead.topic.clone() };
         match journal.deliver_one(&record).await {
             Ok(offset) => Ok(offset),

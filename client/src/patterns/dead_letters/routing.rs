@@ -55,7 +55,8 @@ impl Interrupted<'_> {
         let describe = |record: &ConsumedRecord| Some((self.number_of(record)?, ()));
         let mut missing = Vec::new();
         for letter in letters {
-            let (number, mut is_stored) = (letter.offset() + 1, false);
+            let number = letter.offset() + 1;
+            let mut is_stored = false;
             for partition in partitions_of(&letter) {
                 let Some((_, records)) = stored.get_mut(&partition).filter(|(last, _)| number <= *last) else {
                     continue;

@@ -149,11 +149,13 @@ impl Dispatcher {
 
     /// Collects the rows of one delivery.
     async fn fill(&mut self, rows: &[OutboxRow]) -> Result<Vec<PendingRow>, RelayError> {
-        let (mut batch_set, mut batch) = (BatchSet::default(), Vec::<PendingRow>::new());
+        let mut batch_set = BatchSet::default();
+        let mut batch = Vec::<PendingRow>::new();
         let mut ready: BTreeSet<Arc<str>> = BTreeSet::new();
         let now_ms = self.cluster.time_ms_unless_wrong();
         for row in rows {
-            let (topic, sequence): (Arc<str>, _) = (row.topic.as_str().into(), row.sequence);
+            let topic: Arc<str> = row.topic.as_str().into();
+            let sequence = row.sequence;
             // Once for each delivery, so that all its rows for a topic have the same partition count.
             if ready.insert(topic.clone()) {
                 match self.prepare_topic(&topic, sequence).await {

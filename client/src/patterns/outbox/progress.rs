@@ -72,7 +72,8 @@ pub(super) struct StoredRow {
 impl StoredRow {
     /// The error for an outbox that this row does not belong to.
     pub(super) fn another_outbox(&self, relay: &str) -> RelayError {
-        let (relay, topic) = (relay.to_owned(), self.topic.to_string());
+        let relay = relay.to_owned();
+        let topic = self.topic.to_string();
         let Self { sequence, partition, offset, .. } = *self;
         RelayError::AnotherOutbox { relay, topic, partition, offset, sequence }
     }
@@ -205,7 +206,8 @@ impl TopicProgress {
         record: &Record,
         partitions: &[u32],
     ) -> Result<RowState, ClientError> {
-        let (mut unsent, mut passed) = (None, None);
+        let mut unsent = None;
+        let mut passed = None;
         for &partition in partitions {
             let known = self.partitions.get_mut(&partition).and_then(Option::as_mut);
             let Some(progress) = known.filter(|known| sequence <= known.last.sequence) else {
@@ -238,7 +240,8 @@ impl TopicProgress {
             [count] => Some(*count),
             _ => None,
         };
-        let (partition, records) = (row.partition, StoredRecords::new(row.partition, row.offset));
+        let partition = row.partition;
+        let records = StoredRecords::new(row.partition, row.offset);
         self.partitions.insert(partition, Some(PartitionProgress { last: row, sent_with, unchecked: None, records }));
     }
 }

@@ -155,7 +155,8 @@ impl<S: OutboxStore> Relay<S> {
     /// # Errors
     /// [`RelayError`]. Every row that is not done remains for the next relay.
     pub fn run(&mut self) -> impl Future<Output = Result<(), RelayError>> + Send {
-        let (stop, stop_timeout) = (self.shared.stop.clone(), self.options.stop_timeout);
+        let stop = self.shared.stop.clone();
+        let stop_timeout = self.options.stop_timeout;
         async move {
             let stop_deadline = async {
                 stop.cancelled().await;

@@ -126,12 +126,14 @@ impl RequesterBuilder {
 
     fn check(&self) -> Result<(), ClientError> {
         if !(1..=limits::REQUESTS_IN_FLIGHT_MAX).contains(&self.in_flight) {
-            let (found, rule) = (self.in_flight.to_string(), "1 to 1,048,576 requests");
+            let found = self.in_flight.to_string();
+            let rule = "1 to 1,048,576 requests";
             return Err(ClientError::InvalidOption { option: "in_flight", found, rule });
         }
         match &self.producer {
             Some(producer) if producer.topic() != self.topic => {
-                let (found, rule) = (producer.topic().to_owned(), "the topic of the requests");
+                let found = producer.topic().to_owned();
+                let rule = "the topic of the requests";
                 Err(ClientError::InvalidOption { option: "producer", found, rule })
             }
             _ => Ok(()),
@@ -256,8 +258,8 @@ impl ResponderBuilder {
                 return Ok(Responder::new(Source::All(Box::new(consumer.build().await?)), replier));
             };
             if let Some(partitions) = partitions {
-                let (found, rule) =
-                    (format!("{partitions:?}"), "none with a group, which assigns the partitions itself");
+                let found = format!("{partitions:?}");
+                let rule = "none with a group, which assigns the partitions itself";
                 return Err(ClientError::InvalidOption { option: "partitions", found, rule });
             }
             group = group.from(from);

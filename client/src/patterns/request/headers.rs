@@ -38,7 +38,8 @@ impl Correlation {
         if bytes.len() != Self::BYTES || bytes.get(Self::HALF) != Some(&b'-') {
             return None;
         }
-        let (requester, number) = (bytes.get(..Self::HALF)?, bytes.get(Self::HALF + 1..)?);
+        let requester = bytes.get(..Self::HALF)?;
+        let number = bytes.get(Self::HALF + 1..)?;
         Some(Self { requester: hex(requester)?, number: hex(number)? })
     }
 }

@@ -108,7 +108,8 @@ mod tests {
         #[test]
         fn every_reply_goes_to_its_own_request_once(steps in prop::collection::vec(step(), 0..200)) {
             let mut pending = Pending::new(7, MAX);
-            let (mut started, mut waiting) = (0, BTreeSet::new());
+            let mut started = 0;
+            let mut waiting = BTreeSet::new();
             for step in steps {
                 match step {
                     Step::Begin => {

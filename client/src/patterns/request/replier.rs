@@ -158,7 +158,9 @@ impl Producers {
 impl Replier {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let tasks = cluster.tasks.child();
-        let (replies, failures, refused) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+        let replies = AtomicU64::new(0);
+        let failures = AtomicU64::new(0);
+        let refused = AtomicU64::new(0);
         let (producers, draining) = Default::default();
         let core = Arc::new(Core { cluster, tasks, producers, draining, replies, failures, refused });
         Self { core, destinations: Arc::default() }

@@ -354,7 +354,8 @@ async fn wait(
     started: Instant,
     deadline: Instant,
 ) -> Result<ConsumedRecord, RequestError> {
-    let (core, correlation) = (waiting.core, waiting.correlation);
+    let core = waiting.core;
+    let correlation = waiting.correlation;
     let mut outcome: Option<Result<Delivered, DeliveryError>> = None;
     let waited = timeout_at(deadline, async {
         loop {

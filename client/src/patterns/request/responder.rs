@@ -315,7 +315,9 @@ async fn handle_and_reply<E: Display>(request: Request, handling: impl Future<Ou
     };
     // An error is reported both to the requester and in the trace.
     let _ = request.process(processing).await;
-    let (topic, partition, offset) = (request.topic(), request.partition(), request.offset());
+    let topic = request.topic();
+    let partition = request.partition();
+    let offset = request.offset();
     let delivered = match sent {
         Some(Ok(delivery)) => delivery.await,
         Some(Err(error)) => return tracing::warn!(topic, partition, offset, %error, "a reply was not sent"),

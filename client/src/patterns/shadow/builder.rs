@@ -113,7 +113,8 @@ impl ShadowBuilder {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
             found => return found.map(drop),
         }
-        let (mut grace, journal) = (UnknownTopicGrace::new(&self.cluster), self.journal());
+        let mut grace = UnknownTopicGrace::new(&self.cluster);
+        let journal = self.journal();
         while let Err(error) = journal_topic::create(&self.cluster, &self.target, &journal, Cleanup::Compact).await {
             grace.back_off(error).await?;
         }
@@ -122,7 +123,8 @@ impl ShadowBuilder {
 
     async fn resume(&self) -> Result<ShadowFollower, ShadowError> {
         let cluster = &self.cluster;
-        let (journal, copies) = (self.open(&self.journal()).await?, self.open(&self.target).await?);
+        let journal = self.open(&self.journal()).await?;
+        let copies = self.open(&self.target).await?;
         let saved = self.last_checkpoint(&journal).await?;
         let (written, target_id) = self.fence(&copies).await?;
         let (stored, described) = stable_bounds(cluster, &self.source).await?;

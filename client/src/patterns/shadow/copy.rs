@@ -22,7 +22,8 @@ pub(super) fn is_selected(record: &ConsumedRecord, percent: Percent, target: &st
 pub(super) fn of(original: &ConsumedRecord) -> Record {
     let original = original.detached();
     let mut copy = Record::new(original.value().clone()).timestamp_ms(original.timestamp_ms());
-    (copy.key, copy.tombstone) = (original.key().cloned(), original.is_null());
+    copy.key = original.key().cloned();
+    copy.tombstone = original.is_null();
     let kept = original.headers().filter(|(name, _)| !REPLY_HEADERS.contains(name));
     copy.headers = kept.map(|(name, value)| (name.to_owned(), value.clone())).collect();
     let origin = format!("{}/{}/{}", original.topic(), original.partition(), original.offset());

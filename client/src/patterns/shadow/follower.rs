@@ -60,7 +60,8 @@ impl ShadowFollower {
     /// # Errors
     /// Another follower has taken over, a topic or a right is gone, or the target does not accept a copy.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<ShadowStats, ShadowError> {
-        let (mut stop, mut save_at) = (pin!(stop), self.cluster.env.now() + CHECKPOINT_INTERVAL);
+        let mut stop = pin!(stop);
+        let mut save_at = self.cluster.env.now() + CHECKPOINT_INTERVAL;
         while !self.is_done() {
             tokio::select! {
                 biased;
@@ -92,8 +93,12 @@ impl ShadowFollower {
     /// Copies from `first` and the records that have arrived behind it. After an error, the progress must not be saved.
     fn round(&mut self, first: ConsumedRecord) -> BoxFuture<'_, Result<(), ShadowError>> {
         Box::pin(async move {
-            let (mut next, partitions) = (Some(first), self.copies.partitions());
-            let (mut copies, mut origins, mut read, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+            let mut next = Some(first);
+            let partitions = self.copies.partitions();
+            let mut copies = Vec::new();
+            let mut origins = Vec::new();
+            let mut read = 0;
+            let mut bytes = 0;
             let mut failure = None;
             while let Some(record) = next.take() {
                 read += 1;

@@ -52,7 +52,8 @@ fn records_with_similar_deadlines_share_a_batch_and_the_earliest_deadline() {
 
 #[test]
 fn an_extended_linger_holds_for_one_batch() {
-    let (now, mut eager) = (Instant::now(), batcher(Duration::ZERO));
+    let now = Instant::now();
+    let mut eager = batcher(Duration::ZERO);
     push(&mut eager, 10, now).expect("fits");
     eager.extend_linger(Duration::from_millis(10));
     assert!(!eager.is_ready(0, || now));
@@ -137,7 +138,8 @@ proptest! {
         }
         let mut appended = appended.into_iter();
         prop_assert_eq!(batcher.held_bytes(), sizes.iter().sum::<usize>());
-        let (mut held, mut deadline) = (0, start);
+        let mut held = 0;
+        let mut deadline = start;
         while let Some(batch) = batcher.take() {
             let count = batch.builder.record_count();
             let limit = if count > 1 { 1000 } else { 2000 };

@@ -95,7 +95,8 @@ impl Pacer {
 
     fn check(&self, core: &Core, record: &Record, held_bytes: u32) -> Result<(), Wait> {
         let payload = record.value.len() + record.key.as_ref().map_or(0, bytes::Bytes::len);
-        let (size, mut state) = (Size { payload, held: held_bytes as usize }, self.state.lock());
+        let size = Size { payload, held: held_bytes as usize };
+        let mut state = self.state.lock();
         if !self.is_holding_back.load(Relaxed) && state.pace.admit_untimed(size) {
             return Ok(());
         }

@@ -172,7 +172,8 @@ impl Pace {
 
     /// Counts a record if it is too small a part of the limits to need the time. Otherwise call [`Self::admit`].
     pub(super) fn admit_untimed(&mut self, size: Size) -> bool {
-        let (load, max) = (self.untimed.plus(size), self.untimed_max);
+        let load = self.untimed.plus(size);
+        let max = self.untimed_max;
         let is_admitted = self.is_open && load.records <= max.records && load.payload <= max.payload;
         if is_admitted {
             self.untimed = load;
@@ -191,7 +192,8 @@ impl Pace {
         if let Some(allowed_at) = self.rates.iter().map(|(_, at)| *at).max().filter(|at| *at > now + BURST) {
             return Err(Wait::Until(allowed_at - BURST));
         }
-        let (load, mut most) = (std::mem::take(&mut self.untimed).plus(size), 0.0);
+        let load = std::mem::take(&mut self.untimed).plus(size);
+        let mut most = 0.0;
         for (at, (rate, allowed_at)) in self.rates.iter_mut().enumerate() {
             let seconds = rate.seconds_for(load);
             // Only the brokers know the size after compression.
@@ -199,7 +201,8 @@ impl Pace {
                 *allowed_at = now.max(*allowed_at) + Duration::from_nanos((seconds * 1e9) as u64);
             }
             if seconds > most {
-                (most, self.tightest) = (seconds, at);
+                most = seconds;
+                self.tightest = at;
             }
         }
         self.recent_seconds = self.recent_seconds * AVERAGE_DECAY + most;
@@ -246,9 +249,12 @@ mod tests {
     /// arrival after `latency_ms`. Returns the records accepted, and the longest time that one took.
     fn run(producers: usize, limit: u64, stored_per_ms: usize, latency_ms: u64) -> (usize, Duration) {
         let rates = [Rate { policy: PolicyRef::new("p", 1), per_second: limit, counts_bytes: false }];
-        let (start, options) = (Instant::now(), PaceOptions { linger: Duration::ZERO, is_compressed: false });
+        let start = Instant::now();
+        let options = PaceOptions { linger: Duration::ZERO, is_compressed: false };
         let mut paces: Vec<_> = (0..producers).map(|_| Pace::new(&rates, options, start)).collect();
-        let (mut queue, mut accepted, mut longest) = (VecDeque::new(), 0, Duration::ZERO);
+        let mut queue = VecDeque::new();
+        let mut accepted = 0;
+        let mut longest = Duration::ZERO;
         for now in (0..20_000).map(|ms| start + Duration::from_millis(ms)) {
             for (producer, pace) in paces.iter_mut().enumerate() {
                 while pace.admit_untimed(RECORD) || pace.admit(RECORD, now).is_ok() {

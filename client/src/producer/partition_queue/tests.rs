@@ -28,7 +28,9 @@ fn queue(now: Instant) -> PartitionQueue {
     };
     let broker_health = Arc::new(BrokerHealth::new(HealthPolicy { retry_budget: None, circuit_breaker: None }));
     let settings = Arc::new(Settings::new(batching.delivery_timeout, broker_health));
-    let (in_flight_max, claimed, limit_changed) = (1, None, false);
+    let in_flight_max = 1;
+    let claimed = None;
+    let limit_changed = false;
     let options = QueueOptions { batching, in_flight_max, settings, claimed, transactional: false, limit_changed, now };
     PartitionQueue::new("t".into(), PartitionId::new(0), options)
 }

@@ -49,7 +49,9 @@ impl Faults {
             .find(scope, |policy| policy.fault.as_ref().filter(|fault| fault.acts_on(policy, FaultTarget::Publish)))?;
         let now = cluster.env.now();
         let remaining = section.remaining(active.applied_at_ms, cluster.time_ms(now, cluster.env.unix_ms()))?;
-        let (policy, applied_at_ms, expires_at) = (active.id.clone(), active.applied_at_ms, now + remaining.min(FAR));
+        let policy = active.id.clone();
+        let applied_at_ms = active.applied_at_ms;
+        let expires_at = now + remaining.min(FAR);
         // A clock that is set back does not prolong them.
         let same = before.filter(|before| (&before.policy, before.applied_at_ms) == (&policy, applied_at_ms));
         let expires_at = same.map_or(expires_at, |same| same.expires_at.min(expires_at));

@@ -41,7 +41,9 @@ pub(crate) struct Settings {
 impl Settings {
     /// The settings without a policy.
     pub(crate) fn new(delivery_timeout: Duration, broker_health: Arc<BrokerHealth>) -> Self {
-        let (timeouts_by, retries_by, breaker_by) = (None, None, None);
+        let timeouts_by = None;
+        let retries_by = None;
+        let breaker_by = None;
         let backoff = RETRY_BACKOFF;
         Self {
             delivery_timeout,
@@ -63,7 +65,8 @@ impl Settings {
         policies: &ClientPolicies,
         before: Option<&Self>,
     ) -> Self {
-        let (set, scope) = (&policies.set, policies.scope(topic, None));
+        let set = &policies.set;
+        let scope = policies.scope(topic, None);
         let timeout = set.find(scope, |policy| policy.timeouts.as_ref()?.delivery);
         let timeout = timeout.filter(|_| options.role.allows_timeouts());
         let retries = set.find(scope, |policy| policy.retries.as_ref());
@@ -144,7 +147,8 @@ fn breaker_under(section: &policy::Breaker, code: Option<CircuitBreaker>) -> Opt
         breaker.min_answers = breaker.min_answers.max(failures.saturating_mul(2));
     }
     if let Some(open_for) = section.open_for.map(Period::get) {
-        (breaker.open_min, breaker.open_max) = (open_for.min(FAR), open_for.min(FAR));
+        breaker.open_min = open_for.min(FAR);
+        breaker.open_max = open_for.min(FAR);
     }
     Some(breaker)
 }

@@ -78,7 +78,8 @@ impl<'a> Route<'a> {
     pub(in crate::producer) fn wait_for_target<'b>(&'b mut self, record: &'b Record) -> BoxFuture<'b, ()> {
         Box::pin(async move {
             let Some((rule, _)) = &self.split else { return };
-            let (env, opener) = (&self.own.cluster.env, &rule.target.opener);
+            let env = &self.own.cluster.env;
+            let opener = &rule.target.opener;
             let deadline = env.now() + self.own.settings().delivery_timeout;
             let deadline = record.send_before_ms.map_or(deadline, |own_ms| deadline.min(env.at_unix_ms(own_ms)));
             let opened = tokio::select! {

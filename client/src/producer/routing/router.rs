@@ -90,7 +90,8 @@ impl Router {
         if !self.has_rules.load(Ordering::Acquire) || self.own.gone.load(Ordering::Acquire) {
             return Route::direct(&self.own);
         }
-        let (rules, env) = (self.rules.load(), &self.own.cluster.env);
+        let rules = self.rules.load();
+        let env = &self.own.cluster.env;
         let split = rules.split.select(record, || env.random()).cloned();
         let shadow = rules.shadow.as_ref().filter(|shadow| shadow.percent.includes(env.random())).cloned();
         Route::new(&self.own, record, split, shadow)
@@ -133,13 +134,16 @@ impl Router {
     }
 
     fn apply(&self, policies: &ClientPolicies) {
-        let (topic, role) = (&*self.own.topic.name, self.own.options.role);
-        let (set, scope) = (&policies.set, policies.scope(topic, None));
+        let topic = &*self.own.topic.name;
+        let role = self.own.options.role;
+        let set = &policies.set;
+        let scope = policies.scope(topic, None);
         let applies = |policy: &Policy, is_allowed: bool| is_allowed && !policy.routes_to(topic);
         let splits = |policy: &Policy| (!policy.split.is_empty() && applies(policy, role.allows_split())).then_some(());
         let shadow = set.find(scope, |policy| policy.shadow.as_ref().filter(|_| applies(policy, role.allows_shadow())));
 
-        let (mut rules, mut targets) = (Rules::default(), self.targets.lock());
+        let mut rules = Rules::default();
+        let mut targets = self.targets.lock();
         if let Some(((), active)) = set.find(scope, splits) {
             for split in &active.policy.split {
                 let start = || Arc::new(Target::start(self.builder.for_split(&split.topic), &self.own));

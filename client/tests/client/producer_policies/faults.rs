@@ -40,7 +40,8 @@ async fn records_under_all_faults_are_stored_in_order_at_their_acknowledged_offs
 async fn aborts_open_only_their_topics_breaker_and_send_nothing() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("other", 1);
-    let (producer, other) = (build(client.producer("t")).await, build(client.producer("other")).await);
+    let producer = build(client.producer("t")).await;
+    let other = build(client.producer("other")).await;
     let fault = json!({"abort_percent": 100, "expires_after": "1h"});
     apply(&cluster, json!({"fault": fault})).await;
     let aborted = producer.send(record(0)).await.expect("accepted");

@@ -70,7 +70,8 @@ async fn a_long_backoff_ends_with_its_policy() {
 async fn a_breaker_belongs_to_its_topic_and_goes_with_its_policy() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("other", 1);
-    let (producer, other) = (build(client.producer("t")).await, build(client.producer("other")).await);
+    let producer = build(client.producer("t")).await;
+    let other = build(client.producer("other")).await;
     apply(&cluster, json!({"breaker": {"failures": 1, "open_for": "1h"}})).await;
     edit(&cluster, "t", |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::DiskFull)));
     let parked = producer.send(record(0)).await.expect("accepted");

@@ -65,7 +65,8 @@ async fn a_shadow_that_is_missing_stalled_or_forbidden_only_drops() {
 async fn a_share_is_copied_once_from_both_sides_of_a_split() {
     let (cluster, client) = Cluster::with_topic(1).await;
     ["copies", "v2"].into_iter().for_each(|topic| cluster.create(topic, 1));
-    let (shadow, split) = (json!({"topic": "copies", "percent": 50}), json!([{"topic": "v2", "percent": 50}]));
+    let shadow = json!({"topic": "copies", "percent": 50});
+    let split = json!([{"topic": "v2", "percent": 50}]);
     apply(&cluster, json!({"topics": ["*"], "shadow": shadow, "split": split})).await;
     let producer = build(client.producer("t")).await;
     publish_all(&producer, (0..2000).map(record)).await;

@@ -33,7 +33,8 @@ async fn a_fifth_of_the_keys_goes_to_the_target_by_the_stated_hash() {
         assert_eq!(delivered.topic(), if is_split { "v2" } else { "t" });
         assert_eq!(delivered.report.policy_effects().len(), usize::from(is_split));
     }
-    let (moved, stats) = (values(&cluster, "v2").len(), producer.stats());
+    let moved = values(&cluster, "v2").len();
+    let stats = producer.stats();
     assert!((1800..=2200).contains(&moved) && values(&cluster, "t").len() == 10_000 - moved, "{moved}");
     assert_eq!((stats.acknowledged, stats.split, stats.buffered_bytes), (10_000, moved as u64, 0));
     assert_eq!(effects(&producer.policy_effects()), [format!("p/1 split {moved}")]);

@@ -75,7 +75,8 @@ async fn consume(
         };
         let Some(record) = next else { break };
         let read = decode(&record);
-        let (key, records) = (Key::new(TOPIC, read.partition), vec![(read.offset, read.value)]);
+        let key = Key::new(TOPIC, read.partition);
+        let records = vec![(read.offset, read.value)];
         recorder.record(process, Kind::Ok, Op::Poll { key, records, watermark: None });
         // This fails if the partition has moved. The record is then redelivered, and counted as such.
         let _ = record.ack();

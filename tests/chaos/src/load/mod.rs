@@ -69,7 +69,8 @@ impl Load {
         count: u32,
         config: ProducerConfig,
     ) -> Self {
-        let (producing, reading) = (watch::Sender::new(false), watch::Sender::new(false));
+        let producing = watch::Sender::new(false);
+        let reading = watch::Sender::new(false);
         let mut producers = JoinSet::new();
         for _ in 0..count {
             producers.spawn(producers::run(clients.clone(), recorder.clone(), config, Stop(producing.subscribe())));

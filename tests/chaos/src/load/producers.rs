@@ -81,7 +81,8 @@ async fn produce(
     let process = recorder.process();
     let mut ticks = interval(config.tick);
     ticks.set_missed_tick_behavior(config.missed_ticks);
-    let (mut due, mut sent) = (0.0, 0);
+    let mut due = 0.0;
+    let mut sent = 0;
     while sent < config.records_max {
         tokio::select! {
             biased;

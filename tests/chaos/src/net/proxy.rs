@@ -39,8 +39,10 @@ impl Proxy {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => {
-                        let (owner, port_kind) = (self.owner, self.port_kind.clone());
-                        let (inner, faults) = (self.inner.clone(), self.faults.clone());
+                        let owner = self.owner;
+                        let port_kind = self.port_kind.clone();
+                        let inner = self.inner.clone();
+                        let faults = self.faults.clone();
                         connections.spawn(connect(stream, owner, port_kind, inner, faults));
                     }
                     Err(_) => sleep(ACCEPT_BACKOFF).await,
@@ -62,7 +64,8 @@ async fn connect(
     let from = match port_kind {
         PortKind::Clients => Endpoint::Clients,
         PortKind::Peers(nodes) => {
-            let (theirs, ours) = (outer.peer_addr()?.port(), outer.local_addr()?.port());
+            let theirs = outer.peer_addr()?.port();
+            let ours = outer.local_addr()?.port();
             let found = tokio::task::spawn_blocking(move || origin::find(theirs, ours, &nodes)).await;
             // No node owns the socket: the process has exited.
             let Some(node) = found.map_err(io::Error::other)? else { return Ok(()) };
@@ -75,7 +78,8 @@ async fn connect(
         let inner = TcpStream::connect(inner).await?;
         outer.set_nodelay(true)?;
         inner.set_nodelay(true)?;
-        let ((outer_read, outer_write), (inner_read, inner_write)) = (outer.into_split(), inner.into_split());
+        let (outer_read, outer_write) = outer.into_split();
+        let (inner_read, inner_write) = inner.into_split();
         tokio::try_join!(
             forward(outer_read, inner_write, (from, owner), faults.clone()),
             forward(inner_read, outer_write, (owner, from), faults.clone()),

@@ -73,7 +73,8 @@ impl Bank {
         loop {
             for _ in 0..self.rng.random_range(ORDERS_PER_KILL) {
                 self.ordered += 1;
-                let (from, to) = (self.rng.random_range(0..ACCOUNTS), self.rng.random_range(0..ACCOUNTS));
+                let from = self.rng.random_range(0..ACCOUNTS);
+                let to = self.rng.random_range(0..ACCOUNTS);
                 let transfer = Transfer { number: self.ordered, from, to, amount: self.rng.random_range(1..1_000) };
                 drop(self.orders.send(Record::new(serde_json::to_vec(&transfer)?).key(from.to_string())).await?);
                 sleep(ORDER_INTERVAL).await;
@@ -105,12 +106,14 @@ async fn wait_for_tellers<F>(mut incomplete: impl FnMut() -> F) -> anyhow::Resul
 where
     F: Future<Output = anyhow::Result<usize>>,
 {
-    let (mut fewest, mut progress_at) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut progress_at = Instant::now();
     while fewest > 0 && progress_at.elapsed() < FINISH_LIMIT {
         sleep(5 * POLL_INTERVAL).await;
         let count = incomplete().await?;
         if count < fewest {
-            (fewest, progress_at) = (count, Instant::now());
+            fewest = count;
+            progress_at = Instant::now();
         }
     }
     Ok(())

@@ -9,7 +9,8 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
         for (last, next) in progress.delivered.gaps(progress.committed) {
             let Some(skipped) = facts.log.first_between(last, next) else { continue };
             findings.add(Class::GroupSkip, &facts.partition.key, || {
-                let (group, committed) = (&progress.group, progress.committed);
+                let group = &progress.group;
+                let committed = progress.committed;
                 format!("group {group} committed up to {committed}, but no member received offset {skipped}")
             });
         }

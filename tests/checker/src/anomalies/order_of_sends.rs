@@ -16,7 +16,8 @@ pub(super) fn check(partition: &Partition, offset_of: impl Fn(&Send) -> Option<u
         // `inconsistent_offsets` reports equal offsets.
         if let Some((earlier, value)) = before.filter(|(earlier, _)| *earlier > offset) {
             findings.add(Class::NonMonotonicSend, &partition.key, || {
-                let (process, later) = (send.process, send.value);
+                let process = send.process;
+                let later = send.value;
                 format!("process {process} sent {value} before {later}, but they are stored at {earlier} and {offset}")
             });
         }

@@ -10,7 +10,8 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
         let offset = send.offset.or_else(|| facts.log.slots_of(send.value).first().map(|slot| slot.offset));
         if let Some(offset) = offset.filter(|offset| *offset < send.lowest) {
             findings.add(Class::RealTimeOrder, &facts.partition.key, || {
-                let (value, before) = (send.value, send.lowest - 1);
+                let value = send.value;
+                let before = send.lowest - 1;
                 format!("{value} was stored at offset {offset}, though offset {before} already held a record when it was sent")
             });
         }

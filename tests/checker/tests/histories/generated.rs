@@ -31,7 +31,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// Runs the steps against a correct log.
 fn play(steps: &[Step]) -> (History, Vec<(u64, u64)>) {
-    let (mut history, mut log, mut next) = (History::new().sent(1, &[(0, 0)]), vec![(0, 0)], 1);
+    let mut history = History::new().sent(1, &[(0, 0)]);
+    let mut log = vec![(0, 0)];
+    let mut next = 1;
     let mut positions = [0; 13];
     for (value, step) in (1..).zip(steps) {
         let producer = value as u32 % 3;

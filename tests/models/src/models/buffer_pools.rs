@@ -63,7 +63,8 @@ pub fn records_of_a_stalled_partition_are_admitted_in_order() {
     pool.recount(PARTITION, &mut partition.lock().counted_bytes, Some(0));
     let taking: Vec<_> = (0..RECORDS)
         .map(|_| {
-            let (pool, partition) = (pool.clone(), partition.clone());
+            let pool = pool.clone();
+            let partition = partition.clone();
             spawn(async move { take(&pool, &partition).await })
         })
         .collect();

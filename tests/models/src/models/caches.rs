@@ -53,19 +53,24 @@ fn run_writer(cache: &TailCache, queue: &Queue) {
 
 /// Two groups append, one of them is truncated, and the writer evicts.
 pub fn the_byte_count_matches_the_entries() {
-    let (cache, queue) = (Arc::new(TailCache::new(BUDGET)), Arc::new(Queue::new(usize::MAX)));
+    let cache = Arc::new(TailCache::new(BUDGET));
+    let queue = Arc::new(Queue::new(usize::MAX));
     let groups = [Arc::new(Group::default()), Arc::new(Group::default())];
     let writer = {
-        let (cache, queue) = (cache.clone(), queue.clone());
+        let cache = cache.clone();
+        let queue = queue.clone();
         thread::spawn(move || run_writer(&cache, &queue))
     };
     let grow = |group: &Arc<Group>| {
-        let (group, cache, queue) = (group.clone(), cache.clone(), queue.clone());
+        let group = group.clone();
+        let cache = cache.clone();
+        let queue = queue.clone();
         thread::spawn(move || (0..3).for_each(|_| append(&group, &cache, &queue)))
     };
     let growing = groups.each_ref().map(grow);
     let truncating = {
-        let (group, cache) = (groups[0].clone(), cache.clone());
+        let group = groups[0].clone();
+        let cache = cache.clone();
         thread::spawn(move || {
             let mut inner = group.inner.lock();
             let next = inner.hard.next.saturating_sub(1);

@@ -41,14 +41,16 @@ fn write_all(queue: &Queue) -> usize {
 /// Four async waiters and one blocking waiter are all admitted. One task cancels its first wait, and one queues
 /// nothing.
 pub fn every_waiter_is_admitted() {
-    let (queue, group) = (Arc::new(Queue::new(CAP)), Arc::new(Group::default()));
+    let queue = Arc::new(Queue::new(CAP));
+    let group = Arc::new(Group::default());
     let writer = {
         let queue = queue.clone();
         thread::spawn(move || write_all(&queue))
     };
     let tasks: Vec<_> = (0..4)
         .map(|id| {
-            let (queue, group) = (queue.clone(), group.clone());
+            let queue = queue.clone();
+            let group = group.clone();
             spawn(async move {
                 for _ in 0..2 {
                     if id == 1 {
@@ -67,7 +69,8 @@ pub fn every_waiter_is_admitted() {
         })
         .collect();
     let blocking = {
-        let (queue, group) = (queue.clone(), group.clone());
+        let queue = queue.clone();
+        let group = group.clone();
         thread::spawn(move || {
             assert_eq!(queue.admit(Duration::MAX / 4), Ok(()));
             assert!(queue.push(operation(&group)).is_ok());
@@ -86,11 +89,13 @@ pub fn every_waiter_is_admitted() {
 
 /// The writer exits while the queue is full. No waiter hangs, and the queued operation is returned.
 pub fn waiters_are_released_when_the_writer_exits() {
-    let (queue, group) = (Arc::new(Queue::new(ONE)), Arc::new(Group::default()));
+    let queue = Arc::new(Queue::new(ONE));
+    let group = Arc::new(Group::default());
     assert!(queue.push(operation(&group)).is_ok());
     let waiting: Vec<_> = (0..2)
         .map(|_| {
-            let (queue, group) = (queue.clone(), group.clone());
+            let queue = queue.clone();
+            let group = group.clone();
             spawn(async move {
                 queue.wait_for_capacity().await;
                 let queued = queue.push(operation(&group)).is_ok();

@@ -75,7 +75,8 @@ impl Shop {
         if !has_groups {
             return;
         }
-        let (cashier, auditor) = (client.clone(), client.clone());
+        let cashier = client.clone();
+        let auditor = client.clone();
         tokio::spawn(async move {
             while pay(&cashier).await.is_err() {
                 sleep(RETRY_DELAY).await;

@@ -47,7 +47,8 @@ pub(super) fn corrupt(files: &SimVfs, block_fault: BlockFault, rng: &mut SimRng)
         match block_fault {
             BlockFault::Stale => files.damage(path, at, previous_content(files, path, block)),
             BlockFault::Misdirected => {
-                let (other, there) = (rng.pick(&paths), block_of(&content, block));
+                let other = rng.pick(&paths);
+                let there = block_of(&content, block);
                 files.damage(path, at, previous_content(files, path, block));
                 files.damage(other, rng.within(0..block + 1) * BLOCK as u64, there);
             }

@@ -56,7 +56,8 @@ fn inject(world: &mut World, workload: &Workload, rng: &mut SimRng, fault: Fault
         Kind::Kill(victim) => crash(world, victim, || Loss::None),
         Kind::PowerLoss(victim) => lose_power(world, victim, || any_loss(rng)),
         Kind::DamagingPowerLoss(victim) => {
-            let (machines, victims) = (world.machines.len(), running_victims(world, victim));
+            let machines = world.machines.len();
+            let victims = running_victims(world, victim);
             let written: Vec<_> = victims.into_iter().map(|id| (id, ends(world.machine(id)))).collect();
             let hit = lose_power(world, victim, || any_loss(rng));
             written.iter().for_each(|(machine_id, ends)| tear(world.machine(*machine_id), machines, ends, rng));

@@ -36,8 +36,10 @@ impl LastingFault {
 
     /// Draws the victims of a single fault, and returns the plan for the time `during`.
     pub fn plan(self, rng: &mut SimRng, nodes: u8, during: Range<Duration>) -> Vec<Fault> {
-        let (first, distance) = (rng.within(0..nodes.into()) as u8, rng.within(1..nodes.into()) as u8);
-        let (one, other) = (MachineId(first + 1), MachineId((first + distance) % nodes + 1));
+        let first = rng.within(0..nodes.into()) as u8;
+        let distance = rng.within(1..nodes.into()) as u8;
+        let one = MachineId(first + 1);
+        let other = MachineId((first + distance) % nodes + 1);
         let kind = match self {
             Self::Cut | Self::FlappingLink => Kind::Cut(one, other, true),
             Self::OneWayCut => Kind::Cut(one, other, false),
@@ -46,7 +48,8 @@ impl LastingFault {
             Self::Kill => Kind::Kill(Victim::Node(one)),
             Self::Overlap => unreachable!("its victims depend on the placement"),
         };
-        let (mut at, mut plan) = (during.start, Vec::new());
+        let mut at = during.start;
+        let mut plan = Vec::new();
         while at < during.end {
             let lasts = if self == Self::FlappingLink { rng.ms(FLAP_MS) } else { during.end - at };
             plan.push(Fault { at, lasts, kind });

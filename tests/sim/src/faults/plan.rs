@@ -63,7 +63,8 @@ fn node(rng: &mut SimRng, nodes: u8) -> MachineId {
 impl FaultProfile {
     /// Draws the profile of a run with `nodes` brokers and one topic.
     pub fn draw(rng: &mut SimRng, nodes: u8, partitions: u32) -> Self {
-        let (damage, is_slow) = (*rng.pick(&DAMAGE_CHOICES), rng.percent(50));
+        let damage = *rng.pick(&DAMAGE_CHOICES);
+        let is_slow = rng.percent(50);
         Self { nodes, partitions, damage, is_slow, weak: node(rng, nodes), is_confined: false }
     }
 
@@ -77,7 +78,8 @@ impl FaultProfile {
     pub fn plan(&self, rng: &mut SimRng, lasts: Duration) -> Vec<Fault> {
         // A quarter of the plans have few faults, to also expose bugs that need long undisturbed operation.
         let pause_ms = if rng.percent(25) { 20_000..60_000 } else { 500..8_000 };
-        let (mut at, mut plan) = (Duration::ZERO, Vec::new());
+        let mut at = Duration::ZERO;
+        let mut plan = Vec::new();
         while at < lasts {
             at = self.add(&mut plan, rng, at) + rng.ms(pause_ms.clone());
         }
@@ -143,7 +145,8 @@ impl FaultProfile {
             1..6 => Victim::Leader,
             _ => Victim::Node(node(rng, self.nodes)),
         };
-        let (a, mut b) = (node(rng, self.nodes), MachineId(rng.within(0..u64::from(self.nodes) + 1) as u8));
+        let a = node(rng, self.nodes);
+        let mut b = MachineId(rng.within(0..u64::from(self.nodes) + 1) as u8);
         if a == b {
             b = CLIENTS;
         }

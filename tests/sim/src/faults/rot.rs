@@ -35,7 +35,8 @@ type Locations = Vec<(PathBuf, Range<u64>)>;
 /// Damages some entries on one of `machines` machines. Returns false if it has no eligible entry.
 pub(super) fn rot(machine: &Machine, machines: usize, rng: &mut SimRng) -> bool {
     let Some(node) = machine.node() else { return false };
-    let (files, own) = (machine.disk.sim_files(), own_entries(machine, machines));
+    let files = machine.disk.sim_files();
+    let own = own_entries(machine, machines);
     let held = |log: GroupLog| {
         let state = log.state();
         let held = (log.id(), state.first?)..=(log.id(), state.last?.index);
@@ -46,7 +47,8 @@ pub(super) fn rot(machine: &Machine, machines: usize, rng: &mut SimRng) -> bool 
         return false;
     }
     let log = rng.pick(&logs);
-    let (from, count) = (rng.within(0..log.len() as u64) as usize, rng.within(1..ENTRIES + 1) as usize);
+    let from = rng.within(0..log.len() as u64) as usize;
+    let count = rng.within(1..ENTRIES + 1) as usize;
     log.iter().skip(from).take(count).for_each(|locations| corrupt(&files, locations, rng));
     true
 }
@@ -54,7 +56,8 @@ pub(super) fn rot(machine: &Machine, machines: usize, rng: &mut SimRng) -> bool 
 /// Damages all entries with records that may rot on one of `machines` machines.
 pub fn rot_partitions(machine: &Machine, machines: usize, rng: &mut SimRng) {
     let Some(node) = machine.node() else { return };
-    let (files, own) = (machine.disk.sim_files(), own_entries(machine, machines));
+    let files = machine.disk.sim_files();
+    let own = own_entries(machine, machines);
     let partitions = node.broker().partitions();
     for set in replicas::sets(&partitions) {
         let log = set.group().log().id();
@@ -70,7 +73,8 @@ pub(super) fn ends(machine: &Machine) -> Vec<(GroupId, u64)> {
 
 /// After a power loss, damages some of the synced entries just before `ends`.
 pub(super) fn tear(machine: &Machine, machines: usize, ends: &[(GroupId, u64)], rng: &mut SimRng) {
-    let (files, own) = (machine.disk.sim_files(), own_entries(machine, machines));
+    let files = machine.disk.sim_files();
+    let own = own_entries(machine, machines);
     let latest = |(log, last): &(GroupId, u64)| own.range((*log, last.saturating_sub(LATEST))..=(*log, *last));
     let latest: Vec<&Locations> = ends.iter().flat_map(latest).map(|(_, locations)| locations).collect();
     if latest.is_empty() {
@@ -94,7 +98,8 @@ fn logs(node: &Node) -> Vec<GroupLog> {
 fn own_entries(machine: &Machine, machines: usize) -> BTreeMap<(GroupId, u64), Locations> {
     let files = machine.disk.sim_files();
     let found = files.crashed_at(files.trace_len(), Loss::All);
-    let (machines, here) = (machines as u64, u64::from(machine.machine_id.0) % machines as u64);
+    let machines = machines as u64;
+    let here = u64::from(machine.machine_id.0) % machines;
     let mut own: BTreeMap<_, Locations> = BTreeMap::new();
     for path in found.paths() {
         let stored = found.content(&path).map(|content| entries(&path, &content)).unwrap_or_default();

@@ -54,7 +54,8 @@ pub struct Availability {
 impl Availability {
     /// Plans the probes, and the fault phase that must start now.
     pub fn plan(fault: LastingFault, world: &World, workload: &Workload, rng: &mut SimRng) -> (Self, Round) {
-        let (now, fault_phase) = (world.now(), WARM_UP + PROBING + LIMIT + MARGIN);
+        let now = world.now();
+        let fault_phase = WARM_UP + PROBING + LIMIT + MARGIN;
         let plan = fault.plan(rng, world.machines.len() as u8, WARM_UP..fault_phase);
         let mut starts = Vec::new();
         for machine in &world.machines {

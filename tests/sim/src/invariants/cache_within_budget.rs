@@ -9,7 +9,9 @@ pub(super) struct CacheWithinBudget;
 impl Invariant for CacheWithinBudget {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         let stats = seen.machine.disk.engine().map(|engine| engine.stats()).unwrap_or_default();
-        let (node, cached, queued) = (seen.node.id(), stats.cache_bytes, stats.queue_bytes);
+        let node = seen.node.id();
+        let cached = stats.cache_bytes;
+        let queued = stats.queue_bytes;
         if cached <= TAIL_CACHE_BYTES as u64 + queued {
             return Ok(());
         }

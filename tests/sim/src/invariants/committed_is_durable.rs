@@ -53,7 +53,9 @@ impl Invariant for CommittedIsDurable {
     }
 
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
-        let (id, node, log) = (seen.group.id(), seen.node, seen.group.log());
+        let id = seen.group.id();
+        let node = seen.node;
+        let log = seen.group.log();
         if self.lazy.contains(&id) {
             return Ok(());
         }
@@ -117,7 +119,8 @@ impl Invariant for CommittedIsDurable {
             known.checked = known.committed;
             let holders = known.durable.values().filter(|durable| **durable >= known.committed).count();
             if holders < 2 {
-                let (at, durable) = (known.committed, &known.durable);
+                let at = known.committed;
+                let durable = &known.durable;
                 return Err(format!("entry {at} of group {id} is committed and on {holders} disks: {durable:?}"));
             }
         }

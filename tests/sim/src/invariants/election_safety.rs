@@ -11,7 +11,8 @@ pub(super) struct ElectionSafety(BTreeMap<(GroupId, Term), NodeId>);
 
 impl Invariant for ElectionSafety {
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
-        let (group, leadership) = (seen.group.id(), seen.leadership);
+        let group = seen.group.id();
+        let leadership = seen.leadership;
         if !leadership.is_self {
             return Ok(());
         }

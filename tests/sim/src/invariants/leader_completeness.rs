@@ -13,7 +13,9 @@ pub(super) struct LeaderCompleteness(BTreeMap<GroupId, BTreeMap<Term, LogPositio
 
 impl Invariant for LeaderCompleteness {
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
-        let (group, node, term) = (seen.group.id(), seen.node, seen.leadership.term);
+        let group = seen.group.id();
+        let node = seen.node;
+        let term = seen.leadership.term;
         if !seen.leadership.is_self {
             return Ok(());
         }

@@ -32,7 +32,8 @@ impl Entries {
         forget_oldest(&mut self.0);
         let mut before = None;
         run.iter().find(|entry| {
-            let (hash, follows) = (XxHash3_128::oneshot(&entry.payload), before.replace(entry.term));
+            let hash = XxHash3_128::oneshot(&entry.payload);
+            let follows = before.replace(entry.term);
             let (known, followed) = self.0.entry((entry.index, entry.term)).or_insert((hash, None));
             *known != hash || follows.is_some_and(|term| *followed.get_or_insert(term) != term)
         })
@@ -63,7 +64,9 @@ impl Invariant for LogMatching {
     }
 
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
-        let (group, node, log) = (seen.group.id(), seen.node, seen.group.log());
+        let group = seen.group.id();
+        let node = seen.node;
+        let log = seen.group.log();
         let committed = seen.progress.committed.map_or(0, |at| at.index.get());
         let from = self.checked_up_to.insert((group, node), committed).unwrap_or(0);
         let end = log.state().last.map_or(0, |last| last.index + 1);

@@ -144,7 +144,8 @@ impl Invariants {
                 }
                 continue;
             };
-            let (partitions, shards) = (node.broker().partitions(), node.broker().shards());
+            let partitions = node.broker().partitions();
+            let shards = node.broker().shards();
             if machine.has_lost_data() {
                 // Its old id stands for votes and acknowledgements that it has forgotten.
                 if partitions.is_empty() {
@@ -158,16 +159,20 @@ impl Invariants {
             }
             let (run, last) = self.runs.entry(machine.machine_id).or_default();
             if !last.upgrade().is_some_and(|last| Arc::ptr_eq(&last, &node)) {
-                (*run, *last) = (*run + 1, Arc::downgrade(&node));
+                *run += 1;
+                *last = Arc::downgrade(&node);
             }
             let sets = replicas::sets(&partitions);
-            let (partitions, sets, shards) = (&*partitions, &*sets, &*shards);
+            let partitions = &*partitions;
+            let sets = &*sets;
+            let shards = &*shards;
             let seen = NodeView { machine, node: &node, run: *run, partitions, sets, shards };
             self.all.iter_mut().try_for_each(|invariant| invariant.node(&seen))?;
             let groups = sets.iter().map(|set| handle(set.group()));
             let groups = groups.chain(shards.iter().map(|shard| handle(shard.group())));
             for group in groups.chain([handle(node.broker().catalog().group())]) {
-                let (leadership, progress) = (group.leadership(), group.progress());
+                let leadership = group.leadership();
+                let progress = group.progress();
                 let now = (leadership, progress, group.log().durable_index());
                 if self.seen.insert((group.id(), node.id()), now) == Some(now) {
                     continue;

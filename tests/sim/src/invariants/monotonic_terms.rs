@@ -20,7 +20,8 @@ impl Invariant for MonotonicTerms {
     }
 
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
-        let (group, term) = (seen.group.id(), seen.leadership.term);
+        let group = seen.group.id();
+        let term = seen.leadership.term;
         let highest = self.highest.entry((group, seen.node)).or_insert(term);
         if term >= *highest {
             self.restored.remove(&(group, seen.node));

@@ -17,9 +17,11 @@ impl Invariant for MonotonicWatermarks {
         let is_here = |group: &GroupId| seen.sets.iter().any(|set| set.group_id() == *group);
         self.0.retain(|(group, _, node, run), _| *node != seen.node.id() || (*run == seen.run && is_here(group)));
         for replica in seen.partitions {
-            let (group, partition, node) = (replica.group_id(), replica.partition(), seen.node.id());
-            let (mut now, is_sure) =
-                (replica.bounds(), !replica.config().remote.is_enabled || replica.require_leading().is_ok());
+            let group = replica.group_id();
+            let partition = replica.partition();
+            let node = seen.node.id();
+            let mut now = replica.bounds();
+            let is_sure = !replica.config().remote.is_enabled || replica.require_leading().is_ok();
             let before = self.0.entry((group, partition, node, seen.run)).or_default();
             if replica.config().may_have_gaps() && replica.group().is_catching_up() {
                 // It serves no reader, and may be copied again.

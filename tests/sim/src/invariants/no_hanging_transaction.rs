@@ -18,7 +18,8 @@ pub fn unfinished_transactions(machines: &[Machine]) -> String {
             });
         }
         for shard in node.broker().shards() {
-            let (leader, state) = (shard.group().leadership().leader, shard.read());
+            let leader = shard.group().leadership().leader;
+            let state = shard.read();
             let unfinished = state.transactions().unfinished();
             lines.extend(unfinished.map(|open| format!("\n  node {id}, a shard led by {leader:?}: {open:?}")));
             for (name, group) in state.groups() {

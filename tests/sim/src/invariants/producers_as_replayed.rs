@@ -50,7 +50,8 @@ impl Replay {
     }
 
     fn apply_next(&mut self, replica: &PartitionSet) -> Option<()> {
-        let (group, index) = (replica.group(), self.machine.applied().map_or(0, |at| at.index.get() + 1));
+        let group = replica.group();
+        let index = self.machine.applied().map_or(0, |at| at.index.get() + 1);
         let term = group.log().try_read_cached(index, index + 1, 0, ReadMode::Full)?.first()?.term;
         let at = LogPosition::new(term, index);
         match group.head_at(at.index).now_or_never()?.ok()? {
@@ -64,7 +65,8 @@ impl Replay {
 impl Invariant for ProducersAsReplayed {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         for replica in seen.sets {
-            let (group, applied) = (replica.group_id(), replica.group().machine().read());
+            let group = replica.group_id();
+            let applied = replica.group().machine().read();
             let Some(at) = applied.applied() else { continue };
             let replay = self.0.entry(group).or_default();
             replay.follow(replica, &applied);

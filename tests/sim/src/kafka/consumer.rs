@@ -70,7 +70,8 @@ impl KafkaClient {
 }
 
 fn decode(batches: Bytes) -> Result<(Vec<RecordView>, u64), BatchError> {
-    let (mut records, mut next) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut next = 0;
     for stored in batch::split(batches) {
         let (_, bytes) = stored?;
         let header = batch::verify_stored(&bytes)?;

@@ -87,7 +87,10 @@ impl KafkaMember {
 
     fn check(&mut self, client: &mut KafkaClient, code: ErrorCode) -> anyhow::Result<()> {
         match code {
-            ErrorCode::UNKNOWN_MEMBER_ID => (self.id, self.generation) = (String::new(), None),
+            ErrorCode::UNKNOWN_MEMBER_ID => {
+                self.id = String::new();
+                self.generation = None;
+            }
             ErrorCode::ILLEGAL_GENERATION | ErrorCode::REBALANCE_IN_PROGRESS => self.generation = None,
             _ => {}
         }

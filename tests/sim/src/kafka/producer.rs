@@ -28,7 +28,8 @@ impl KafkaProducer {
         let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
         let response = client.call(Route::Any, 4, request).await?;
         client.check(response.error_code)?;
-        let (id, epoch) = (ProducerId::new(response.producer_id), ProducerEpoch::new(response.producer_epoch));
+        let id = ProducerId::new(response.producer_id);
+        let epoch = ProducerEpoch::new(response.producer_epoch);
         Ok(Self { id, epoch, sequences: BTreeMap::new() })
     }
 

@@ -96,7 +96,8 @@ impl KafkaTransactions {
             self.added.insert(to);
         }
         let next = self.sequences.entry(to).or_default();
-        let (id, epoch) = (ProducerId::new(self.producer.0), ProducerEpoch::new(self.producer.1));
+        let id = ProducerId::new(self.producer.0);
+        let epoch = ProducerEpoch::new(self.producer.1);
         let state = ProducerState { id, epoch, sequence: Sequence::new(*next) };
         let batch = one_record(value.to_string().as_bytes())?.build_transactional(state);
         let offset = client.produce_as(Some(self.id.clone()), if self.is_v2 { 12 } else { 9 }, to, batch).await?;
@@ -113,7 +114,8 @@ impl KafkaTransactions {
     ) -> anyhow::Result<()> {
         let (producer_id, producer_epoch) = self.producer;
         if !self.is_v2 {
-            let (transactional_id, group_id) = (self.id.clone(), group.to_owned());
+            let transactional_id = self.id.clone();
+            let group_id = group.to_owned();
             let request = AddOffsetsToTxnRequest { transactional_id, producer_id, producer_epoch, group_id };
             let response = client.call(self.coordinator(), 3, request).await?;
             client.check(response.error_code)?;

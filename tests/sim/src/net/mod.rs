@@ -266,7 +266,9 @@ impl State {
     /// Sends a packet on a wire. It arrives in order, after the link's delay.
     fn send(&mut self, id: WireId, packet: Packet) {
         let Some(wire) = self.wires.get(&id) else { return };
-        let (from, to, last_due) = (wire.from, wire.to, wire.last_due);
+        let from = wire.from;
+        let to = wire.to;
+        let last_due = wire.last_due;
         if from.host() != CLIENTS && to.host() != CLIENTS {
             self.peer_traffic.writes += 1;
             self.peer_traffic.bytes += packet.bytes() as u64;
@@ -281,7 +283,9 @@ impl State {
 
     fn arrive(&mut self, event: Event) {
         let Some(wire) = self.wires.get_mut(&event.wire) else { return };
-        let (from, to, back) = (wire.from, wire.to, wire.back);
+        let from = wire.from;
+        let to = wire.to;
+        let back = wire.back;
         if self.is_cut(from, to) {
             return self.held.push(event);
         }
@@ -302,7 +306,8 @@ impl State {
 
     /// Resends held events whose link is restored. A later cut holds them again.
     fn release(&mut self) {
-        let (now, mut held) = (os::elapsed(), std::mem::take(&mut self.held));
+        let now = os::elapsed();
+        let mut held = std::mem::take(&mut self.held);
         // Packets that are still in flight must not overtake the held ones of their wire.
         let waiting: BTreeSet<WireId> = held.iter().map(|event| event.wire).collect();
         for (host, in_flight) in self.in_flight.iter_mut().enumerate() {
@@ -336,7 +341,8 @@ impl State {
             return None;
         }
         let Some(listening) = self.listening.get_mut(address) else { return refused() };
-        let (there, back) = (self.next_wire, self.next_wire + 1);
+        let there = self.next_wire;
+        let back = self.next_wire + 1;
         self.next_wire += 2;
         self.wires.insert(there, Wire::new(from, to, back));
         self.wires.insert(back, Wire::new(to, from, there));
@@ -404,7 +410,9 @@ mod tests {
     fn bytes_stay_in_order_when_a_cut_ends_while_some_are_in_flight() {
         let simulated = std::thread::spawn(|| {
             os::begin(1);
-            let (network, from, to) = (Network::new(SimRng::new(1), Trace::default()), MachineId(1), MachineId(2));
+            let network = Network::new(SimRng::new(1), Trace::default());
+            let from = MachineId(1);
+            let to = MachineId(2);
             let send = |text: &'static str| network.0.lock().send(0, Packet::Data(text.into()));
             let deliver_at = |second| {
                 os::set_elapsed(Duration::from_secs(second));

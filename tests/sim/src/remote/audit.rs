@@ -144,7 +144,8 @@ impl Audit {
 
     fn check_write(&mut self, of: Subject, [first, kind, name]: [&str; 3], bytes: Option<Bytes>) -> anyhow::Result<()> {
         ensure!(kind != DIVERGED, "a manifest is set aside, but no history was lost");
-        let (number, id) = (of.number + first.parse::<u32>()?, name.parse().map_err(anyhow::Error::msg)?);
+        let number = of.number + first.parse::<u32>()?;
+        let id = name.parse().map_err(anyhow::Error::msg)?;
         let mut directory = self.directories.remove(&number).unwrap_or_default();
         let checked = match kind {
             OBJECTS => directory.write_object(id, bytes),
@@ -161,9 +162,12 @@ impl Audit {
     fn check_manifest(&mut self, subject: Subject, before: &Restored, new: &Restored) -> anyhow::Result<()> {
         self.count_changes(subject, before, new);
         for (&partition, &offsets) in &new.manifest.offsets {
-            let (number, batches) = (subject.number + partition.get(), new.batches.get(&partition));
-            let (known, batches) = (self.partitions.entry(number).or_default(), batches.cloned().unwrap_or_default());
-            let (key, start) = (Workload::key(number), std::mem::replace(&mut known.offsets, offsets).start);
+            let number = subject.number + partition.get();
+            let batches = new.batches.get(&partition);
+            let known = self.partitions.entry(number).or_default();
+            let batches = batches.cloned().unwrap_or_default();
+            let key = Workload::key(number);
+            let start = std::mem::replace(&mut known.offsets, offsets).start;
             ensure!(offsets.start >= start, "{key} begins at {} again, after {start}", offsets.start);
             ensure!(subject.expires || offsets.start == Offset::ZERO, "{key} has lost all below {}", offsets.start);
             if subject.is_compacted {
@@ -188,7 +192,8 @@ impl Audit {
     }
 
     fn note_reads(&self, number: u32, batches: &[Arc<Batch>]) {
-        let (process, keys) = (FIRST_PROCESS - number, vec![(Workload::key(number), 0)]);
+        let process = FIRST_PROCESS - number;
+        let keys = vec![(Workload::key(number), 0)];
         self.history.note(process, Kind::Ok, Op::Assign { keys, group: None });
         for record in batches.iter().flat_map(|batch| &batch.records) {
             self.history.note_poll(process, number, record.offset.get(), value_in(record));
@@ -254,9 +259,11 @@ impl Audit {
     }
 
     fn check_replica(&mut self, subject: Subject, node: NodeId, replica: &Replica) -> Result<(), String> {
-        let (number, (log_start, local_start, upload_start)) =
-            (number_of(replica), replica.read_state(|it| (it.log_start(), it.local_start(), it.upload_start())));
-        let (known, key) = (self.partitions.entry(number).or_default(), Workload::key(number));
+        let number = number_of(replica);
+        let (log_start, local_start, upload_start) =
+            replica.read_state(|it| (it.log_start(), it.local_start(), it.upload_start()));
+        let known = self.partitions.entry(number).or_default();
+        let key = Workload::key(number);
         known.local_start = known.local_start.max(local_start);
         if subject.expires {
             known.log_start = known.log_start.max(log_start).max(known.offsets.start);
@@ -277,7 +284,8 @@ impl Audit {
     }
 
     fn count_local_changes(&mut self, node: NodeId, replica: &Replica) {
-        let (group, installed_at) = (replica.group(), replica.group().machine().read().installed_at());
+        let group = replica.group();
+        let installed_at = replica.group().machine().read().installed_at();
         if installed_at.is_some_and(|index| self.installs.insert((group.id(), node, index))) {
             self.count("starts-from-checkpoint");
         }

@@ -84,7 +84,8 @@ struct Fate {
 impl SimBucket {
     /// An empty bucket, whose records become reads in `history`.
     pub fn new(load: RemoteLoad, rng: SimRng, trace: Trace, history: History) -> Self {
-        let (latency_ms, audit) = (1..load.latency_ms, Audit::new(history));
+        let latency_ms = 1..load.latency_ms;
+        let audit = Audit::new(history);
         let state = State { rng, trace, latency_ms, faults: Vec::new(), writes: BTreeMap::new(), audit };
         Self { objects: Arc::default(), state: Arc::new(Mutex::new(state)) }
     }
@@ -134,7 +135,8 @@ impl SimBucket {
 
     /// Makes the writes that are due, and audits each.
     pub fn apply_due(&self) {
-        let (state, mut objects) = (&mut *self.state.lock(), self.objects.objects.lock());
+        let state = &mut *self.state.lock();
+        let mut objects = self.objects.objects.lock();
         while let Some(due) = state.writes.first_entry().filter(|first| *first.key() <= os::elapsed()) {
             for (path, content) in due.remove() {
                 state.trace.note(&[7, content.as_ref().map_or(0, |content| content.len() as u64)]);
@@ -151,7 +153,8 @@ impl SimBucket {
 impl State {
     /// Draws the fate of a request, and schedules its writes.
     fn receive(&mut self, from: MachineId, mut writes: Vec<Write>) -> Fate {
-        let (now, rng) = (os::elapsed(), &mut self.rng);
+        let now = os::elapsed();
+        let rng = &mut self.rng;
         self.faults.retain(|(_, end)| *end > now);
         let fault = self.faults.iter().map(|(fault, _)| *fault).find(|fault| match fault {
             BucketFault::Outage(victim) => victim.is_none_or(|victim| victim == from),

@@ -88,7 +88,8 @@ impl Directory {
         }
         let manifest = Manifest::decode(&bytes)?;
         let ends = manifest.offsets.iter().map(|(partition, offsets)| (*partition, offsets.start)).collect();
-        let (roots, mut restored) = (manifest.roots.clone(), Restored { manifest, ends, ..Restored::default() });
+        let roots = manifest.roots.clone();
+        let mut restored = Restored { manifest, ends, ..Restored::default() };
         roots.iter().try_for_each(|root| self.visit(root, &mut restored))?;
         for (partition, end) in &restored.ends {
             let offsets = restored.manifest.offsets_of(*partition);
@@ -122,7 +123,8 @@ impl Directory {
     }
 
     fn content(&mut self, part: &Part) -> anyhow::Result<Arc<Content>> {
-        let (place, key) = (part.place, (part.place.position, part.place.crc));
+        let place = part.place;
+        let key = (part.place.position, part.place.crc);
         let object = self.objects.get_mut(&place.object).context("it is missing")?;
         if let Some(content) = object.parts.get(&key) {
             return Ok(content.clone());
@@ -145,9 +147,11 @@ fn batches_of(block: &Bytes) -> anyhow::Result<Vec<Arc<Batch>>> {
     let mut batches = Vec::new();
     for logged in logged_batches(block, Offset::ZERO..Offset::new(u64::MAX)) {
         let logged = logged?;
-        let (header, end) = (batch::verify_stored(&logged.batch)?, logged.summary.next_offset());
+        let header = batch::verify_stored(&logged.batch)?;
+        let end = logged.summary.next_offset();
         ensure!(header.next_offset() == end, "a batch ends at {}, and its summary at {end}", header.next_offset());
-        let (bytes, hash) = (logged.body_bytes() as u64, XxHash3_128::oneshot(&logged.batch));
+        let bytes = logged.body_bytes() as u64;
+        let hash = XxHash3_128::oneshot(&logged.batch);
         let records = match logged.summary.is_marker() {
             true => Vec::new(),
             false => batch::records(logged.batch)?.collect::<Result<_, _>>()?,

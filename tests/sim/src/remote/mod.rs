@@ -92,7 +92,8 @@ impl RemoteLoad {
     pub fn configure(&self, config: &mut Config) {
         config.retention.erase_within_ms = Millis::new(self.erase_within.as_millis() as u64);
         let remote = &mut config.remote;
-        (remote.url, remote.object_bytes) = (Some(URL.to_owned()), ByteSize::new(self.object_kib << 10));
+        remote.url = Some(URL.to_owned());
+        remote.object_bytes = ByteSize::new(self.object_kib << 10);
         remote.upload_within_ms = Millis::new(self.upload_within_ms);
         remote.delete_delay_ms = Millis::new(self.delete_delay_ms);
         remote.request_timeout_ms = Millis::new(self.request_timeout_ms);
@@ -100,7 +101,8 @@ impl RemoteLoad {
 
     /// The settings of each topic.
     pub fn topic_config(&self) -> RemoteConfig {
-        let (local_retention_bytes, local_retention_ms) = (self.local_bytes, self.local_ms);
+        let local_retention_bytes = self.local_bytes;
+        let local_retention_ms = self.local_ms;
         RemoteConfig { is_enabled: true, local_retention_bytes, local_retention_ms, ..RemoteConfig::default() }
     }
 }

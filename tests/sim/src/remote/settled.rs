@@ -37,8 +37,11 @@ impl Audit {
     }
 
     fn check_partition(&self, replica: &Replica) -> anyhow::Result<()> {
-        let (known, config) = (self.partitions.get(&number_of(replica)).context("no manifest")?, replica.config());
-        let (offsets, (start, end), local_start) = (known.offsets, replica.bounds(), replica.remote_only().end);
+        let known = self.partitions.get(&number_of(replica)).context("no manifest")?;
+        let config = replica.config();
+        let offsets = known.offsets;
+        let (start, end) = replica.bounds();
+        let local_start = replica.remote_only().end;
         ensure!((offsets.start, offsets.end) == (start, end), "it has {start} to {end}, and the bucket {offsets:?}");
         if config.cleanup.compacts() {
             let mut keys = BTreeSet::new();
@@ -47,14 +50,16 @@ impl Audit {
             return superseded.map_or(Ok(()), |it| anyhow::bail!("the bucket has the superseded offset {}", it.offset));
         }
         if let Some(limit) = config.retention_bytes {
-            let (bytes, is_cut) = (bytes_of(&known.batches), start.get() > 0 && config.retention_ms.is_none());
+            let bytes = bytes_of(&known.batches);
+            let is_cut = start.get() > 0 && config.retention_ms.is_none();
             ensure!(!is_cut || bytes >= limit / 2, "retention has left only {bytes} of {limit} bytes");
             ensure!(bytes <= limit + COARSE_SLACK_BYTES, "{bytes} bytes are retained");
         }
-        let (local, limits) =
-            (known.batches.partition_point(|batch| batch.end <= local_start), config.local_retention());
+        let local = known.batches.partition_point(|batch| batch.end <= local_start);
+        let limits = config.local_retention();
         let slack = if replica.set().is_shared() { SLACK_BYTES } else { COARSE_SLACK_BYTES };
-        let (local, now_ms) = (&known.batches[local..], SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64);
+        let local = &known.batches[local..];
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64;
         ensure!(limits.bytes.is_none_or(|limit| bytes_of(local) <= limit + slack), "too many bytes are local");
         // A node whose clock was ahead may have stamped a record that waits for an hour.
         let is_waiting = local.iter().chain(known.batches.last()).any(|batch| batch.stamped_ms > now_ms);
@@ -69,7 +74,8 @@ fn bytes_of(batches: &[Arc<Batch>]) -> u64 {
 }
 
 fn check_swept(directory: &Directory) -> anyhow::Result<()> {
-    let (restored, newest) = (&directory.restored, directory.restored.manifest.id);
+    let restored = &directory.restored;
+    let newest = directory.restored.manifest.id;
     ensure!(!restored.has_deleted, "manifest {newest} has deleted records");
     ensure!(directory.manifests.len() == 1, "the manifests {:?} are left", directory.manifests);
     let orphan = directory.objects.keys().find(|id| !restored.objects.contains_key(id));

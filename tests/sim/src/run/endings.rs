@@ -85,7 +85,8 @@ impl Run {
         let ids: Vec<MachineId> = self.world.machines.iter().map(|machine| machine.machine_id).collect();
         for machine in &mut self.world.machines {
             machine.disk.lose_all();
-            let (disk, network) = (machine.disk.clone(), self.world.network.clone());
+            let disk = machine.disk.clone();
+            let network = self.world.network.clone();
             *machine = Machine::new(machine.machine_id, &ids, options.length.job_intervals(), disk, network);
             machine.buckets = bucket.access(machine.machine_id);
             load.iter().for_each(|load| load.configure(machine.config_mut()));
@@ -96,7 +97,8 @@ impl Run {
 
     fn disturb(&mut self, bucket: &SimBucket) {
         for _ in 0..self.rng.within(FAULTS) {
-            let (pause, lasts) = (self.rng.ms(FAULT_MS) / 4, self.rng.ms(FAULT_MS));
+            let pause = self.rng.ms(FAULT_MS) / 4;
+            let lasts = self.rng.ms(FAULT_MS);
             self.pass(pause);
             if self.rng.percent(50) {
                 let fault = *self.rng.pick(&BUCKET_FAULTS);

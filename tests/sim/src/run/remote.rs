@@ -29,7 +29,8 @@ impl Run {
             load.configure(machine.config_mut());
             machine.buckets = bucket.access(machine.machine_id);
         }
-        let (nodes, partitions) = (self.world.machines.len() as u8, self.workload.load.partitions);
+        let nodes = self.world.machines.len() as u8;
+        let partitions = self.workload.load.partitions;
         for round in rounds {
             add_bucket_faults(&mut round.plan, rng, round.fault_phase, nodes, partitions);
         }
@@ -56,7 +57,8 @@ impl Run {
         for target in self.workload.load.remote_topics() {
             let topic = node.broker().catalog().read(|catalog| catalog.topics().by_name(target.name).cloned());
             let Some(topic) = topic else { return false };
-            let (number, config) = (target.number, topic.config);
+            let number = target.number;
+            let config = topic.config;
             let expires = config.retention_bytes.or(config.retention_ms).is_some();
             bucket.audit().watch(topic.id, Subject { number, is_compacted: config.cleanup.compacts(), expires });
             if !config.remote.is_enabled {
@@ -97,7 +99,9 @@ impl Run {
 
 fn reconfigure(machine: &Machine, topic: Topic, config: TopicConfig, number: u64) {
     let Some(broker) = machine.node().map(|node| node.broker().clone()) else { return };
-    let (name, after_changes, properties) = (topic.name.to_string(), topic.changes.count(), topic.properties);
+    let name = topic.name.to_string();
+    let after_changes = topic.changes.count();
+    let properties = topic.properties;
     let wanted = Reconfiguration { name, id: topic.id, number, after_changes, config, properties };
     machine.spawn(async move {
         if let Err(refusal) = broker.catalog().submit(Command::ReconfigureTopic(wanted)).await {

@@ -28,13 +28,15 @@ impl Workload {
             hosts.map(|host| format!("{host}:{}", kafka::PORT)).collect()
         };
         let topics = std::iter::once(TOPIC).chain(self.load.has_transactions.then_some(RESULTS.name));
-        let (cluster_id, topics) = (self.cluster_id.get().cloned(), topics.map(str::to_owned).collect());
+        let cluster_id = self.cluster_id.get().cloned();
+        let topics = topics.map(str::to_owned).collect();
         KafkaClient::new(self.network.interface(CLIENTS), Bootstrap { resolve: Box::new(resolve), cluster_id, topics })
     }
 
     /// Waits for the time between two records, and until producers may send. Returns false if the run has ended.
     pub(super) async fn pause(&self) -> bool {
-        let (pause, mut open) = (self.rng().ms(self.load.pause_ms.0..self.load.pause_ms.1), self.open.subscribe());
+        let pause = self.rng().ms(self.load.pause_ms.0..self.load.pause_ms.1);
+        let mut open = self.open.subscribe();
         let ready = async {
             sleep(pause).await;
             open.wait_for(|is_open| *is_open).await.is_ok()
@@ -45,7 +47,9 @@ impl Workload {
 
 /// Sends records to random partitions.
 pub(super) async fn produce(workload: Workload) {
-    let (mut rng, mut client, mut writer) = (workload.rng(), workload.kafka_client(None), Writer::default());
+    let mut rng = workload.rng();
+    let mut client = workload.kafka_client(None);
+    let mut writer = Writer::default();
     while workload.pause().await {
         let partition = rng.within(0..workload.load.partitions.into()) as u32;
         workload.in_flight.fetch_add(1, Ordering::Relaxed);
@@ -153,7 +157,8 @@ impl Reader {
             Some(position) => position,
             None => {
                 let start = client.log_start(TOPIC, partition as i32).await?;
-                let (process, keys) = (workload.next_process(), vec![(Workload::key(partition), 0)]);
+                let process = workload.next_process();
+                let keys = vec![(Workload::key(partition), 0)];
                 workload.history.note(process, Kind::Ok, Op::Assign { keys, group: None });
                 *self.position.insert((process, start))
             }

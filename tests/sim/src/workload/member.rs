@@ -63,7 +63,9 @@ impl Member {
         let group = workload.client_at(machine_id).await.group(GROUP).topics([TOPIC]).member_name(name);
         let group = group.from(StartAt::Earliest).session_timeout(SESSION).dead_letter(DeadLetterPolicy::Off);
         let consumer = group.build().await.ok()?;
-        let (held, committed, commit_at) = (BTreeMap::new(), BTreeMap::new(), Instant::now() + COMMIT_EVERY);
+        let held = BTreeMap::new();
+        let committed = BTreeMap::new();
+        let commit_at = Instant::now() + COMMIT_EVERY;
         Some(Self { workload: workload.clone(), process, machine_id, consumer, held, committed, commit_at })
     }
 
@@ -92,7 +94,9 @@ impl Member {
 
     /// Records and acknowledges a delivery. A late ack ends the member, because its assignment is then uncertain.
     fn take(&mut self, record: Received) -> Option<()> {
-        let (partition, offset, claim) = (record.partition(), record.offset(), record.claim());
+        let partition = record.partition();
+        let offset = record.offset();
+        let claim = record.claim();
         if self.held.get(&partition).is_none_or(|(held, _)| *held != claim) {
             let consumer = &self.consumer;
             self.held.retain(|partition, (claim, _)| consumer.claim_of(TOPIC, *partition) == Some(*claim));

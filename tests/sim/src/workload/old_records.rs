@@ -37,7 +37,9 @@ struct Reader<'a> {
 }
 
 pub(super) async fn read(workload: Workload, bucket: SimBucket) {
-    let (mut rng, client, mut kafka) = (workload.rng(), workload.client().await, workload.kafka_client(None));
+    let mut rng = workload.rng();
+    let client = workload.client().await;
+    let mut kafka = workload.kafka_client(None);
     while workload.pause().await {
         sleep(rng.ms(PAUSE_MS)).await;
         let Some(mut reader) = Reader::draw(&workload, &bucket, &mut rng) else { continue };
@@ -57,15 +59,18 @@ pub(super) async fn read(workload: Workload, bucket: SimBucket) {
 
 impl<'a> Reader<'a> {
     fn draw(workload: &'a Workload, bucket: &'a SimBucket, rng: &mut SimRng) -> Option<Self> {
-        let (partition, audit) = (rng.within(0..workload.load.partitions.into()) as u32, bucket.audit());
+        let partition = rng.within(0..workload.load.partitions.into()) as u32;
+        let audit = bucket.audit();
         let batches = Some(audit.uploaded(partition).0).filter(|batches| !batches.is_empty())?;
-        let (mut all, chosen) = (batches.iter().flat_map(|batch| &batch.records), rng.pick(batches).records.last()?);
+        let mut all = batches.iter().flat_map(|batch| &batch.records);
+        let chosen = rng.pick(batches).records.last()?;
         let (from, first) = match rng.within(0..5) {
             0 => (StartAt::Earliest, all.next()?),
             1 | 2 => (StartAt::Offset(chosen.offset.get()), chosen),
             _ => (StartAt::Time(chosen.timestamp_ms), all.find(|record| record.timestamp_ms >= chosen.timestamp_ms)?),
         };
-        let (process, keys) = (workload.next_process(), vec![(Workload::key(partition), 0)]);
+        let process = workload.next_process();
+        let keys = vec![(Workload::key(partition), 0)];
         workload.history.note(process, Kind::Ok, Op::Assign { keys, group: None });
         Some(Self {
             workload,
@@ -115,7 +120,8 @@ impl<'a> Reader<'a> {
         if self.first.is_some_and(|first| offset > first) {
             self.skipped(&format!("offset {offset}"));
         }
-        let (is_first, mut audit) = (self.first.take().is_some(), self.bucket.audit());
+        let is_first = self.first.take().is_some();
+        let mut audit = self.bucket.audit();
         if offset < audit.uploaded(self.partition).1 {
             audit.count(counted);
             if is_first && matches!(self.from, StartAt::Time(_)) {

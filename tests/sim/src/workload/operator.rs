@@ -66,7 +66,8 @@ impl Workload {
 
     /// Removes permanently lost nodes from the cluster, as soon as their replacements run.
     pub async fn remove_lost_nodes(self) {
-        let (client, mut tidy) = (self.client().await, None);
+        let client = self.client().await;
+        let mut tidy = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(ours) = self.cluster_view.lock().nodes.clone().filter(|ours| tidy.as_ref() != Some(ours)) else {

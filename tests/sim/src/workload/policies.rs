@@ -43,8 +43,12 @@ pub(super) async fn run(workload: Workload) {
 /// A policy with random sections, and at least one.
 fn draw(rng: &mut SimRng, has_kafka: bool) -> Value {
     let mut ms = |range| format!("{}ms", rng.within(range));
-    let (delivery, backoff, backoff_max, open_for) = (ms(100..8_000), ms(1..100), ms(100..2_000), ms(20..2_000));
-    let (delay, expires_after) = (ms(1..1_500), ms(500..8_000));
+    let delivery = ms(100..8_000);
+    let backoff = ms(1..100);
+    let backoff_max = ms(100..2_000);
+    let open_for = ms(20..2_000);
+    let delay = ms(1..1_500);
+    let expires_after = ms(500..8_000);
     let mut percent = || *rng.pick(&[1, 10, 30, 50, 100]);
     let mut fault = json!({
         "delay": delay,
@@ -57,7 +61,8 @@ fn draw(rng: &mut SimRng, has_kafka: bool) -> Value {
         fault["lost_response_percent"] = json!(percent());
         if percent() >= 30 {
             // The checker would take a member's second delivery for an anomaly.
-            (fault["applies_to"], fault["duplicate_percent"]) = (json!("both"), json!(0));
+            fault["applies_to"] = json!("both");
+            fault["duplicate_percent"] = json!(0);
         }
     }
     let sections = [

@@ -24,7 +24,8 @@ const WINDOW_BYTES: usize = 48 << 10;
 
 pub(super) async fn run(workload: Workload) {
     let mut rng = workload.rng();
-    let (client, window) = (workload.client().await, Arc::new(Semaphore::new(WINDOW_BYTES)));
+    let client = workload.client().await;
+    let window = Arc::new(Semaphore::new(WINDOW_BYTES));
     while !workload.stop.is_cancelled() {
         match client.producer(TOPIC).build().await {
             Ok(producer) => {

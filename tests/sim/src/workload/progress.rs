@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn a_stuck_partition_is_not_hidden_by_other_partitions_or_late_responses() {
         let progress = Progress::new(2);
-        let (old, healed) = (progress.next_value(), progress.sent());
+        let old = progress.next_value();
+        let healed = progress.sent();
         let new = progress.next_value();
         (0..100).for_each(|_| progress.acknowledge(0, progress.next_value()));
         progress.acknowledge(1, old);

@@ -68,7 +68,8 @@ async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, pa
     // Compaction goes on, and may remove a tombstone for a later one.
     let is_wanted = |record: &&RecordView| record.offset >= offsets.start && record.value.is_some();
     let wanted: Vec<&RecordView> = batches.iter().flat_map(|batch| &batch.records).filter(is_wanted).collect();
-    let (mut wanted, mut skipped) = (wanted.into_iter().peekable(), None);
+    let mut wanted = wanted.into_iter().peekable();
+    let mut skipped = None;
     while wanted.peek().is_some() {
         let record = consumer.next().await?.context("it ends early")?;
         if record.is_null() {
@@ -85,7 +86,8 @@ async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, pa
     }
     let topic = client.admin().describe_topic(target.name).await?;
     let state = topic.partitions.iter().find(|state| state.partition == partition).context("it is unknown")?;
-    let (start, end) = (state.log_start, state.high_watermark);
+    let start = state.log_start;
+    let end = state.high_watermark;
     let is_start_right = start == offsets.start.get() || (expires && start > offsets.start.get());
     ensure!(is_start_right && end == offsets.end.get(), "it has {start} to {end}, and the bucket {offsets:?}");
     ensure!(skipped.is_none_or(|offset| offset < start), "it lacks offset {skipped:?}");

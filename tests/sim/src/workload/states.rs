@@ -76,7 +76,8 @@ impl Ledger {
 }
 
 pub(super) async fn write(workload: Workload) {
-    let (mut rng, client) = (workload.rng(), workload.client().await);
+    let mut rng = workload.rng();
+    let client = workload.client().await;
     loop {
         let compression = *rng.pick(&[Compression::None, Compression::None, Compression::Lz4]);
         let Ok(producer) = client.producer(STATES.name).compression(compression).build().await else {
@@ -110,7 +111,8 @@ async fn write_round(workload: &Workload, rng: &mut SimRng, producer: &Producer)
 /// The same in a transaction, which stays open while compaction runs.
 async fn write_transaction(workload: &Workload, rng: &mut SimRng, client: &Client) -> anyhow::Result<()> {
     let mut producer = client.transactional_producer().timeout(TRANSACTION_TIMEOUT).build().await?;
-    let (mut transaction, mut sent) = (producer.begin().await?, Vec::new());
+    let mut transaction = producer.begin().await?;
+    let mut sent = Vec::new();
     for _ in 0..rng.within(ROUND_RECORDS) {
         let (partition, write, record) = draw_write(workload, rng);
         sent.push((partition, write, transaction.send(STATES.name, record).await?));
@@ -172,7 +174,8 @@ pub async fn check_states(workload: Workload, replica: Arc<Replica>) -> Result<S
     for reads_thinned in [false, true] {
         let (records, thinned) = read(&replica, reads_thinned).await.map_err(|error| error.to_string())?;
         let gone = workload.ledgers.lock()[replica.partition().get() as usize].check(&records, u64::MAX)?;
-        let (count, end) = (records.len(), replica.bounds().1);
+        let count = records.len();
+        let end = replica.bounds().1;
         left = format!("{count} of {end} records, {thinned} thinned batches, {gone} keys gone");
     }
     Ok(left)
@@ -206,7 +209,8 @@ fn write_of(record: &RecordView) -> anyhow::Result<(u64, Write)> {
 /// A replica's records, and the number of thinned batches among them.
 async fn read(replica: &Arc<Replica>, reads_thinned: bool) -> anyhow::Result<(Vec<(u64, Write)>, usize)> {
     let mut reader = replica.reader(Offset::ZERO)?.isolated(Isolation::Committed).reading_thinned(reads_thinned);
-    let (mut records, mut thinned) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut thinned = 0;
     while reader.next_offset() < reader.end() {
         for found in reader.next(1 << 20).await?.into_iter().flat_map(|run| batch::split(run.batches)) {
             let (_, batch) = found?;

@@ -49,21 +49,24 @@ struct World {
 
 impl World {
     async fn start() -> anyhow::Result<Self> {
-        let (jwt_key, keys) = (KeyPair::generate_for(&PKCS_ED25519)?, tempfile::tempdir()?);
+        let jwt_key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let keys = tempfile::tempdir()?;
         let key = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(jwt_key.public_key_raw())});
         let jwks = keys.path().join("jwks.json").display().to_string();
         fs::write(&jwks, json!({"keys": [key]}).to_string())?;
         let jwt = [("jwt.jwks_file", &*jwks), ("jwt.issuer", "test"), ("jwt.audience", "busbar")];
         let cluster =
             ProcessCluster::start_secure(1, &[&jwt[..], &[HTTP_PORT, ("groups.shards", "1")]].concat()).await?;
-        let (admin, address) = (cluster.client().await?.admin(), cluster.servers());
+        let admin = cluster.client().await?.admin();
+        let address = cluster.servers();
         let topic_id = admin.create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?.id;
         let as_admin = cluster.admin().channel(&address).await?;
         GroupsClient::new(as_admin.clone()).find_group(FindGroupRequest { group: "g".into() }).await?;
         let named = AllocateProducerRequest { producer_name: "p".into(), ..Default::default() };
         let producer_id = BrokerClient::new(as_admin).allocate_producer(named).await?.into_inner().producer_id;
         let channel = cluster.certificates()?.anonymous().channel(&address).await?;
-        let (rpcs, rows) = (raw::rpcs(CLIENT_PROTOS)?, rows::all(&Fixture { topic_id, producer_id }));
+        let rpcs = raw::rpcs(CLIENT_PROTOS)?;
+        let rows = rows::all(&Fixture { topic_id, producer_id });
         Ok(Self { cluster, admin, channel, rpcs, rows, rules: RefCell::default(), jwt_key, _keys: keys })
     }
 
@@ -107,8 +110,8 @@ impl World {
 fn every_rpc_and_path_has_a_row() -> anyhow::Result<()> {
     let rows = rows::all(&Fixture { topic_id: Bytes::new(), producer_id: 0 });
     let rpcs = raw::rpcs(CLIENT_PROTOS)?;
-    let (declared, listed): (BTreeSet<&str>, BTreeSet<&str>) =
-        (rpcs.iter().map(|rpc| &*rpc.name).collect(), rows.iter().map(|row| row.rpc).collect());
+    let declared: BTreeSet<&str> = rpcs.iter().map(|rpc| &*rpc.name).collect();
+    let listed: BTreeSet<&str> = rows.iter().map(|row| row.rpc).collect();
     assert_eq!(declared.symmetric_difference(&listed).collect::<Vec<_>>(), [&""; 0], "RPCs and rows differ");
     let routed: BTreeSet<String> = raw::http_paths()?.into_iter().collect();
     assert_eq!(routed, rows::PATHS.iter().map(|(path, _)| (*path).to_owned()).collect());
@@ -119,7 +122,8 @@ fn every_rpc_and_path_has_a_row() -> anyhow::Result<()> {
 async fn every_rpc_needs_credentials_and_each_of_its_rights() -> anyhow::Result<()> {
     let world = World::start().await?;
     let users = world.admin.users();
-    let (stale, expired) = (users.create("app").await?.token, world.expired_jwt()?);
+    let stale = users.create("app").await?.token;
+    let expired = world.expired_jwt()?;
     let token = users.rotate("app").await?.token;
     for row in &world.rows {
         world.expect(row, "anonymous", None, Refused(NoCredentials)).await?;
@@ -145,7 +149,8 @@ async fn every_rpc_needs_credentials_and_each_of_its_rights() -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn every_idle_stream_ends_with_its_rights_and_credentials() -> anyhow::Result<()> {
     let world = World::start().await?;
-    let (users, acls) = (world.admin.users(), world.admin.acls());
+    let users = world.admin.users();
+    let acls = world.admin.acls();
     let mut token = users.create("app").await?.token;
     let is_stream = |row: &&Row| world.rpc(row).is_ok_and(|rpc| rpc.streams_responses);
     let streams: Vec<&Row> = world.rows.iter().filter(is_stream).collect();
@@ -167,7 +172,8 @@ async fn every_idle_stream_ends_with_its_rights_and_credentials() -> anyhow::Res
         assert_eq!(call.end().await?, Refused(BadCredentials), "{} with its token rotated", row.rpc);
     }
     world.allow_only("jwt:app", vec![Permission::Admin]).await?;
-    let (expiring, mut calls) = (world.jwt(SystemTime::now() + Duration::from_secs(6))?, Vec::new());
+    let expiring = world.jwt(SystemTime::now() + Duration::from_secs(6))?;
+    let mut calls = Vec::new();
     for row in &streams {
         calls.push((row.rpc, world.expect(row, "before the expiry", Some(&expiring), Admitted).await?));
     }
@@ -180,7 +186,8 @@ async fn every_idle_stream_ends_with_its_rights_and_credentials() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_node_reaches_the_peer_rpcs_and_only_on_the_peer_port() -> anyhow::Result<()> {
     let world = World::start().await?;
-    let (certificates, node) = (world.cluster.certificates()?, world.cluster.node(1)?);
+    let certificates = world.cluster.certificates()?;
+    let node = world.cluster.node(1)?;
     let file = |name: &str| certificates.file(&format!("nodes/localhost/{name}")).into();
     let as_peer = |identity| Credentials { ca_file: Some(file("peer-ca.pem")), identity, token: None };
     let node_identity = Some([file("peer.pem"), file("peer.key")]);
@@ -222,8 +229,10 @@ async fn only_a_node_reaches_the_peer_rpcs_and_only_on_the_peer_port() -> anyhow
 #[tokio::test(flavor = "multi_thread")]
 async fn every_http_path_needs_its_right_or_names_nothing() -> anyhow::Result<()> {
     let world = World::start().await?;
-    let (certificates, address) = (world.cluster.certificates()?, world.cluster.node(1)?.http_address()?);
-    let (token, expired) = (world.admin.users().create("app").await?.token, world.expired_jwt()?);
+    let certificates = world.cluster.certificates()?;
+    let address = world.cluster.node(1)?.http_address()?;
+    let token = world.admin.users().create("app").await?.token;
+    let expired = world.expired_jwt()?;
     for (case, credentials, rights, guarded_status) in [
         ("anonymous", certificates.anonymous(), "", 401),
         ("a bad token", certificates.token("busbar_app_0"), "", 401),

@@ -62,7 +62,8 @@ pub(super) fn rpcs(directories: &[&str]) -> anyhow::Result<Vec<Rpc>> {
             let code =
                 text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join(" ");
             let words: Vec<&str> = code.split([' ', '(', ')', ';', '{']).filter(|word| !word.is_empty()).collect();
-            let (mut package, mut service) = ("", "");
+            let mut package = "";
+            let mut service = "";
             for at in 0..words.len() {
                 match words[at..] {
                     ["package", name, ..] => package = name,
@@ -111,7 +112,8 @@ impl Call {
         if let Some(token) = token {
             request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
         }
-        let (mut grpc, path) = (Grpc::new(channel.clone()), format!("/{}.{}", rpc.package, rpc.name).parse()?);
+        let mut grpc = Grpc::new(channel.clone());
+        let path = format!("/{}.{}", rpc.package, rpc.name).parse()?;
         within(LIMIT, &rpc.name, async {
             if let Err(error) = grpc.ready().await {
                 return Ok(Self(Err(Status::unavailable(error.to_string()))));

@@ -68,7 +68,8 @@ pub(super) fn all(fixture: &Fixture) -> Vec<Row> {
 }
 
 fn data(fixture: &Fixture) -> Vec<Row> {
-    let (id, named) = (|| fixture.topic_id.clone(), fixture.producer_id);
+    let id = || fixture.topic_id.clone();
+    let named = fixture.producer_id;
     let from = Some(subscribe_request::open::From::Latest(true));
     let open = subscribe_request::Open { topic_id: id(), from, credit: 1 << 20, ..Default::default() };
     rows! {
@@ -87,7 +88,8 @@ fn data(fixture: &Fixture) -> Vec<Row> {
 }
 
 fn groups(fixture: &Fixture) -> Vec<Row> {
-    let (topic_id, instance) = (fixture.topic_id.clone(), Bytes::from_static(b"instance"));
+    let topic_id = fixture.topic_id.clone();
+    let instance = Bytes::from_static(b"instance");
     let join = member_request::Join { group: "g".into(), topics: vec!["t".into()], instance, ..Default::default() };
     let join = member_request::Join { session_timeout_ms: 300_000, ..join };
     let claim = Some(v1::Claim { topic_id: topic_id.clone(), partition: 0, claim: 1 });
@@ -114,7 +116,9 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
 }
 
 fn queues(fixture: &Fixture) -> Vec<Row> {
-    let (mut partition, q, t) = (QueuePartition::default(), || "q".to_owned(), || vec!["t".to_owned()]);
+    let mut partition = QueuePartition::default();
+    let q = || "q".to_owned();
+    let t = || vec!["t".to_owned()];
     partition.topic_id = fixture.topic_id.clone();
     rows! {
         "Queues/WorkerHeartbeat", "group q, subscribe t", WorkerHeartbeatRequest { group: q(), worker: q(), topics: t() };
@@ -127,7 +131,8 @@ fn queues(fixture: &Fixture) -> Vec<Row> {
 }
 
 fn transactions(fixture: &Fixture) -> Vec<Row> {
-    let (topic_id, id) = (|| fixture.topic_id.clone(), || "x".to_owned());
+    let topic_id = || fixture.topic_id.clone();
+    let id = || "x".to_owned();
     let mut name = TransactionName::default();
     name.transactional_id = id();
     let claim = Some(v1::Claim { topic_id: topic_id(), partition: 0, claim: 1 });

@@ -33,7 +33,8 @@ async fn idle_stream(node: &Curl) -> anyhow::Result<EventStream> {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT]).await?;
-    let ((admin, _), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    let (admin, _) = prepare(&cluster, 1).await?;
+    let certificates = cluster.certificates()?;
     admin.admin().create_topic("secret", TopicOptions::default()).await?;
     let rights = [Permission::Publish("t".into()), Permission::Subscribe("t".into()), Permission::Group("g".into())];
     let token = certificates.token(&create_user(&admin, "shop", &rights).await?);
@@ -88,7 +89,8 @@ async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyh
     let (admin, nodes) = prepare(&cluster, 1).await?;
     admin.admin().acls().allow("other", [Permission::Publish("t".into())]).await?;
     let channel = cluster.certificates()?.client("other").await?.channel(&cluster.servers()).await?;
-    let (topic_id, batch) = (wire::topic_id(&admin, "t").await?, wire::batch_from((1 << 62) + 7, 0, &["a"]));
+    let topic_id = wire::topic_id(&admin, "t").await?;
+    let batch = wire::batch_from((1 << 62) + 7, 0, &["a"]);
     let publish = PublishRequest { topic_id, batch, ..Default::default() };
     let mut request = tonic::Request::new(tokio_stream::once(publish));
     // The gateway's clients have this name.
@@ -103,7 +105,8 @@ async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyh
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let ((admin, _), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    let (admin, _) = prepare(&cluster, 1).await?;
+    let certificates = cluster.certificates()?;
     let token = certificates.token(&create_user(&admin, "shop", &[Permission::Subscribe("t".into())]).await?);
     let shop = Curl::new(cluster.node(1)?, &token)?;
     shop.post(RECORDS, &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
@@ -124,8 +127,10 @@ async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_when_its_jwt_expires() -> anyhow::Result<()> {
-    let (certificates, key) = (Certificates::new().await?, KeyPair::generate_for(&rcgen::PKCS_ED25519)?);
-    let (file, public) = (certificates.file("keys.json"), URL_SAFE_NO_PAD.encode(key.public_key_raw()));
+    let certificates = Certificates::new().await?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
+    let file = certificates.file("keys.json");
+    let public = URL_SAFE_NO_PAD.encode(key.public_key_raw());
     std::fs::write(&file, json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": public}]}).to_string())?;
     let settings = [HTTP_PORT, ("jwt.jwks_file", &file), ("jwt.issuer", "issuer"), ("jwt.audience", "busbar")];
     let cluster = ProcessCluster::start_with_certificates(1, Some(certificates.clone()), &settings, |_| Ok(())).await?;

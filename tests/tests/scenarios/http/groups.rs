@@ -97,7 +97,8 @@ async fn a_crash_of_the_node_with_the_leases_loses_no_record_and_repeats_no_ackn
             .await?;
     let (_client, nodes) = prepare(&cluster, 2).await?;
     nodes[0].post(RECORDS, &[JSON_LINES], numbered(0..12)).await?.json()?;
-    let (mut acked, mut delivered_again) = (Vec::new(), Vec::new());
+    let mut acked = Vec::new();
+    let mut delivered_again = Vec::new();
     let mut work = async |node: &Curl, acked: &mut Vec<Value>| {
         let delivery = pull(node, 1, 5000).await?.remove(0);
         delivered_again.extend(acked.iter().filter(|record| **record == delivery["record"]).cloned());

@@ -22,7 +22,8 @@ const JSON_LINES: &str = "Content-Type: application/x-ndjson";
 
 /// Creates the topic `t`, and waits until every node's API serves the administrator.
 async fn prepare(cluster: &ProcessCluster, partitions: u32) -> anyhow::Result<(Client, Vec<Curl>)> {
-    let (client, nodes) = (cluster.client().await?, curls(cluster, &cluster.admin())?);
+    let client = cluster.client().await?;
+    let nodes = curls(cluster, &cluster.admin())?;
     let options = TopicOptions { partitions, replicas: nodes.len() as u32, ..TopicOptions::default() };
     client.admin().create_topic("t", options).await?;
     for node in &nodes {

@@ -32,7 +32,8 @@ async fn pull(node: &Curl, value: &str) -> anyhow::Result<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.shards", "1")]).await?;
-    let ((_client, nodes), busbar) = (prepare(&cluster, 1).await?, Busbar::new(cluster.servers()));
+    let (_client, nodes) = prepare(&cluster, 1).await?;
+    let busbar = Busbar::new(cluster.servers());
     let set = ["group", "set", "q", "--key-order", "true", "--window", "50", "-o", "json"];
     let set =
         eventually(LIMIT, "the cluster has queues", || async { busbar.run(&set).await?.success()?.json() }).await?;
@@ -48,7 +49,8 @@ async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> any
         .post(RECORDS, &[JSON_LINES], lines.map(|line| line.to_string() + "\n").collect::<String>())
         .await?
         .json()?;
-    let (first, other_key) = (pull(&nodes[0], "0").await?, pull(&nodes[1], "2").await?);
+    let first = pull(&nodes[0], "0").await?;
+    let other_key = pull(&nodes[1], "2").await?;
     settle(&nodes[1], "other/ack", &first).await?.problem(400, "INVALID_ARGUMENT")?;
     for node in &nodes[1..] {
         assert_eq!(settle(node, "q/ack", &first).await?.status, 204, "an acknowledgement can be repeated");

@@ -59,7 +59,8 @@ async fn records_keep_their_bytes_and_are_read_by_offset_time_and_filter() -> an
 async fn null_headers_stay_null_and_hide_earlier_ones_from_filters_however_many() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
-    let (set, null) = (r#"{"name":"ce_type","value":"1"}"#, r#"{"name":"ce_type","value":null}"#);
+    let set = r#"{"name":"ce_type","value":"1"}"#;
+    let null = r#"{"name":"ce_type","value":null}"#;
     // Comparing each null header with each earlier header would take 2 * 10^10 steps.
     let many = [[r#"{"name":"a","value":"1"}"#].repeat(140_000), [r#"{"name":"b"}"#].repeat(140_000)].concat();
     for (number, headers) in [vec![set, null], vec![null, set], many].iter().enumerate() {
@@ -116,7 +117,8 @@ async fn errors_are_problems_that_say_what_was_stored() -> anyhow::Result<()> {
     assert_eq!(numbers(&read(node, "").await?), [0]);
 
     let mut stream = node.events(RECORDS, &[])?;
-    let (_start, record) = (stream.next().await?, stream.next().await?);
+    let _start = stream.next().await?;
+    let record = stream.next().await?;
     client.admin().delete_topic("t").await?;
     let last = stream.next().await?;
     assert_eq!((&*last.name, &last.data["reason"]), ("problem", &json!("UNKNOWN_TOPIC")));
@@ -159,7 +161,8 @@ async fn a_stream_resumes_exactly_on_another_node_and_follows_the_topic() -> any
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 20).await?;
     nodes[0].post(RECORDS, &[JSON_LINES], numbered(0..100)).await?.json()?;
-    let (mut seen, mut last_id) = (Vec::new(), String::new());
+    let mut seen = Vec::new();
+    let mut last_id = String::new();
     for (node, count) in nodes.iter().zip([33, 50, 67]) {
         let mut stream = node.events(RECORDS, &[&format!("Last-Event-ID: {last_id}")])?;
         assert_eq!(stream.next().await?.name, "start");
@@ -191,8 +194,8 @@ async fn requests_at_their_limit_leave_room_for_probes() -> anyhow::Result<()> {
     let head = format!("POST {RECORDS} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n");
     let mut waiting = Vec::new();
     loop {
-        let (mut connection, mut status) =
-            (tokio::net::TcpStream::connect(cluster.node(1)?.http_address()?).await?, [0; 12]);
+        let mut connection = tokio::net::TcpStream::connect(cluster.node(1)?.http_address()?).await?;
+        let mut status = [0; 12];
         connection.write_all(head.as_bytes()).await?;
         connection.read_exact(&mut status).await?;
         if status.ends_with(b"503") {

@@ -19,12 +19,14 @@ async fn pull(worker: &Curl, group: &str, value: &str) -> anyhow::Result<String>
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_outlive_a_token_and_a_certificate() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT, ("groups.session_timeout_ms", "60000")]).await?;
-    let ((admin, nodes), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    let (admin, nodes) = prepare(&cluster, 1).await?;
+    let certificates = cluster.certificates()?;
     let rights = [Permission::Subscribe("t".into()), Permission::Group("*".into())];
     let old = Curl::new(cluster.node(1)?, &certificates.token(&create_user(&admin, "shop", &rights).await?))?;
     let certified = Curl::new(cluster.node(2)?, &certificates.client("shop").await?)?;
     nodes[0].post(RECORDS, &[], "a").await?.json()?;
-    let (by_token, by_certificate) = (pull(&old, "token", "a").await?, pull(&certified, "certificate", "a").await?);
+    let by_token = pull(&old, "token", "a").await?;
+    let by_certificate = pull(&certified, "certificate", "a").await?;
 
     let renew = async {
         certificates.cert(&["client", "shop", "--force", "--valid-for", "400d"]).await?;

@@ -73,16 +73,19 @@ async fn allow(admin: &Api, principal: &str, rights: &str) -> anyhow::Result<Vec
 #[tokio::test(flavor = "multi_thread")]
 async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let (client, certificates) = (cluster.client().await?, cluster.certificates()?);
+    let client = cluster.client().await?;
+    let certificates = cluster.certificates()?;
     create_topic(&client, "orders", 1).await?;
     let nobody = create_user(&client, "nobody", &[Publish("other".to_owned())]).await?;
     make_dead_letters(&client, &["a"]).await?;
     client.transactional_producer().id("pay").build().await?.close().await;
     let api = |credentials| Api::new(&cluster, 1, credentials);
-    let (admin, anonymous) = (api(cluster.admin())?, api(certificates.anonymous())?);
+    let admin = api(cluster.admin())?;
+    let anonymous = api(certificates.anonymous())?;
     let created = admin.expect(201, r#"POST /v1/users {"name":"shop"}"#).await?;
     let shop = api(certificates.token(created["token"].as_str().context("no token")?))?;
-    let (nobody, spare_rule) = (api(certificates.token(&nobody))?, allow(&admin, "spare", "monitor").await?.remove(0));
+    let nobody = api(certificates.token(&nobody))?;
+    let spare_rule = allow(&admin, "spare", "monitor").await?.remove(0);
 
     let document = admin.get("/openapi.json").await?;
     let paths = document["paths"].as_object().context("no paths")?.values().filter_map(Value::as_object);
@@ -92,7 +95,8 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     assert!(missing.is_empty() && documented.len() >= 30, "operations without a row: {missing:?}");
 
     for (_, rights, request) in ROWS {
-        let (request, mut rules) = (request.replace("ID", &spare_rule.to_string()), Vec::new());
+        let request = request.replace("ID", &spare_rule.to_string());
+        let mut rules = Vec::new();
         assert_eq!(anonymous.expect(401, &request).await?["code"], "NO_CREDENTIALS");
         if !rights.is_empty() {
             assert_eq!(nobody.expect(403, &request).await?["code"], "PERMISSION_DENIED");
@@ -115,7 +119,8 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
-    let (client, certificates) = (cluster.client().await?, cluster.certificates()?);
+    let client = cluster.client().await?;
+    let certificates = cluster.certificates()?;
     for topic in ["orders", "public"] {
         create_topic(&client, topic, 1).await?;
     }

@@ -41,7 +41,8 @@ impl Api {
 
     /// Follows the pages of a list, and returns `field` of each item.
     async fn pages(&self, path: &str, list: &str, field: &str) -> anyhow::Result<Vec<Value>> {
-        let (mut pages, mut after) = (Vec::new(), String::new());
+        let mut pages = Vec::new();
+        let mut after = String::new();
         loop {
             let page = self.get(&format!("{path}{after}")).await?;
             pages.push(column(&page[list], field));

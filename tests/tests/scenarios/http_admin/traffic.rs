@@ -67,8 +67,8 @@ async fn the_flow_has_rates_lag_failures_and_policies_from_all_nodes() -> anyhow
         Ok(flow)
     })
     .await?;
-    let (checkout, billing) =
-        (find(&flow["producers"], "client", "checkout")?, find(&flow["groups"], "group", "billing")?);
+    let checkout = find(&flow["producers"], "client", "checkout")?;
+    let billing = find(&flow["groups"], "group", "billing")?;
     assert_eq!([&checkout["principal"], &checkout["protocol"]], ["anonymous", "grpc"]);
     assert_eq!(column(&checkout["policies"], "sections"), json!([["timeouts"]]));
     assert_eq!(column(&billing["policies"], "sections"), json!([["redelivery"]]));
@@ -88,11 +88,13 @@ async fn the_flow_has_rates_lag_failures_and_policies_from_all_nodes() -> anyhow
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[HTTP_PORT]).await?;
-    let (api, client) = (Api::new(&cluster, 1, cluster.admin())?, cluster.client().await?);
+    let api = Api::new(&cluster, 1, cluster.admin())?;
+    let client = cluster.client().await?;
     create_topic(&client, "orders", 1).await?;
     let policy = "{name: p, topics: [orders], rate_limit: {publish_records_per_second: 10}, timeouts: {delivery: 9s}}";
     eventually(LIMIT, "the policy is applied", || async { Ok(client.admin().policies().apply(policy).await?) }).await?;
-    let (topic_id, node) = (wire::topic_id(&client, "orders").await?, cluster.node(1)?);
+    let topic_id = wire::topic_id(&client, "orders").await?;
+    let node = cluster.node(1)?;
     let batch = wire::batch(&["v"; 10]);
     let flow = eventually(LIMIT, "failures and throttling show", || async {
         let mut kafka = KafkaClient::connect(node.kafka_address()?).await?;
@@ -113,7 +115,8 @@ async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -
         Ok(flow)
     })
     .await?;
-    let (grpc, kafka) = (find(&flow["producers"], "protocol", "grpc")?, find(&flow["producers"], "protocol", "kafka")?);
+    let grpc = find(&flow["producers"], "protocol", "grpc")?;
+    let kafka = find(&flow["producers"], "protocol", "kafka")?;
     assert_eq!([&grpc["last_failure"], &kafka["client"]], ["CORRUPT_BATCH", "till_[2J"]);
     assert_eq!(column(&grpc["policies"], "sections"), json!([["rate_limit", "timeouts"]]));
     assert_eq!(column(&kafka["policies"], "sections"), json!([["rate_limit"]]), "a Kafka client runs no policies");
@@ -123,7 +126,8 @@ async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_has_history_and_shows_a_frozen_and_a_killed_node() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT]].concat()).await?;
-    let (api, client) = (Api::new(&cluster, 1, cluster.admin())?, cluster.client().await?);
+    let api = Api::new(&cluster, 1, cluster.admin())?;
+    let client = cluster.client().await?;
     create_topic(&client, "orders", 3).await?;
     let producer = client.producer("orders").build().await?;
     let is_healthy = || async {

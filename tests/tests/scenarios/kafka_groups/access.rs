@@ -46,7 +46,8 @@ impl Caller {
 
     /// Calls each API that names a group, and returns those whose response contains `words`.
     async fn apis_with(&mut self, words: &str) -> anyhow::Result<String> {
-        let (group_id, groups) = (|| GROUP.to_owned(), || vec![GROUP.to_owned()]);
+        let group_id = || GROUP.to_owned();
+        let groups = || vec![GROUP.to_owned()];
         let partitions = vec![OffsetDeleteRequestPartition { partition_index: 1 }];
         let topics = vec![OffsetDeleteRequestTopic { name: "orders".to_owned(), partitions }];
         let beat = ConsumerGroupHeartbeatRequest { member_epoch: 9, ..consumer::join_request(GROUP, "a", "orders") };
@@ -76,7 +77,8 @@ impl Caller {
 async fn each_api_needs_its_rights_and_shows_only_what_the_caller_may_see() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[busbar_tests::process::KAFKA, super::SETTINGS].concat()).await?;
     create_topic(&cluster, "orders", 4).await?;
-    let (group, topic) = (Permission::Group("team a/*".into()), Permission::Subscribe("orders".into()));
+    let group = Permission::Group("team a/*".into());
+    let topic = Permission::Subscribe("orders".into());
     let mut stranger = Caller::with(&cluster, "stranger", &[Permission::Group("team".into()), topic.clone()]).await?;
     let mut monitor = Caller::with(&cluster, "monitor", &[Permission::Monitor]).await?;
     let mut blind = Caller::with(&cluster, "blind", std::slice::from_ref(&group)).await?;

@@ -58,7 +58,9 @@ async fn sync(group: &Group, joined: &JoinGroupResponse) -> anyhow::Result<()> {
 }
 
 async fn heartbeat_fails(group: &Group, joined: &JoinGroupResponse, code: ErrorCode) -> anyhow::Result<()> {
-    let (group_id, member_id, generation_id) = (group.name.clone(), joined.member_id.clone(), joined.generation_id);
+    let group_id = group.name.clone();
+    let member_id = joined.member_id.clone();
+    let generation_id = joined.generation_id;
     let request = HeartbeatRequest { group_id, member_id, generation_id, ..Default::default() };
     eventually(LIMIT, "the heartbeat has the code", || async {
         let found = group.call(4, request.clone()).await?.error_code;

@@ -26,7 +26,9 @@ async fn beat(group: &Group) -> anyhow::Result<Vec<String>> {
     let request = ConsumerGroupDescribeRequest { group_ids: vec![group.name.clone()], ..Default::default() };
     let mut assigned = Vec::new();
     for member in group.call(1, request).await?.groups.remove(0).members {
-        let (group_id, member_id, member_epoch) = (group.name.clone(), member.member_id.clone(), member.member_epoch);
+        let group_id = group.name.clone();
+        let member_id = member.member_id.clone();
+        let member_epoch = member.member_epoch;
         group
             .call(1, ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, ..Default::default() })
             .await?;

@@ -41,7 +41,8 @@ async fn settled(client: &Client, members: usize, offset: Option<u64>) -> anyhow
 
 async fn members_outlive_their_coordinator(settings: &[&str]) -> anyhow::Result<()> {
     let (mut cluster, client) = start(3).await?;
-    let (first, second) = (member(&cluster, settings)?, member(&cluster, settings)?);
+    let first = member(&cluster, settings)?;
+    let second = member(&cluster, settings)?;
     let members = settled(&client, 2, None).await?;
     let mut stored = fill(&cluster, &client, 0).await?;
     settled(&client, 2, Some(10)).await?;

@@ -53,7 +53,8 @@ async fn create_topic(cluster: &ProcessCluster, name: &str, partitions: u32) -> 
 
 /// Stores ten records in each partition of `orders`, and returns their values. `round` counts from 0.
 async fn fill(cluster: &ProcessCluster, client: &Client, round: i32) -> anyhow::Result<Vec<String>> {
-    let (id, mut all) = (wire::topic_id(client, "orders").await?, Vec::new());
+    let id = wire::topic_id(client, "orders").await?;
+    let mut all = Vec::new();
     for partition in 0..4 {
         let values: Vec<String> = (0..10).map(|number| format!("{round}.{partition}.{number}")).collect();
         let batch = wire::batch_from(1, round * 10, &values.iter().map(String::as_str).collect::<Vec<_>>());

@@ -50,7 +50,8 @@ async fn operators_see_reset_and_delete_a_group_with_a_free_text_name() -> anyho
     const NAME: &str = r#"größe "a\b" / *"#;
     let (mut cluster, client) = start(1).await?;
     fill(&cluster, &client, 0).await?;
-    let (group, busbar) = (Group::new(&cluster, NAME), Busbar::new(cluster.servers()));
+    let group = Group::new(&cluster, NAME);
+    let busbar = Busbar::new(cluster.servers());
     let hostile = Group::new(&cluster, "a\u{1b}[2J");
     let refused = hostile.call(9, JoinGroupRequest { group_id: hostile.name.clone(), ..Default::default() }).await?;
     ensure!(refused.error_code == ErrorCode::INVALID_GROUP_ID, "{refused:?}");

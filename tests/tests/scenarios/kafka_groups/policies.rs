@@ -36,7 +36,8 @@ async fn names(busbar: &Busbar, command: &[&str], want: &[&str]) -> anyhow::Resu
     eventually(LIMIT, "the command names the clients", || async {
         let arguments = [&["policy"][..], command, &["-o", "json"][..]].concat();
         let input = if command[0] == "apply" { POLICY } else { &[] };
-        let (printed, mut found) = (busbar.run_with_input(&arguments, input).await?.success()?.json()?, Vec::new());
+        let printed = busbar.run_with_input(&arguments, input).await?.success()?.json()?;
+        let mut found = Vec::new();
         let all = |list: &Value| list.as_array().cloned().unwrap_or_default();
         for gap in all(&printed["unreached"]) {
             for client in all(&gap["clients"]) {
@@ -52,7 +53,8 @@ async fn names(busbar: &Busbar, command: &[&str], want: &[&str]) -> anyhow::Resu
 #[tokio::test]
 async fn a_kafka_group_has_a_canary_an_owner_and_sections_that_do_not_reach_it() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
-    let (group, busbar) = (Group::new(&cluster, "g"), Busbar::new(cluster.servers()));
+    let group = Group::new(&cluster, "g");
+    let busbar = Busbar::new(cluster.servers());
     fill(&cluster, &client, 0).await?;
     let (_stable, epoch) = join(&group, "app@v1").await?;
     ensure!(group.commit(("app@v1", epoch), 4).await?.is_ok());
@@ -63,7 +65,8 @@ async fn a_kafka_group_has_a_canary_an_owner_and_sections_that_do_not_reach_it()
         assert!(why["groups"][0]["committed_at_ms"].is_i64(), "{why}");
     }
 
-    let (_canary, mut writer) = (join(&group, "app@v2").await?, connect(&group, "writer").await?);
+    let _canary = join(&group, "app@v2").await?;
+    let mut writer = connect(&group, "writer").await?;
     let partition_data = vec![PartitionProduceData { index: 0, records: Some(wire::batch(&["x"]).into()) }];
     let topic_data = vec![TopicProduceData { name: "orders".to_owned(), partition_data, ..Default::default() }];
     writer.call(9, ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 60_000, topic_data }).await?;

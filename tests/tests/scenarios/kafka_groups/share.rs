@@ -21,7 +21,8 @@ const ACCEPT: i8 = 1;
 const RENEW: i8 = 4;
 
 async fn start_at_earliest(group: &Group) -> anyhow::Result<()> {
-    let (name, value) = ("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()));
+    let name = "share.auto.offset.reset".to_owned();
+    let value = Some("earliest".to_owned());
     let configs = vec![AlterableConfig { name, config_operation: 0, value }];
     let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: group.name.clone(), configs }];
     let altered = group.call(1, IncrementalAlterConfigsRequest { resources, validate_only: false }).await?;
@@ -32,7 +33,8 @@ async fn start_at_earliest(group: &Group) -> anyhow::Result<()> {
 #[tokio::test]
 async fn librdkafka_accepts_releases_and_rejects_records() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
-    let (group, values) = (Group::new(&cluster, "resize"), fill(&cluster, &client, 0).await?);
+    let group = Group::new(&cluster, "resize");
+    let values = fill(&cluster, &client, 0).await?;
     start_at_earliest(&group).await?;
     let again = values.iter().filter(|value| value.ends_with('0')).map(|value| format!("{value}/2"));
     let mut expected: Vec<String> = values.iter().map(|value| format!("{value}/1")).chain(again).collect();
@@ -90,7 +92,8 @@ async fn a_member_holds_records_until_its_session_ends() -> anyhow::Result<()> {
         ranges.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
     };
     let code = |response: ShareFetchResponse| response.responses[0].partitions[0].acknowledge_error_code;
-    let (mut a, mut b) = (KafkaClient::connect(&group.servers).await?, KafkaClient::connect(&group.servers).await?);
+    let mut a = KafkaClient::connect(&group.servers).await?;
+    let mut b = KafkaClient::connect(&group.servers).await?;
     assert_eq!(a.call(2, request("a", 1, None)).await?.error_code, ErrorCode::SHARE_SESSION_NOT_FOUND);
     assert_eq!(acquired(a.call(2, request("a", 0, None)).await?), [(0, 1, 1)]);
     assert_eq!(acquired(b.call(2, request("b", 0, None)).await?), [(2, 3, 1)]);

@@ -19,7 +19,8 @@ async fn inject(cluster: &ProcessCluster, selector: &str, fault: &str) -> anyhow
 #[tokio::test(flavor = "multi_thread")]
 async fn aborts_and_lost_responses_keep_records_and_their_order() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
-    let (first, second) = (wire::batch_from(7, 0, &["a"]), wire::batch_from(7, 1, &["b"]));
+    let first = wire::batch_from(7, 0, &["a"]);
+    let second = wire::batch_from(7, 1, &["b"]);
     inject(&cluster, "topics: [orders]", "abort_percent: 100").await?;
     assert_eq!(produce(&mut kafka, 0, first.clone()).await?, ABORTED);
     let unacknowledged = ProduceRequest { acks: 0, ..produce_request(0, wire::batch(&["acks=0"])) };
@@ -48,7 +49,8 @@ async fn aborts_and_lost_responses_keep_records_and_their_order() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delay_holds_responses_and_reads_until_it_or_its_policy_ends() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
-    let (client, mut reader) = (cluster.client().await?, connect(&cluster).await?);
+    let client = cluster.client().await?;
+    let mut reader = connect(&cluster).await?;
     inject(&cluster, "", "delay: 1h, applies_to: both").await?;
     for value in ["a", "b"] {
         kafka.send(PRODUCE, produce_request(0, wire::batch(&[value]))).await?;

@@ -79,8 +79,10 @@ async fn a_long_poll_ends_with_enough_records_or_with_its_topic() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_poll_over_tls_ends_when_its_right_is_revoked() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
-    let (admin, address) = (cluster.client().await?.admin(), cluster.node(1)?.kafka_address()?);
-    let (app, right) = (cluster.certificates()?.client("app").await?, || [Permission::Subscribe(TOPIC.into())]);
+    let admin = cluster.client().await?.admin();
+    let address = cluster.node(1)?.kafka_address()?;
+    let app = cluster.certificates()?.client("app").await?;
+    let right = || [Permission::Subscribe(TOPIC.into())];
     admin.create_topic(TOPIC, partitions(1)).await?;
     let mut kafka = eventually(LIMIT, "the application may read", || async {
         admin.acls().allow("app", right()).await?;
@@ -151,12 +153,14 @@ async fn a_consumer_advances_over_batches_that_compaction_has_removed() -> anyho
         Ok(())
     })
     .await?;
-    let (mut offset, mut last) = (0, None);
+    let mut offset = 0;
+    let mut last = None;
     while offset < 20 {
         let part = fetch(&mut kafka, FetchRequest { max_wait_ms: FOREVER_MS, ..from(offset) }).await?;
         let next = batches(&part)?.last().context("no batch")?.0.next_offset().get().cast_signed();
         assert!(next > offset);
-        (offset, last) = (next, values(&part)?.pop());
+        offset = next;
+        last = values(&part)?.pop();
     }
     assert_eq!(last.as_deref(), Some("19"));
     cluster.finish().await

@@ -43,7 +43,8 @@ async fn large_batches_take_turns_in_a_fetch_budget_and_small_ones_pass() -> any
     for partition in 0..2 {
         assert_eq!(produce(&mut kafka, partition, wire::batch(&[&"x".repeat(BYTES)])).await?, (ErrorCode::NONE, 0));
     }
-    let (client, budget) = (cluster.client().await?, busbar_client::FetchBudget::new(20 << 20));
+    let client = cluster.client().await?;
+    let budget = busbar_client::FetchBudget::new(20 << 20);
     let mut consumer = budget.scope(client.consumer(TOPIC).build()).await?;
     let first = within(LIMIT, "a large record", async { consumer.next().await?.context("no record") }).await?;
     eventually(LIMIT, "the other batch waits", || async {

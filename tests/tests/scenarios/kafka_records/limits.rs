@@ -34,7 +34,8 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
     let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
     limit(&cluster, "publish_records_per_second: 1000, consume_records_per_second: 1000").await?;
     // Each batch is more than the limit's burst, so it has to wait however slow the test is.
-    let (start, mut throttled_ms) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut throttled_ms = 0;
     for _ in 0..2 {
         let response = kafka.call(PRODUCE, produce_request(0, wire::batch(&["x"; 800]))).await?;
         assert_eq!(outcome(&response).0, ErrorCode::NONE);
@@ -42,7 +43,9 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
     }
     assert!(throttled_ms > 0 && start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
 
-    let (start, mut offset, mut throttled_ms) = (Instant::now(), 0, 0);
+    let start = Instant::now();
+    let mut offset = 0;
+    let mut throttled_ms = 0;
     while offset < 1_600 {
         ensure!(start.elapsed() < LIMIT, "the consumer is stuck at {offset}");
         // Shorter than a payment, which must therefore last from one request to the next.
@@ -58,8 +61,10 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
 async fn other_topics_pass_a_throttled_one_whose_batches_keep_their_order() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
     cluster.client().await?.admin().create_topic("free", partitions(1)).await?;
-    let (mut write_free, mut read_free) = (produce_request(0, wire::batch(&["passes"])), fetch_request([(0, 0)]));
-    (write_free.topic_data[0].name, read_free.topics[0].topic) = ("free".into(), "free".into());
+    let mut write_free = produce_request(0, wire::batch(&["passes"]));
+    let mut read_free = fetch_request([(0, 0)]);
+    write_free.topic_data[0].name = "free".into();
+    read_free.topics[0].topic = "free".into();
     eventually(LIMIT, "the other topic is served", || async {
         ensure!(fetch(&mut connect(&cluster).await?, read_free.clone()).await?.error_code.is_ok());
         Ok(())
@@ -123,7 +128,8 @@ async fn no_batch_overtakes_a_refused_one() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
     limit(&cluster, "publish_records_per_second: 100").await?;
     // The limit takes minutes for the first batch of each pair, so that is refused at its timeout.
-    let (many, refused) = (vec!["x"; 30_000], (ErrorCode::NOT_ENOUGH_REPLICAS, -1));
+    let many = vec!["x"; 30_000];
+    let refused = (ErrorCode::NOT_ENOUGH_REPLICAS, -1);
     let hasty = |batch| ProduceRequest { timeout_ms: 1, ..produce_request(0, batch) };
 
     kafka.send(PRODUCE, hasty(wire::batch_from(7, 0, &many))).await?;

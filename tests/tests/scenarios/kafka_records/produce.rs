@@ -28,13 +28,15 @@ fn patched(batch: &Bytes, at: usize, byte: u8) -> Bytes {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_protocol_reads_the_records_of_the_other() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
-    let (client, large) = (cluster.client().await?, "z".repeat(6 << 20));
+    let client = cluster.client().await?;
+    let large = "z".repeat(6 << 20);
     client.producer(TOPIC).build().await?.send(Record::new("native")).await?.await?;
     assert_eq!(produce(&mut kafka, 0, wire::batch(&["a", "b"])).await?, (ErrorCode::NONE, 1));
     // It decompresses to more than the first two limits of the leader's check.
     assert_eq!(produce(&mut kafka, 0, compressed(Compression::Zstd, large.as_bytes())).await?, (ErrorCode::NONE, 3));
     let mut by_id = produce_request(0, wire::batch(&["by id"]));
-    (by_id.acks, by_id.topic_data[0].topic_id) = (1, describe(&mut kafka).await?.topic_id);
+    by_id.topic_data[0].topic_id = describe(&mut kafka).await?.topic_id;
+    by_id.acks = 1;
     assert_eq!(outcome(&kafka.call(13, by_id).await?), (ErrorCode::NONE, 4));
     kafka.send_unanswered(3, ProduceRequest { acks: 0, ..produce_request(0, wire::batch(&["unanswered"])) }).await?;
 
@@ -76,7 +78,8 @@ async fn pipelined_requests_are_stored_and_answered_in_order() -> anyhow::Result
 #[tokio::test(flavor = "multi_thread")]
 async fn no_batch_overtakes_one_whose_partition_was_unknown() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
-    let (unknown, retry) = ((ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, -1), (ErrorCode::NOT_ENOUGH_REPLICAS, -1));
+    let unknown = (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, -1);
+    let retry = (ErrorCode::NOT_ENOUGH_REPLICAS, -1);
     assert_eq!(produce(&mut kafka, 1, wire::batch_from(7, 0, &["first"])).await?, unknown);
     assert_eq!(produce(&mut kafka, 2, wire::batch(&["first"])).await?, unknown);
     cluster.client().await?.admin().grow_topic(TOPIC, 3).await?;
@@ -98,7 +101,8 @@ async fn no_batch_overtakes_one_whose_partition_was_unknown() -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_consumers_could_not_read_is_refused() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
-    let (valid, zstd) = (wire::batch(&["a", "b"]), compressed(Compression::Zstd, &[0; 1000]));
+    let valid = wire::batch(&["a", "b"]);
+    let zstd = compressed(Compression::Zstd, &[0; 1000]);
     let damaged = [&valid[..valid.len() - 1], b"?"].concat();
     for (what, batch, code) in [
         ("a wrong checksum", damaged.into(), ErrorCode::CORRUPT_MESSAGE),
@@ -152,7 +156,8 @@ async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
     let batch = |epoch, sequence, records| {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         (0..records).for_each(|_| assert!(builder.push(1_000, None, None, NO_HEADERS).is_ok()));
-        let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
+        let id = ProducerId::new(id);
+        let epoch = ProducerEpoch::new(epoch);
         builder.build(ProducerState { id, epoch, sequence: Sequence::new(sequence) })
     };
     let retry = (ErrorCode::NOT_ENOUGH_REPLICAS, -1);

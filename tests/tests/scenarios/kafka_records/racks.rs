@@ -50,7 +50,8 @@ async fn start() -> anyhow::Result<(ProcessCluster, u64, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_its_rack_and_never_resets_a_consumer() -> anyhow::Result<()> {
     let (mut cluster, id, follower) = start().await?;
-    let (mut leading, mut following) = (connect_to(&cluster, id).await?, connect_to(&cluster, follower).await?);
+    let mut leading = connect_to(&cluster, id).await?;
+    let mut following = connect_to(&cluster, follower).await?;
     let served = |value: &str| (ErrorCode::NONE, None, vec![value.to_owned()]);
     for request in [fetch_request([(0, 0)]), from_rack(id, 0), from_rack(9, 0)] {
         assert_eq!(ask(&mut leading, request.clone()).await?, served("a"));
@@ -74,7 +75,8 @@ async fn a_follower_serves_its_rack_and_never_resets_a_consumer() -> anyhow::Res
     }
     assert_eq!(ask(&mut leading, from_rack(follower, 1)).await?, served("b"));
 
-    let (servers, rack) = (cluster.servers(), format!("rack-{follower}"));
+    let servers = cluster.servers();
+    let rack = format!("rack-{follower}");
     let command = ["sub", TOPIC, "-n", "2", "--rack", &rack, "--server", &servers];
     let before = follower_bytes(&cluster).await?;
     assert_eq!(run(&command).await?.success()?.stdout, "a\nb\n");

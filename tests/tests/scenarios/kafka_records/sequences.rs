@@ -31,7 +31,8 @@ async fn pipeline(kafka: &mut KafkaClient, batches: &[Bytes]) -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_producer_resumes_but_overtakes_nothing() -> anyhow::Result<()> {
     let (mut cluster, mut kafka) = single_node(&[], partitions(1)).await?;
-    let (client, stored) = (cluster.client().await?, |offset| (ErrorCode::NONE, offset));
+    let client = cluster.client().await?;
+    let stored = |offset| (ErrorCode::NONE, offset);
     // Such a name waits for the same feature level.
     client.admin().create_topic("__heartbeats", partitions(1)).await?;
     assert_eq!(pipeline(&mut kafka, &[one(7, 5), one(7, 6), one(7, 5)]).await?, [0, 1, 0].map(stored));

@@ -40,11 +40,14 @@ impl Producer {
     }
 
     async fn init(&mut self, transaction_timeout_ms: i32) -> anyhow::Result<ErrorCode> {
-        let (transactional_id, producer_id, producer_epoch) = (Some(ID.to_owned()), self.id, self.epoch);
+        let transactional_id = Some(ID.to_owned());
+        let producer_id = self.id;
+        let producer_epoch = self.epoch;
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms, producer_id, producer_epoch };
         let response = self.kafka.call(4, request).await?;
         if response.error_code.is_ok() {
-            (self.id, self.epoch) = (response.producer_id, response.producer_epoch);
+            self.id = response.producer_id;
+            self.epoch = response.producer_epoch;
         }
         Ok(response.error_code)
     }
@@ -63,7 +66,9 @@ impl Producer {
     async fn send(&mut self, partition: i32, sequence: i32, value: &str) -> anyhow::Result<ErrorCode> {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         ensure!(builder.push(1_000, None, Some(value.as_bytes()), NO_HEADERS).is_ok());
-        let (id, epoch, sequence) = (ProducerId::new(self.id), ProducerEpoch::new(self.epoch), Sequence::new(sequence));
+        let id = ProducerId::new(self.id);
+        let epoch = ProducerEpoch::new(self.epoch);
+        let sequence = Sequence::new(sequence);
         let mut request =
             produce_request(partition, builder.build_transactional(ProducerState { id, epoch, sequence }));
         request.transactional_id = Some(ID.into());
@@ -91,7 +96,8 @@ impl Producer {
         let request = self.end_request(commits);
         let response = self.kafka.call(4 + i16::from(self.is_v2), request).await?;
         if response.producer_id >= 0 {
-            (self.id, self.epoch) = (response.producer_id, response.producer_epoch);
+            self.id = response.producer_id;
+            self.epoch = response.producer_epoch;
         }
         until_complete(&mut self.kafka).await?;
         Ok(response.error_code)
@@ -143,7 +149,9 @@ async fn version_1_adds_first_and_a_late_end_does_not_end_the_next_transaction()
     assert_eq!((producer.add(&[0]).await?, producer.send(0, 1, "kept").await?), (vec![OK], OK));
     abandoned.send(4, producer.end_request(false)).await?;
     assert_eq!(abandoned.receive_frame().await?, None);
-    let (transactional_id, group_id, producer_epoch) = (ID.to_owned(), GROUP.to_owned(), producer.epoch);
+    let transactional_id = ID.to_owned();
+    let group_id = GROUP.to_owned();
+    let producer_epoch = producer.epoch;
     let add = AddOffsetsToTxnRequest { transactional_id, producer_id: producer.id, producer_epoch, group_id };
     assert_eq!((producer.kafka.call(3, add).await?.error_code, producer.send_offset(5).await?), (OK, OK));
     assert_eq!(committed(&mut producer.kafka, 0).await?, (String::new(), 2));

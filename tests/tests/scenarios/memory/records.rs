@@ -20,7 +20,8 @@ const LINES: &str = "application/x-ndjson";
 /// A zstd batch of one record without a key: these lengths, and then `zeros` zero bytes.
 fn batch_of_zeros(lengths: &[usize], zeros: usize) -> anyhow::Result<Bytes> {
     const BLOCK_BYTES: usize = 128 << 10;
-    let (mut fields, mut start) = (vec![0_u8, 0, 0, 1], Vec::<u8>::new());
+    let mut fields = vec![0_u8, 0, 0, 1];
+    let mut start = Vec::<u8>::new();
     lengths.iter().for_each(|length| varint::put_unsigned(&mut fields, 2 * *length as u64));
     varint::put_unsigned(&mut start, 2 * (fields.len() + zeros) as u64);
     start.extend(fields);
@@ -49,7 +50,8 @@ fn with_value(bytes: usize) -> anyhow::Result<Bytes> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_records_are_published_and_read() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
-    let (headers, value) = (with_empty_headers(HEADERS)?, with_value(RECORDS_BYTES_MAX - 20)?);
+    let headers = with_empty_headers(HEADERS)?;
+    let value = with_value(RECORDS_BYTES_MAX - 20)?;
     // The native port does not open batches.
     node.store("t", headers.clone()).await?;
     for (batch, want) in [(headers, ErrorCode::INVALID_RECORD), (value, ErrorCode::NONE)] {

@@ -27,9 +27,13 @@ fn filled(start: &str, item: &str, end: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn http_bodies() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
-    let (event, batch) = ("application/cloudevents+json", "application/cloudevents-batch+json");
-    let (lines, ack) = ("application/x-ndjson", "/v1/groups/g/ack");
-    let (record, header, end) = (r#"{"value":"","headers":["#, r#"{"name":""},"#, "{\"name\":\"\"}]}\n");
+    let event = "application/cloudevents+json";
+    let batch = "application/cloudevents-batch+json";
+    let lines = "application/x-ndjson";
+    let ack = "/v1/groups/g/ack";
+    let record = r#"{"value":"","headers":["#;
+    let header = r#"{"name":""},"#;
+    let end = "{\"name\":\"\"}]}\n";
     let line = [record, &header.repeat(999), end].concat();
     let attributes: Vec<_> = (0..800_000).map(|number| format!(r#""{number:x}":0"#)).collect();
     for (path, media_type, body, want) in [
@@ -82,7 +86,8 @@ async fn kafka_requests() -> anyhow::Result<()> {
     let names = || (0..ELEMENTS).map(|number| number.to_string());
     let topic = |name| CreatableTopic { name, num_partitions: 1, replication_factor: 1, ..Default::default() };
     let group = |resource_name| DescribeConfigsResource { resource_type: 32, resource_name, configuration_keys: None };
-    let (topics, resources) = (names().map(topic).collect(), names().map(group).collect());
+    let topics = names().map(topic).collect();
+    let resources = names().map(group).collect();
     let requests: [(i16, Request); 3] = [
         (7, CreateTopicsRequest { topics, validate_only: true, ..Default::default() }.into()),
         (4, DescribeConfigsRequest { resources, include_synonyms: true, include_documentation: true }.into()),

@@ -38,7 +38,8 @@ async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_show
 #[tokio::test(flavor = "multi_thread")]
 async fn soak_a_service_that_is_stopped_for_a_minute_gets_every_record() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
-    let (mut service, _sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    let mut service = setup.serve().await?;
+    let _sidecar = setup.push(&[]).await?;
     for second in 0..=60 {
         setup.publish((0..10).map(|key| Record::new(format!("{second}-{key}")).key(format!("{key}")))).await?;
         if second == 0 {
@@ -141,7 +142,8 @@ async fn a_canary_may_ask_for_a_pause_and_is_rolled_back_when_it_fails() -> anyh
     let setup = Setup::start().await?;
     let canary = "group: billing, version: v2, percent: 100, rollback_above_failure_percent: 5";
     setup.apply(&format!("{QUICK}\ncanary: {{{canary}, rollback_after_stall: 4s}}")).await?;
-    let (_service, sidecar) = (setup.serve().await?, setup.push(&["--version", "v2"]).await?);
+    let _service = setup.serve().await?;
+    let sidecar = setup.push(&["--version", "v2"]).await?;
     let mut stable = setup.client.group("billing").topics(["orders"]).build().await?;
     // The second arrives during the pause.
     for record in [Record::new("first").header("status", "429"), Record::new("second")] {

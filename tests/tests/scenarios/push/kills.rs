@@ -32,8 +32,10 @@ async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     let mut setup = Setup::on(ProcessCluster::start_with(3, &[SETTINGS, FAST_FAILOVER].concat()).await?, 3).await?;
     // With one delivery, a kill that counted against a record would make a dead letter.
     let flags = ["--member", "one", "--max-deliveries", "1"];
-    let (_service, mut sidecar) = (setup.serve().await?, setup.push(&flags).await?);
-    let (producer, mut deliveries) = (setup.client.producer("orders").build().await?, Vec::new());
+    let _service = setup.serve().await?;
+    let mut sidecar = setup.push(&flags).await?;
+    let producer = setup.client.producer("orders").build().await?;
+    let mut deliveries = Vec::new();
     let mut checker = Checker::default();
     let mut observe = |process, kind, op| checker.observe(&Event { time: 0, process, kind, op });
     for round in 0..ROUNDS {
@@ -58,7 +60,8 @@ async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     setup.responded(204, (ROUNDS * ROUND_RECORDS) as usize).await?;
     // After a kill, a key's records are repeated from the last commit. They must still end with its last one.
     let log = eventually(LIMIT, "the last record of each key", || async {
-        let (log, mut last) = (setup.log(), BTreeMap::new());
+        let log = setup.log();
+        let mut last = BTreeMap::new();
         for request in &log {
             let value = number(request, "body")?;
             last.insert(key(value), value);
@@ -73,7 +76,8 @@ async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     observe(1, Kind::Ok, Op::Assign { group: None, keys: (0..KEYS).map(|value| (key(value), 1)).collect() });
     let mut seen = BTreeSet::new();
     for request in &log {
-        let (offset, value) = (number(request, "busbar-offset")?, number(request, "body")?);
+        let offset = number(request, "busbar-offset")?;
+        let value = number(request, "body")?;
         if seen.insert((offset, value)) {
             observe(1, Kind::Ok, Op::Poll { key: key(value), records: vec![(offset, value)], watermark: None });
         }

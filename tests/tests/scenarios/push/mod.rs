@@ -45,7 +45,8 @@ impl Setup {
     }
 
     async fn on(cluster: ProcessCluster, partitions: u32) -> anyhow::Result<Self> {
-        let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+        let client = cluster.client().await?;
+        let busbar = Busbar::new(cluster.servers());
         let replicas = cluster.ids().len().try_into()?;
         client.admin().create_topic("orders", TopicOptions { partitions, replicas, ..TopicOptions::default() }).await?;
         Ok(Self {
@@ -95,7 +96,8 @@ impl Setup {
     }
 
     async fn publish(&self, records: impl IntoIterator<Item = Record>) -> anyhow::Result<()> {
-        let (producer, mut deliveries) = (self.client.producer("orders").build().await?, Vec::new());
+        let producer = self.client.producer("orders").build().await?;
+        let mut deliveries = Vec::new();
         for record in records {
             deliveries.push(producer.send(record).await?);
         }
@@ -113,8 +115,8 @@ impl Setup {
 
     /// How many have had this status. It parses nothing, because tests poll it.
     fn count(&self, status: u16) -> usize {
-        let (log, start) =
-            (std::fs::read_to_string(self.file("log")).unwrap_or_default(), format!(r#"{{"status":{status},"#));
+        let log = std::fs::read_to_string(self.file("log")).unwrap_or_default();
+        let start = format!(r#"{{"status":{status},"#);
         log.split_inclusive('\n').filter(|line| line.starts_with(&start) && line.ends_with('\n')).count()
     }
 

@@ -12,11 +12,13 @@ const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_consumer() -> anyhow::Result<()> {
-    let (setup, certificates) = (Setup::start().await?, Certificates::new().await?);
+    let setup = Setup::start().await?;
+    let certificates = Certificates::new().await?;
     setup.apply(QUICK).await?;
     let [ca, certificate, key] =
         ["ca.pem", "nodes/localhost/server.pem", "nodes/localhost/server.key"].map(|name| certificates.file(name));
-    let (secret, kafka) = (format!("whsec_{}", "test".repeat(8)), setup.cluster.kafka_servers());
+    let secret = format!("whsec_{}", "test".repeat(8));
+    let kafka = setup.cluster.kafka_servers();
     let _service =
         setup.serve_with("busbar-python", "receiver.py", &[&certificate, &key, &secret, &kafka, PARENT]).await?;
     let event =
@@ -63,7 +65,8 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
     assert_eq!((&structured["data"], &structured["event"]["partitionkey"]), (&json!({"b": 2}), &json!("Zoë")));
     assert!(structured["event"]["id"] == structured["webhook-id"] && structured["ce-id"].is_null(), "{structured}");
 
-    let (gateway, header) = (setup.cluster.http_addresses().remove(0), format!(r#""traceparent","value":"{PARENT}""#));
+    let gateway = setup.cluster.http_addresses().remove(0);
+    let header = format!(r#""traceparent","value":"{PARENT}""#);
     shows(&gateway, "/v1/topics/orders/records?format=cloudevents", &format!(r#""traceparent":"{PARENT}""#)).await?;
     shows(&gateway, "/v1/topics/orders/records", &header).await?;
     assert!(setup.busbar.text(&["sub", "orders", "--count", "1", "-o", "json"]).await?.contains(&header));
@@ -73,7 +76,8 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
-    let (_service, mut sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    let _service = setup.serve().await?;
+    let mut sidecar = setup.push(&[]).await?;
     let endless = ["1", "1000000"].map(|bytes| Record::new("endless").header("endless", bytes));
     setup
         .publish(endless.into_iter().chain(["a", "b"].map(|value| Record::new(value).key("k").header("hold", "1"))))
@@ -109,7 +113,8 @@ async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyh
 #[tokio::test(flavor = "multi_thread")]
 async fn only_committed_records_are_posted() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
-    let (_service, _sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    let _service = setup.serve().await?;
+    let _sidecar = setup.push(&[]).await?;
     let mut producer = setup.client.transactional_producer().build().await?;
     // With one key, a record that is wrongly posted comes before the later ones.
     for (value, commits) in [("a", true), ("aborted", false), ("b", true)] {

@@ -84,10 +84,12 @@ async fn read(client: &Client, from: StartAt, filter: Option<&str>, offsets: Vec
     let builder = client.consumer(TOPIC).from(from).on_loss(OnLoss::Fail);
     let builder = filter.into_iter().fold(builder, |builder, filter| builder.filter(filter));
     within(LIMIT, &format!("reading from {from:?}"), async {
-        let (mut consumer, mut expected) = (builder.build().await?, vec![offsets.iter(); PARTITIONS as usize]);
+        let mut consumer = builder.build().await?;
+        let mut expected = vec![offsets.iter(); PARTITIONS as usize];
         for _ in 0..offsets.len() * PARTITIONS as usize {
             let record = consumer.next().await?.context("the consumer was closed")?;
-            let (partition, offset) = (record.partition(), record.offset());
+            let partition = record.partition();
+            let offset = record.offset();
             ensure!(expected[partition as usize].next() == Some(&offset), "{partition}@{offset} is out of turn");
             let is_intact = *record.value() == value(partition, offset) && record.timestamp_ms() == timestamp(offset);
             ensure!(is_intact, "{partition}@{offset} has changed");
@@ -167,7 +169,8 @@ async fn read_through_an_outage(
     minio: &mut Minio,
     producer: &Producer,
 ) -> anyhow::Result<()> {
-    let (client, servers) = (cluster.client().await?, cluster.kafka_servers());
+    let client = cluster.client().await?;
+    let servers = cluster.kafka_servers();
     minio.kill().await?;
     acknowledged(send(producer, HISTORY..END).await?).await?;
     read(&client, StartAt::Offset(HISTORY - 10), None, (HISTORY - 10..END).collect()).await?;
@@ -195,7 +198,8 @@ async fn read_through_an_outage(
 
 /// The length and checksum of each object under `url`.
 async fn fingerprint(minio: &Minio, url: &str) -> anyhow::Result<BTreeMap<String, (usize, u32)>> {
-    let (bucket, mut objects) = (minio.buckets().open(url)?, BTreeMap::<String, _>::new());
+    let bucket = minio.buckets().open(url)?;
+    let mut objects = BTreeMap::<String, _>::new();
     loop {
         let names = bucket.list("", objects.keys().next_back().map(String::as_str)).await?;
         for name in names.iter().map(|listed| &listed.name) {
@@ -210,7 +214,8 @@ async fn fingerprint(minio: &Minio, url: &str) -> anyhow::Result<BTreeMap<String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_outlives_kills_an_outage_and_the_loss_of_all_disks() -> anyhow::Result<()> {
-    let (mut minio, source) = (Minio::start().await?, format!("{BUCKET_URL}/source"));
+    let mut minio = Minio::start().await?;
+    let source = format!("{BUCKET_URL}/source");
     let mut cluster = start(&minio, &source).await?;
     let create = ["topic", "create", TOPIC, "--partitions", "2", "--remote", "--local-retention-bytes", "4MiB"];
     Busbar::new(cluster.servers()).text(&create).await?;

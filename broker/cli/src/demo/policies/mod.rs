@@ -69,8 +69,10 @@ async fn run_steps(cluster: &mut LocalCluster, progress: &Progress) -> anyhow::R
     let mut traffic = Traffic::start(application).await?;
     progress.print(format_args!("a producer and a consumer group are running; neither is restarted from here on"));
     let mut steps = Steps { operator: &operator, traffic: &mut traffic, progress };
-    let (limit, shadow) = (steps.limit().await?, steps.shadow().await?);
-    let (breaker, canary) = (steps.breaker().await?, steps.canary().await?);
+    let limit = steps.limit().await?;
+    let shadow = steps.shadow().await?;
+    let breaker = steps.breaker().await?;
+    let canary = steps.canary().await?;
     let records = traffic.finish(&operator).await?;
     let ok = limit.ok && shadow.ok && breaker.ok && canary.ok && records.ok;
     Ok(Report { ok, limit, shadow, breaker, canary, records })

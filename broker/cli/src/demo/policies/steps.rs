@@ -87,7 +87,8 @@ impl Steps<'_> {
     /// The records acknowledged per second during the next `window`.
     async fn rate(&self, window: Duration) -> f64 {
         let count = || self.traffic.seen.lock().acknowledged.len();
-        let (started, before) = (Instant::now(), count());
+        let started = Instant::now();
+        let before = count();
         sleep(window).await;
         (count() - before) as f64 / started.elapsed().as_secs_f64()
     }
@@ -119,9 +120,11 @@ impl Steps<'_> {
         let seen = &self.traffic.seen;
         self.apply("shadow", &[&format!("shadow: {{topic: {SHADOW_TOPIC}, percent: {SHADOW_PERCENT}}}")]).await?;
         wait_until(async || Ok(!seen.lock().copies.is_empty())).await?;
-        let (started, first) = (Instant::now(), seen.lock().sent);
+        let started = Instant::now();
+        let first = seen.lock().sent;
         wait_until(async || Ok(seen.lock().sent >= first + SHADOW_SAMPLE_RECORDS)).await?;
-        let (seconds, sample) = (started.elapsed().as_secs_f64(), first..seen.lock().sent);
+        let seconds = started.elapsed().as_secs_f64();
+        let sample = first..seen.lock().sent;
         // Partitions keep the order, so the sample's copies have arrived once each partition has a later one.
         let partitions_past_sample = || -> HashSet<u32> {
             seen.lock().copies.iter().filter(|copy| copy.number >= sample.end).map(|copy| copy.partition).collect()

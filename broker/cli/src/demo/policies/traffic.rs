@@ -81,7 +81,8 @@ impl Traffic {
     pub(super) async fn start(client: Client) -> anyhow::Result<Self> {
         let producer = client.producer(TOPIC).build().await.context("can't publish")?;
         let mut shadow = client.consumer(SHADOW_TOPIC).build().await.context("can't subscribe")?;
-        let (seen, (stop, stopped)) = (Shared::default(), oneshot::channel());
+        let seen = Shared::default();
+        let (stop, stopped) = oneshot::channel();
         let mut traffic = Self { client, seen: seen.clone(), stop, publisher: JoinSet::new(), readers: JoinSet::new() };
         traffic.add_member("v1", true).await?;
         traffic.publisher.spawn(publish(producer, seen.clone(), stopped));
@@ -101,7 +102,8 @@ impl Traffic {
 
     /// Starts a member whose handler always succeeds if it `works`, and otherwise always fails.
     pub(super) async fn add_member(&mut self, version: &str, works: bool) -> anyhow::Result<()> {
-        let (seen, events) = (self.seen.clone(), self.seen.clone());
+        let seen = self.seen.clone();
+        let events = self.seen.clone();
         let builder = self.client.group(GROUP).topics([TOPIC]).version(version).max_deliveries(DELIVERIES_MAX);
         let builder = builder.on_event(move |event| events.note(event));
         let mut member = builder.build().await.context("can't join the group")?;

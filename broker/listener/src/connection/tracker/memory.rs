@@ -111,7 +111,8 @@ impl Reservation {
     /// Adds `bytes` to the reservation.
     pub(crate) fn grow(&mut self, bytes: usize) {
         let Self { tracked, kind, .. } = self;
-        let (usage, pool) = (tracked.usage(*kind), tracked.tracker.pool(*kind));
+        let usage = tracked.usage(*kind);
+        let pool = tracked.tracker.pool(*kind);
         if usage.bytes.fetch_add(bytes, Relaxed) == 0 {
             usage.progress_ms.store(tracked.tracker.now_ms(), Relaxed);
         }
@@ -135,7 +136,8 @@ impl Reservation {
         }
         self.bytes -= bytes;
         let Self { tracked, kind, .. } = self;
-        let (usage, pool) = (tracked.usage(*kind), tracked.tracker.pool(*kind));
+        let usage = tracked.usage(*kind);
+        let pool = tracked.tracker.pool(*kind);
         let held = usage.bytes.fetch_sub(bytes, Relaxed);
         let released = usage.released.fetch_add(bytes, Relaxed) + bytes;
         // A client that accepts small responses may still leave everything else pending.

@@ -221,7 +221,8 @@ impl ConnectionTracker {
     }
 
     fn evict_stalled(&self, wait: PoolKind) {
-        let (pool, now) = (self.pool(wait), self.now_ms());
+        let pool = self.pool(wait);
+        let now = self.now_ms();
         let excess = pool.excess();
         if excess == 0 {
             return;
@@ -235,7 +236,8 @@ impl ConnectionTracker {
         for id in slowest(candidates.collect(), pool.stall_timeout_ms(), excess) {
             let Some(peer) = table.evict(id) else { continue };
             if let Some(times) = pool.eviction_log.note(self.clock.now()) {
-                let (limit, message) = (pool.limit, "closing connections that keep this node waiting: memory is low");
+                let limit = pool.limit;
+                let message = "closing connections that keep this node waiting: memory is low";
                 tracing::warn!(%peer, times, ?wait, limit, "{message}");
             }
         }

@@ -48,7 +48,8 @@ impl ConnectionTable {
         if self.open.len() - self.closing < slots {
             return;
         }
-        let (spare, logins) = (spare.max(1), self.unauthenticated());
+        let spare = spare.max(1);
+        let logins = self.unauthenticated();
         if logins.len() >= spare || self.evict_idle(spare - logins.len(), now_ms) == 0 {
             let count = logins.len().div_ceil(LOGINS_EVICTED_DIVISOR).min(spare);
             logins.into_iter().take(count).for_each(|id| drop(self.evict(id)));

@@ -106,7 +106,8 @@ fn the_largest_and_longest_stalls_are_evicted_first() {
 async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
     let (tracker, clock) = tracker(9);
     let evictor = tokio::spawn(tracker.clone().run_eviction());
-    let (stalled, busy) = (admit(&tracker), admit(&tracker));
+    let stalled = admit(&tracker);
+    let busy = admit(&tracker);
     let kept = stalled.tracked().reserve(PoolKind::Untaken, 900);
     clock.advance(1_000);
     let taken = busy.tracked().reserve(PoolKind::Untaken, 200);
@@ -123,7 +124,8 @@ async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
 #[test]
 fn reading_a_little_does_not_count_as_progress() {
     let (tracker, clock) = tracker(9);
-    let (stalled, slow) = (admit(&tracker), admit(&tracker));
+    let stalled = admit(&tracker);
+    let slow = admit(&tracker);
     let _left = stalled.tracked().reserve(PoolKind::Untaken, 600);
     let mut waiting: Vec<_> = (0..30).map(|_| slow.tracked().reserve(PoolKind::Untaken, 10)).collect();
     let timeout_ms = tracker.untaken.stall_timeout_ms();

@@ -67,7 +67,9 @@ impl MessageCursor {
             self.received += taken;
             data = &data[taken..];
             if self.prefix_len == PREFIX && self.missing == 0 {
-                (self.prefix_len, self.received, ended) = (0, 0, true);
+                self.prefix_len = 0;
+                self.received = 0;
+                ended = true;
             }
         }
         ended
@@ -119,7 +121,8 @@ impl<B> MeteredRequestBody<B> {
         if self.cursor.advance(data) {
             self.tracked.record_activity();
             self.unfinished.release();
-            (self.is_due, self.is_waiting) = (false, false);
+            self.is_due = false;
+            self.is_waiting = false;
             if self.cursor.received > 0 {
                 self.unfinished.grow(self.cursor.received);
             }
@@ -310,7 +313,8 @@ mod tests {
         fn any_chunking_works(sizes in vec(0usize..300, 1..8), cut in 1usize..50, left in 0usize..300) {
             let message = |&size: &usize| [&[0][..], &(size as u32).to_be_bytes(), &vec![7; size]].concat();
             let whole: Vec<u8> = sizes.iter().flat_map(message).collect();
-            let (mut cursor, mut ended) = (MessageCursor::default(), 0);
+            let mut cursor = MessageCursor::default();
+            let mut ended = 0;
             for piece in whole.chunks(cut) {
                 ended += usize::from(cursor.advance(piece));
             }

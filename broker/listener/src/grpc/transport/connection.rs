@@ -36,7 +36,8 @@ type Accepted = (Request<RecvStream>, SendResponse<Bytes>);
 
 /// Serves a connection until it closes, is evicted or stops responding, or its credentials are late or expire.
 pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) {
-    let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+    let tracked = connection.tracked().clone();
+    let security = connection.security().clone();
     let started = tokio::select! {
         biased;
         started = Server::start(connection, routes, streams_max, tasks) => started,
@@ -46,7 +47,8 @@ pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u
         Ok(server) => server,
         Err(error) => return tracing::debug!(%error, "a connection failed"),
     };
-    let (keep_alive, pings) = (server.keep_alive.clone(), server.http.ping_pong());
+    let keep_alive = server.keep_alive.clone();
+    let pings = server.http.ping_pong();
     tokio::select! {
         biased;
         () = server.run_with_login_deadline() => return,
@@ -90,7 +92,8 @@ fn stream_window(connection_window: u32) -> u32 {
 
 impl Server {
     async fn start(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) -> Result<Self, h2::Error> {
-        let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+        let tracked = connection.tracked().clone();
+        let security = connection.security().clone();
         let (window, window_bytes, frame_bytes) = if security.is_encrypted {
             (Window::AwaitsRequest, WINDOW_MIN, WINDOW_MIN)
         } else {
@@ -105,7 +108,8 @@ impl Server {
             .initial_window_size(stream_window(window_bytes))
             .initial_connection_window_size(window_bytes)
             .handshake(connection);
-        let (http, router) = (handshake.await?, Arc::new(Router::new(routes, tracked.clone(), security)));
+        let http = handshake.await?;
+        let router = Arc::new(Router::new(routes, tracked.clone(), security));
         Ok(Self { http, window, tracked, router, logins: Logins::new(), keep_alive: KeepAlive::new(), tasks })
     }
 
@@ -164,7 +168,8 @@ impl Server {
             // This tells the client that nothing was processed, and gRPC libraries send the call again.
             return responder.send_reset(h2::Reason::REFUSED_STREAM);
         }
-        let (router, request) = (self.router.clone(), request.map(|body| RequestBody::new(body, &self.keep_alive)));
+        let router = self.router.clone();
+        let request = request.map(|body| RequestBody::new(body, &self.keep_alive));
         self.tasks.spawn("request", async move {
             let call = async {
                 let _turn = match login.flatten() {

@@ -151,7 +151,8 @@ pub(crate) struct DecodedPublish {
 
 impl DecodedPublish {
     fn decode(mut message: impl Buf) -> Result<Self, RequestError> {
-        let (mut request, mut batch) = (PublishRequest::default(), ChunkedBatch::default());
+        let mut request = PublishRequest::default();
+        let mut batch = ChunkedBatch::default();
         while message.has_remaining() {
             let (field, wire_type) = decode_key(&mut message)?;
             if field == BATCH && wire_type == WireType::LengthDelimited {
@@ -257,7 +258,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
         if self.buffered.remaining() < expected {
             return Ok(None);
         }
-        (self.expected, self.is_timer_set) = (None, false);
+        self.expected = None;
+        self.is_timer_set = false;
         let decoded = DecodedPublish::decode((&mut self.buffered).take(expected));
         self.buffered.fresh = self.buffered.fresh.min(self.buffered.chunks.len());
         decoded.map(Some).map_err(|error| Status::internal(format!("invalid publish request: {error}")))

@@ -39,7 +39,8 @@ impl Fixture {
     async fn connect() -> Self {
         let limits = ConnectionLimits { requires_authentication: true, ..ConnectionLimits::new(1, 1 << 20, 1 << 20) };
         let permit = ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a".to_owned()).unwrap();
-        let (tracked, started_requests) = (permit.tracked().clone(), Arc::new(AtomicUsize::new(0)));
+        let tracked = permit.tracked().clone();
+        let started_requests = Arc::new(AtomicUsize::new(0));
         let started = started_requests.clone();
         let routes = Routes::from(axum::Router::new().fallback(move |request: axum::extract::Request| async move {
             started.fetch_add(1, Relaxed);

@@ -28,7 +28,8 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeLogDirsRequ
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut topics: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for ((name, partition), &bytes) in &usage.replica_bytes {
-        let (name, partition_index) = (name.as_str(), partition.get() as i32);
+        let name = name.as_str();
+        let partition_index = partition.get() as i32;
         let size = DescribeLogDirsPartition { partition_index, partition_size: signed(bytes), ..Default::default() };
         topics.entry(name).or_default().push(size);
     }
@@ -50,7 +51,8 @@ pub(in crate::kafka) async fn alter(call: &Call, request: AlterReplicaLogDirsReq
     let usage = usage.await.map_err(|refusal| Failure::of_cluster(refusal).code);
     let replicas = usage.iter().flat_map(|usage| usage.replica_bytes.keys());
     let replicas: BTreeSet<_> = replicas.map(|(name, partition)| (name.as_str(), partition.get() as i32)).collect();
-    let (own_path, mut results) = (data_dir(call), Vec::new());
+    let own_path = data_dir(call);
+    let mut results = Vec::new();
     for AlterReplicaLogDir { path, topics } in request.dirs {
         let is_own = path == own_path;
         for AlterReplicaLogDirTopic { name, partitions } in topics {

@@ -93,7 +93,8 @@ async fn for_each<T, F: Future>(items: Vec<T>, handle: impl FnMut(T) -> F) -> Ve
 
 /// The first item of each key, with an error if there were more: a request may not change something twice.
 fn distinct<T, K: Ord>(items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(), Failure>)> {
-    let (mut positions, mut firsts) = (BTreeMap::new(), Vec::new());
+    let mut positions = BTreeMap::new();
+    let mut firsts = Vec::new();
     for item in items {
         let position = *positions.entry(key(&item)).or_insert(firsts.len());
         match firsts.get_mut(position) {

@@ -279,7 +279,8 @@ async fn await_leaders(
     let changes = call.broker.metadata.watch_leaders(&call.context).await?;
     // The client gives up at its timeout, so the response must leave earlier.
     let wait = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0)) / 2;
-    let (mut changes, mut deadline) = (Box::pin(changes), Box::pin(tokio::time::sleep(wait.min(ELECTION_WAIT_MAX))));
+    let mut changes = Box::pin(changes);
+    let mut deadline = Box::pin(tokio::time::sleep(wait.min(ELECTION_WAIT_MAX)));
     loop {
         let topics = tokio::select! {
             biased;

@@ -15,9 +15,11 @@ const PRODUCERS_MAX: usize = 100_000;
 
 pub(in crate::kafka) async fn describe(call: &Call, request: DescribeProducersRequest) -> DescribeProducersResponse {
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
-    let (mut response, mut room) = (DescribeProducersResponse::default(), PRODUCERS_MAX);
+    let mut response = DescribeProducersResponse::default();
+    let mut room = PRODUCERS_MAX;
     for TopicRequest { name, partition_indexes } in request.topics {
-        let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
+        let topic = lookup.find(&TopicKey::Name(name.as_str().into())).await;
+        let mut partitions = Vec::new();
         for partition_index in partition_indexes {
             let found = topics::leader(&topic, partition_index, topics::NO_EPOCH).and_then(|(replica, _)| {
                 replica.read_state(|machine| {

@@ -87,7 +87,8 @@ pub(in crate::kafka) async fn alter(call: &Call, request: AlterClientQuotasReque
     let entries = for_each(entries, |(entry, is_unique)| async move {
         let altered = async {
             is_unique?;
-            let (entity, changes) = (entity(&entry.entity)?, changes(&entry.ops));
+            let entity = entity(&entry.entity)?;
+            let changes = changes(&entry.ops);
             let altered = call.broker.entity_configs.alter(&call.context, entity, changes, validate_only).await;
             altered.map_err(Failure::of_cluster)
         };

@@ -118,7 +118,8 @@ fn layout(topic: &CreatableTopic, default_partitions: u32) -> Result<NewTopic, F
         _ if found == -1 => Ok(default),
         _ => Err(Failure::new(code, format!("{what} is {found}: it may be 1 to {max}, or -1 for the default"))),
     };
-    let (partitions_max, replicas_max) = (limits::PARTITIONS_PER_TOPIC_MAX, limits::REPLICAS_MAX);
+    let partitions_max = limits::PARTITIONS_PER_TOPIC_MAX;
+    let replicas_max = limits::REPLICAS_MAX;
     let replicas = count("the replication factor", replicas, 0, replicas_max, ErrorCode::INVALID_REPLICATION_FACTOR)?;
     let invalid = ErrorCode::INVALID_PARTITIONS;
     Ok(NewTopic {
@@ -143,7 +144,8 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
     let topics = &call.broker.topics;
     let topic = topics.get(&call.context, &wanted.name, |name| Access::OnTopic(Operation::Alter, name)).await;
     let topic = topic.map_err(Failure::of_topic)?;
-    let (before, max) = (topic.partition_count(), limits::PARTITIONS_PER_TOPIC_MAX);
+    let before = topic.partition_count();
+    let max = limits::PARTITIONS_PER_TOPIC_MAX;
     let Some(partitions) = u32::try_from(wanted.count).ok().filter(|&count| count > before && count <= max) else {
         let message = format!("topic '{}' has {before} partitions: ask for more, and at most {max}", topic.name);
         return Err(Failure::new(ErrorCode::INVALID_PARTITIONS, message));
@@ -181,7 +183,9 @@ pub(in crate::kafka) async fn delete(call: &Call, request: DeleteTopicsRequest) 
 }
 
 async fn delete_one(call: &Call, wanted: &DeleteTopicState) -> Result<Topic, Failure> {
-    let (topics, context, id) = (&call.broker.topics, &call.context, TopicId::from_bytes(wanted.topic_id.0));
+    let topics = &call.broker.topics;
+    let context = &call.context;
+    let id = TopicId::from_bytes(wanted.topic_id.0);
     let found = match (&wanted.name, wanted.topic_id.is_zero()) {
         // In Kafka, a caller that may see a topic learns that it is missing, even if it may not delete it.
         (Some(name), true)

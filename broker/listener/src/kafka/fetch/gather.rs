@@ -89,7 +89,9 @@ impl Part<'_> {
     }
 
     fn fail(&mut self, code: ErrorCode) {
-        (self.error, self.readable, self.records) = (Some(code), None, Records::new());
+        self.error = Some(code);
+        self.readable = None;
+        self.records = Records::new();
         self.aborted.clear();
     }
 
@@ -154,7 +156,8 @@ impl<'a> Gather<'a> {
         first: usize,
     ) -> Self {
         let part = |(at, slot): (usize, &'a mut Slot)| {
-            let (position, records) = (Offset::new(slot.wanted.fetch_offset.cast_unsigned()), Records::new());
+            let position = Offset::new(slot.wanted.fetch_offset.cast_unsigned());
+            let records = Records::new();
             Part {
                 at,
                 slot,
@@ -198,8 +201,10 @@ impl<'a> Gather<'a> {
     /// if another one needs its memory.
     pub(super) async fn run(mut self, is_wide: bool) -> (Vec<Part<'a>>, Duration) {
         let clock = self.call.broker.clock();
-        let (started, tracked) = (clock.now(), self.tracked);
-        let (mut deadline, contended_deadline) = (started + self.max_wait, started + CONTENDED_WAIT);
+        let started = clock.now();
+        let tracked = self.tracked;
+        let mut deadline = started + self.max_wait;
+        let contended_deadline = started + CONTENDED_WAIT;
         loop {
             self.check().await;
             self.read().await;
@@ -232,10 +237,13 @@ impl<'a> Gather<'a> {
 
     /// Finds out which partitions can be read now.
     async fn check(&mut self) {
-        let (call, isolation, rack) = (self.call, self.isolation, self.rack);
+        let call = self.call;
+        let isolation = self.isolation;
+        let rack = self.rack;
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
         let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
-        let (mut throttled, mut out_of_range) = (HashSet::new(), Vec::new());
+        let mut throttled = HashSet::new();
+        let mut out_of_range = Vec::new();
         for part in self.parts.iter_mut().filter(|part| !part.is_final()) {
             let (_, topic) = match last.take().filter(|(key, _)| *key == part.slot.topic) {
                 Some(same) => last.insert(same),
@@ -293,14 +301,16 @@ impl<'a> Gather<'a> {
                 self.is_full = true;
                 break;
             }
-            let (mut room, mut reads) = (self.max_bytes.saturating_sub(self.bytes), Vec::new());
+            let mut room = self.max_bytes.saturating_sub(self.bytes);
+            let mut reads = Vec::new();
             for (at, part) in self.parts.iter_mut().enumerate().skip(next) {
                 let Some(bytes) = part.readable.map(|bytes| bytes.min(part.room())) else { continue };
                 if reads.len() == READS_MAX || (bytes > room && !reads.is_empty()) {
                     break;
                 }
                 let bytes = bytes.min(room);
-                (next, room) = (at + 1, room - bytes);
+                next = at + 1;
+                room -= bytes;
                 let cursor = part.slot.cursor.as_mut().expect("a readable partition has a cursor");
                 let is_last = may_be_large(cursor.replica());
                 reads.push(async move { (at, read_on(cores, cursor, bytes).await) });
@@ -329,8 +339,10 @@ impl<'a> Gather<'a> {
             *batch = guarded(batch.clone(), turn);
         }
         let part = &mut self.parts[at];
-        let (own_room, room) = (part.room(), self.max_bytes.saturating_sub(self.bytes));
-        let (before, held_bytes) = (part.records.len(), read.held_bytes);
+        let own_room = part.room();
+        let room = self.max_bytes.saturating_sub(self.bytes);
+        let before = part.records.len();
+        let held_bytes = read.held_bytes;
         let cursor = part.slot.cursor.as_mut().expect("a partition that was read has a cursor");
         let taken = cursor.take(read, own_room.min(room), self.bytes == 0);
         if self.isolation != Isolation::Uncommitted {
@@ -338,12 +350,14 @@ impl<'a> Gather<'a> {
         }
         part.records.extend(taken.batches);
         part.bounds = Some(cursor.replica().log().stable_bounds());
-        (part.position, part.is_full) = (cursor.position(), taken.is_full);
+        part.position = cursor.position();
+        part.is_full = taken.is_full;
         part.is_full |= !part.records.is_empty() && part.room() == 0;
         let bytes = part.records.len() - before;
         let held_bytes = if bytes > 0 { held_bytes.max(bytes) } else { 0 };
         self.reservation.grow(held_bytes);
-        (self.bytes, self.held_bytes) = (self.bytes + bytes, self.held_bytes + held_bytes);
+        self.bytes += bytes;
+        self.held_bytes += held_bytes;
         let is_at_limit = bytes > 0 && (self.bytes >= self.max_bytes || self.held_bytes >= RESPONSE_BYTES_MAX);
         self.is_full |= is_at_limit || (taken.is_full && room <= own_room);
     }
@@ -386,7 +400,8 @@ fn prepare(
     rack: ClientRack<'_>,
     redirects: &mut Redirects,
 ) -> Result<Allowance, Refusal> {
-    let (Slot { wanted, cursor, .. }, may_follow) = (&mut *part.slot, rack == ClientRack::Same);
+    let Slot { wanted, cursor, .. } = &mut *part.slot;
+    let may_follow = rack == ClientRack::Same;
     cursor.take_if(|cursor| {
         let is_other = cursor.replica().topic() != topic.id() || cursor.isolation() != isolation;
         is_other || (cursor.is_follower() && !may_follow) || !cursor.is_valid()

@@ -45,7 +45,8 @@ pub(super) async fn fetch(
     let first = fetcher.first.min(fetcher.slots.len());
     let Fetcher { slots, redirects, .. } = fetcher;
     let (parts, throttled) = Gather::new(call, tracked, &request, slots, redirects, first).run(is_wide).await;
-    let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
+    let mut responses = Vec::<FetchableTopicResponse>::new();
+    let mut last_topic = None;
     for Part { at, slot, error, read_replica, bounds, records, aborted, .. } in parts {
         let bounds =
             bounds.filter(|_| error.is_none()).map_or([-1; 3], |it| <[Offset; 3]>::from(it).map(topics::offset));

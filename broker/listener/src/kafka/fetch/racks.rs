@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_client_that_keeps_returning_without_records_is_served_for_a_while() {
-        let (mut redirects, start) = (Redirects::default(), SystemClock.now());
+        let mut redirects = Redirects::default();
+        let start = SystemClock.now();
         let mut admit = |number, offset, after| redirects.admit(partition(number), Offset::new(offset), start + after);
         assert_eq!([5, 5, 5, 6, 6, 6].map(|offset| admit(0, offset, Duration::ZERO)), [true; 6], "it has read on");
         assert!(!admit(0, 6, Duration::ZERO));
@@ -118,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_connection_remembers_a_bounded_number_of_partitions() {
-        let (mut redirects, now) = (Redirects::default(), SystemClock.now());
+        let mut redirects = Redirects::default();
+        let now = SystemClock.now();
         for number in 0..=PARTITIONS_MAX {
             assert!(redirects.admit(partition(number), Offset::new(0), now));
             assert!(redirects.0.len() <= PARTITIONS_MAX);

@@ -29,7 +29,8 @@ pub(in crate::kafka) async fn list_groups(call: &Call, request: ListGroupsReques
     let filter = |names: &[String]| -> std::collections::BTreeSet<String> {
         names.iter().map(|name| name.trim().to_lowercase()).collect()
     };
-    let (states, types) = (filter(&request.states_filter), filter(&request.types_filter));
+    let states = filter(&request.states_filter);
+    let types = filter(&request.types_filter);
     listed.retain(|group| states.is_empty() || states.contains(&group.state.name().to_lowercase()));
     listed.retain(|group| types.is_empty() || types.contains(group.protocol));
     let group = |Listed { name, protocol, protocol_type, state }| ListedGroup {

@@ -44,7 +44,8 @@ fn join_response(joined: Joined, version: i16) -> JoinGroupResponse {
     // A restarted static leader must not assign again. A client that can't be told so is told that it does not lead.
     let skip_assignment = is_assigned && leader_id == member_id;
     if let Some(replaced) = replaced.filter(|_| skip_assignment && version < 9) {
-        (leader_id, members) = (replaced, Vec::new());
+        leader_id = replaced;
+        members = Vec::new();
     }
     let member = |(Identity { member_id, instance_id }, metadata)| JoinGroupResponseMember {
         member_id,

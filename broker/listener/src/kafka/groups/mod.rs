@@ -90,7 +90,8 @@ async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
     });
     match found {
         Ok(node) => {
-            let (host, port) = (node.address.host().to_owned(), node.address.port().into());
+            let host = node.address.host().to_owned();
+            let port = node.address.port().into();
             Coordinator { key, node_id: node.id, host, port, ..Default::default() }
         }
         Err((error_code, message)) => {

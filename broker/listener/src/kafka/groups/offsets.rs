@@ -65,7 +65,8 @@ pub(in crate::kafka) async fn txn_offset_commit(
     };
     let topics: ByTopic<_> =
         request.topics.into_iter().map(|it| (it.name, it.partitions.into_iter().map(entry).collect())).collect();
-    let (groups, named) = (&call.broker.kafka_groups, names(&topics));
+    let groups = &call.broker.kafka_groups;
+    let named = names(&topics);
     let committed = match transactions::parse_id(&request.transactional_id) {
         Ok(id) => {
             let producer = transactions::producer(request.producer_id, request.producer_epoch);

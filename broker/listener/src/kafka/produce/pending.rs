@@ -150,7 +150,8 @@ impl PendingProduce {
         }
         let index = batch.partition.get().cast_signed();
         let (topic_at, partition_at) = self.add(PartitionProduceResponse { index, ..Default::default() });
-        let (at, shared) = (self.submitted.len(), self.results.clone());
+        let at = self.submitted.len();
+        let shared = self.results.clone();
         self.submitted.push((topic_at, partition_at, batch));
         let mut results = self.results.lock();
         results.results.push(None);
@@ -211,7 +212,8 @@ impl PendingProduce {
     /// are then applied or refused, so the partition's applied state explains a sequence error.
     pub(in crate::kafka) fn complete(mut self, broker: &Broker) -> Completed {
         let results = std::mem::take(&mut self.results.lock().results);
-        let (mut closes, now_ms) = (self.closes, broker.clock().unix_ms());
+        let mut closes = self.closes;
+        let now_ms = broker.clock().unix_ms();
         for (order, header, code) in &self.unsubmitted {
             order.sequences().finish(header, Outcome::Refused(*code), now_ms);
         }
@@ -266,5 +268,6 @@ fn sequence_code(machine: &PartitionMachine, header: &BatchHeader, reason: Reaso
 fn fail(response: &mut PartitionProduceResponse, Failure { code, message }: Failure, version: i16) {
     let is_unknown = code == ErrorCode::KAFKA_STORAGE_ERROR && version < STORAGE_ERROR_VERSION;
     response.error_code = if is_unknown { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code };
-    (response.base_offset, response.error_message) = (-1, Some(message));
+    response.base_offset = -1;
+    response.error_message = Some(message);
 }

@@ -136,7 +136,9 @@ mod tests {
     fn at(sequence: i32) -> BatchHeader {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         builder.push(0, None, Some(b"v"), NO_HEADERS).expect("fits");
-        let (id, epoch, sequence) = (ProducerId::new(7), ProducerEpoch::new(0), Sequence::new(sequence));
+        let id = ProducerId::new(7);
+        let epoch = ProducerEpoch::new(0);
+        let sequence = Sequence::new(sequence);
         BatchHeader::parse(&builder.build(ProducerState { id, epoch, sequence })).expect("a batch")
     }
 
@@ -158,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_gap_is_reported_only_when_retries_start_behind_it() {
-        let (mut sequences, retry) = (Sequences::default(), Some(ErrorCode::NOT_ENOUGH_REPLICAS));
+        let mut sequences = Sequences::default();
+        let retry = Some(ErrorCode::NOT_ENOUGH_REPLICAS);
         let mut finish = |sequence, outcome| sequences.finish(&at(sequence), outcome, 0);
         assert_eq!(finish(3, Outcome::Gap), retry, "the batch before may have gone to the old leader");
         assert_eq!(finish(4, Outcome::Gap), retry);

@@ -48,7 +48,8 @@ pub(in crate::kafka) struct Throttled {
 
 impl Throttled {
     pub(super) fn new(call: &Call) -> Self {
-        let (throttle, waiting_since) = (call.broker.publish_throttle(&call.context), call.broker.clock().now());
+        let throttle = call.broker.publish_throttle(&call.context);
+        let waiting_since = call.broker.clock().now();
         Self { throttle, waiting_since, first_topic: None, has_several_topics: false, in_flight: Arc::default() }
     }
 
@@ -119,7 +120,8 @@ impl Throttled {
             Ok(receipt) => receipt,
             Err(refusal) => return respond(Err(refusal)),
         };
-        let (in_flight, bytes) = (self.in_flight.clone(), batch.batch.len());
+        let in_flight = self.in_flight.clone();
+        let bytes = batch.batch.len();
         let fair_permit = broker.publish.admit(context, bytes, in_flight.fetch_add(bytes, Relaxed) + bytes).await;
         let respond = move |result: PublishResult| {
             in_flight.fetch_sub(bytes, Relaxed);

@@ -44,7 +44,8 @@ pub(super) struct ClientFirst<'a> {
 pub(super) fn client_first(message: &str) -> Option<ClientFirst<'_>> {
     let (acts_as, bare) = gs2_header(message)?;
     let mut attributes = bare.split(',');
-    let (user, nonce) = (attributes.next()?.strip_prefix("n=")?, attributes.next()?.strip_prefix("r=")?);
+    let user = attributes.next()?.strip_prefix("n=")?;
+    let nonce = attributes.next()?.strip_prefix("r=")?;
     let header = &message[..message.len() - bare.len()];
     (acts_as.is_none_or(|name| name == user) && !nonce.is_empty()).then_some(ClientFirst { header, bare, user, nonce })
 }

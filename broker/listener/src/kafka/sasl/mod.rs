@@ -81,7 +81,8 @@ pub(super) async fn handshake(call: &Call, request: SaslHandshakeRequest, login:
         None => ErrorCode::UNSUPPORTED_SASL_MECHANISM,
         Some(_) if !may_start => ErrorCode::ILLEGAL_SASL_STATE,
         Some(mechanism) => {
-            (login.exchange, login.expects_raw_token) = (Exchange::Started(mechanism), call.version == 0);
+            login.exchange = Exchange::Started(mechanism);
+            login.expects_raw_token = call.version == 0;
             ErrorCode::NONE
         }
     };
@@ -131,7 +132,8 @@ pub(super) async fn raw_token(broker: &Broker, login: &mut Login, token: &[u8]) 
 
 /// Takes the client's next message, and returns the reply.
 async fn step(broker: &Broker, login: &mut Login, message: &[u8]) -> Result<String, Refusal> {
-    let (authenticator, message) = (&broker.authenticator, str::from_utf8(message).unwrap_or_default());
+    let authenticator = &broker.authenticator;
+    let message = str::from_utf8(message).unwrap_or_default();
     let anonymous = RequestContext { caller: Caller::ANONYMOUS, ..login.context().clone() };
     let (mechanism, proven) = match std::mem::take(&mut login.exchange) {
         Exchange::None | Exchange::Finished(_) => {

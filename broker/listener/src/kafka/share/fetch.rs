@@ -64,7 +64,8 @@ async fn try_fetch(
     tracked: &Arc<TrackedConnection>,
     is_wide: bool,
 ) -> Result<ShareFetchResponse, Failure> {
-    let (worker, epoch) = (worker(call, request.group_id, request.member_id).await?, request.share_session_epoch);
+    let worker = worker(call, request.group_id, request.member_id).await?;
+    let epoch = request.share_session_epoch;
     if request.is_renew_ack
         && [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4]
     {
@@ -133,7 +134,8 @@ async fn try_acknowledge(
     request: ShareAcknowledgeRequest,
     sessions: &mut ConnectionSessions,
 ) -> Result<ShareAcknowledgeResponse, Failure> {
-    let (worker, epoch) = (worker(call, request.group_id, request.member_id).await?, request.share_session_epoch);
+    let worker = worker(call, request.group_id, request.member_id).await?;
+    let epoch = request.share_session_epoch;
     if epoch == INITIAL_EPOCH {
         return Err(Failure::new(ErrorCode::INVALID_SHARE_SESSION_EPOCH, "only ShareFetch opens a share session"));
     }
@@ -191,11 +193,13 @@ fn part(parts: &mut Parts, key: PartitionKey) -> &mut PartitionData {
 
 fn refuse_acknowledgements(parts: &mut Parts, key: PartitionKey, Failure { code, message }: Failure) {
     let part = part(parts, key);
-    (part.acknowledge_error_code, part.acknowledge_error_message) = (code, message);
+    part.acknowledge_error_code = code;
+    part.acknowledge_error_message = message;
 }
 
 fn only(settlements: Vec<(PartitionKey, Vec<Settlement>)>) -> Exchange {
-    let (partitions, wait) = (Vec::new(), Duration::ZERO);
+    let partitions = Vec::new();
+    let wait = Duration::ZERO;
     Exchange { settlements, partitions, records_max: 0, bytes_max: 0, wait, start: Start::Latest }
 }
 
@@ -204,7 +208,8 @@ fn settling<'a>(
     acknowledged: impl IntoIterator<Item = (PartitionKey, &'a Vec<AcknowledgementBatch>)>,
     may_renew: bool,
 ) -> (Exchange, Parts) {
-    let (mut valid, mut parts) = (Vec::new(), Parts::new());
+    let mut valid = Vec::new();
+    let mut parts = Parts::new();
     for (key, batches) in acknowledged {
         part(&mut parts, key);
         match records::settlements(batches, may_renew) {
@@ -262,7 +267,8 @@ async fn exchange_in_turn(
             return Ok(leases);
         }
         exchange(call, worker, releases(leases), &mut Parts::new()).await?;
-        (turn, next) = (Some(tracked.take_turn(PoolKind::Untaken, bytes).await), again);
+        turn = Some(tracked.take_turn(PoolKind::Untaken, bytes).await);
+        next = again;
     }
 }
 
@@ -283,9 +289,13 @@ fn add_leases(parts: &mut Parts, leases: Leases) -> Option<Duration> {
         let part = part(parts, key);
         match leased {
             Ok(Leased { records, batches, .. }) => {
-                (part.records, part.acquired_records) = (Records::from(batches), records::acquired(&records));
+                part.records = Records::from(batches);
+                part.acquired_records = records::acquired(&records);
             }
-            Err(refusal) => (part.error_code, part.error_message) = (fetch_code(&refusal, key), Some(refusal.message)),
+            Err(refusal) => {
+                part.error_code = fetch_code(&refusal, key);
+                part.error_message = Some(refusal.message);
+            }
         }
     }
     shortest
@@ -313,7 +323,9 @@ fn lease_time(call: &Call, worker: &Worker, parts: &Parts) -> Duration {
 async fn name_leaders(call: &Call, parts: &mut Parts) -> Vec<NodeEndpoint> {
     let metadata = &call.broker.metadata;
     let mut lookup = metadata.lookup(&call.context, |name| Access::Subscribe(name));
-    let (mut described, mut named, mut endpoints) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut described = BTreeMap::new();
+    let mut named = BTreeSet::new();
+    let mut endpoints = Vec::new();
     for (key, part) in parts {
         if ![part.error_code, part.acknowledge_error_code].contains(&ErrorCode::NOT_LEADER_OR_FOLLOWER) {
             continue;
@@ -327,7 +339,8 @@ async fn name_leaders(call: &Call, parts: &mut Parts) -> Vec<NodeEndpoint> {
         part.current_leader =
             LeaderIdAndEpoch { leader_id: node.id, leader_epoch: topics::epoch(Term::new(partition.epoch)) };
         if named.insert(node.id) {
-            let (host, port) = (node.address.host().to_owned(), node.address.port().into());
+            let host = node.address.host().to_owned();
+            let port = node.address.port().into();
             endpoints.push(NodeEndpoint { node_id: node.id, host, port, rack: node.rack });
         }
     }

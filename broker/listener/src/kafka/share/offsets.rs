@@ -64,8 +64,8 @@ async fn describe_one(
         return Ok(topics.collect());
     };
     let statuses: BTreeMap<PartitionKey, &PartitionStatus> = statuses.iter().map(|it| (it.key, it)).collect();
-    let (mut lookup, mut topics) =
-        (call.broker.metadata.lookup(&call.context, |it| Access::DescribeTopic(it)), Vec::new());
+    let mut lookup = call.broker.metadata.lookup(&call.context, |it| Access::DescribeTopic(it));
+    let mut topics = Vec::new();
     for RequestTopic { topic_name, partitions } in wanted {
         let topic = lookup.find(&TopicKey::Name(topic_name.as_str().into())).await;
         let describe = |number: i32| match &topic {
@@ -110,7 +110,8 @@ async fn try_alter(call: &Call, request: AlterShareGroupOffsetsRequest) -> Resul
     let Call { broker, context, .. } = call;
     let group = open(call, &request.group_id, |name| Access::Group(name)).await?;
     let mut lookup = broker.metadata.lookup(context, |name| Access::Subscribe(name));
-    let (mut offsets, mut responses) = (BTreeMap::new(), Vec::new());
+    let mut offsets = BTreeMap::new();
+    let mut responses = Vec::new();
     for alter::RequestTopic { topic_name, partitions } in request.topics {
         let topic = lookup.find(&TopicKey::Name(topic_name.as_str().into())).await;
         let mut add = |wanted: &alter::RequestPartition| {
@@ -155,7 +156,8 @@ async fn try_delete(
 ) -> Result<Vec<delete::ResponseTopic>, Failure> {
     let group = open(call, &request.group_id, |name| Access::OnGroup(Operation::Delete, name)).await?;
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
-    let (mut ids, mut responses) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut responses = Vec::new();
     for delete::RequestTopic { topic_name } in distinct(request.topics, |topic| &topic.topic_name) {
         let found = lookup.find(&TopicKey::Name(topic_name.as_str().into())).await.map(|topic| topic.id());
         ids.extend(found.as_ref().ok().copied());

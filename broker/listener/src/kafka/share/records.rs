@@ -15,7 +15,8 @@ const RENEW: i8 = 4;
 
 /// The settlements of one partition. Only a request that says so `may_renew`.
 pub(super) fn settlements(batches: &[AcknowledgementBatch], may_renew: bool) -> Result<Vec<Settlement>, Failure> {
-    let (mut settlements, mut next) = (Vec::new(), Offset::ZERO);
+    let mut settlements = Vec::new();
+    let mut next = Offset::ZERO;
     for AcknowledgementBatch { first_offset, last_offset, acknowledge_types: types } in batches {
         let first = u64::try_from(*first_offset).ok().map(Offset::new);
         let Some(first) = first.filter(|first| *first >= next && first_offset <= last_offset) else {

@@ -75,7 +75,8 @@ impl ConnectionSessions {
 
     /// Opens a session, or checks a request's epoch and counts it. A refused request changes nothing.
     pub(super) fn begin(&mut self, worker: &Worker, epoch: i32, update: Update) -> Result<Current, Failure> {
-        let (key, all) = (key(worker), self.all.clone());
+        let key = key(worker);
+        let all = self.all.clone();
         let mut open = all.open.lock();
         if epoch == INITIAL_EPOCH {
             self.opened.retain(|key| open.get(key).is_some_and(|session| session.connection == self.connection));

@@ -139,7 +139,8 @@ pub(in crate::kafka) async fn write_markers(call: &Call, request: WriteTxnMarker
     for mut marker in request.markers {
         let mut topics = Vec::new();
         for WritableTxnMarkerTopic { name, partition_indexes } in std::mem::take(&mut marker.topics) {
-            let (key, mut partitions) = (TopicKey::Name(name.as_str().into()), Vec::new());
+            let key = TopicKey::Name(name.as_str().into());
+            let mut partitions = Vec::new();
             for partition_index in partition_indexes {
                 let error_code = match &allowed {
                     Err(refusal) => errors::code(refusal, Resource::Cluster),

@@ -50,7 +50,9 @@ pub(super) async fn init(call: &Call, id: &str, request: &InitProducerIdRequest)
 pub(super) async fn add_partitions(call: &Call, request: AddPartitionsToTxnRequest) -> AddPartitionsToTxnResponse {
     let id = authorize(call, &request.v3_and_below_transactional_id).await.map_err(|refusal| code(&refusal, true));
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Publish(name));
-    let (mut topics, mut participants, mut is_valid) = (Vec::new(), BTreeSet::new(), true);
+    let mut topics = Vec::new();
+    let mut participants = BTreeSet::new();
+    let mut is_valid = true;
     for AddPartitionsToTxnTopic { name, partitions } in request.v3_and_below_topics {
         let topic = match &id {
             Ok(_) => lookup.find(&TopicKey::Name(name.as_str().into())).await.map_err(|refusal| {
@@ -105,7 +107,8 @@ fn note_added(call: &Call, added: Result<(), Refusal>) -> Result<(), ErrorCode> 
 /// `None` if the request was sent for an earlier transaction of the same epoch. Its client has abandoned the connection,
 /// which must be closed.
 pub(super) async fn end(call: &Call, request: EndTxnRequest) -> Option<EndTxnResponse> {
-    let (handler, producer) = (&call.broker.transactions, producer(request.producer_id, request.producer_epoch));
+    let handler = &call.broker.transactions;
+    let producer = producer(request.producer_id, request.producer_epoch);
     let outcome = if request.committed { Outcome::Commit } else { Outcome::Abort };
     let ended = async {
         let id = authorize(call, &request.transactional_id).await?;

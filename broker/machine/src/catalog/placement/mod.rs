@@ -87,7 +87,8 @@ impl Placement {
         sets: Vec<PartitionSet>,
         rebalance: Option<Rebalance>,
     ) -> Result<Self, DecodeError> {
-        let (mut restored, mut total) = (Self { next_group_id, rebalance, ..Self::new() }, 0);
+        let mut restored = Self { next_group_id, rebalance, ..Self::new() };
+        let mut total = 0;
         for set in sets {
             let group = set.group;
             ensure(group > GroupId::CATALOG && group < next_group_id, "group id", group)?;
@@ -154,7 +155,8 @@ impl Placement {
             return Ok(Unchanged(Outcome::MoveStarted { group, move_id: set.move_id }));
         }
         if set.moving_to.is_none() || set.move_id != move_id {
-            let (what, nodes) = (set.name(topics), list(set.target().iter().copied()));
+            let what = set.name(topics);
+            let nodes = list(set.target().iter().copied());
             let message = match set.moving_to {
                 None => format!("{what} has no move in progress to cancel: its replicas are on nodes {nodes}"),
                 Some(_) => format!("{what} has just been redirected to nodes {nodes}: cancel again to stop that move"),
@@ -214,7 +216,8 @@ impl Placement {
     /// Refuses to remove a node that has a replica, or is getting one.
     pub(super) fn check_node_removal(&self, node: NodeId, topics: &Topics) -> Result<(), Refusal> {
         let Some(example) = self.sets_on(node).next() else { return Ok(()) };
-        let (count, example) = (self.sets_on(node).count(), example.name(topics));
+        let count = self.sets_on(node).count();
+        let example = example.name(topics);
         let message =
             format!("node {node} still holds replicas ({count}, such as of {example}): wait until it is drained");
         Err(refusal(Reason::FailedPrecondition, message))
@@ -222,7 +225,8 @@ impl Placement {
 
     /// Places every set on `survivor` alone, and ends all moves.
     pub(super) fn keep_only(&mut self, survivor: NodeId) {
-        (self.rebalance, self.counts) = (None, Counts::default());
+        self.rebalance = None;
+        self.counts = Counts::default();
         for set in self.sets.values_mut() {
             set.replicas_wanted = set.replicas_wanted.max(Some(count(set.target().len())).filter(|count| *count > 1));
             set.replicas = vec![survivor];

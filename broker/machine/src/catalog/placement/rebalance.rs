@@ -122,7 +122,8 @@ impl Placement {
         self.start_moves(undone);
         if let Some(rebalance) = &mut self.rebalance {
             rebalance.started = rebalance.started.saturating_sub(cancelled);
-            (rebalance.state, rebalance.waiting) = (state, 0);
+            rebalance.state = state;
+            rebalance.waiting = 0;
         }
         Changed(Outcome::RebalanceEnded { cancelled })
     }

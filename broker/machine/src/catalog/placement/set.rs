@@ -62,7 +62,8 @@ pub struct PartitionSet {
 impl PartitionSet {
     /// The partitions of the set, ascending.
     pub fn members(&self) -> impl ExactSizeIterator<Item = PartitionId> + Clone + use<> {
-        let (first, Sharing { partitions, step }) = (self.partition.get(), self.shared.unwrap_or(Sharing::NONE));
+        let first = self.partition.get();
+        let Sharing { partitions, step } = self.shared.unwrap_or(Sharing::NONE);
         (0..partitions).map(move |rank| PartitionId::new(first + rank * step))
     }
 

@@ -77,7 +77,8 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
     pub(super) fn new(room: Vec<u64>, items: Vec<Item>, permits: P) -> Self {
         let nodes = room.len();
         let topics = items.iter().map(|item| item.topic + 1).max().unwrap_or(0);
-        let (mut by_topic, mut held) = (vec![vec![0; nodes]; topics], vec![BTreeSet::new(); nodes]);
+        let mut by_topic = vec![vec![0; nodes]; topics];
+        let mut held = vec![BTreeSet::new(); nodes];
         for (index, item) in items.iter().enumerate() {
             for &node in item.holders.iter().filter(|node| **node < nodes) {
                 by_topic[item.topic][node] += 1;
@@ -148,7 +149,8 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
     /// Transfers items from the nodes that have the most, of a topic or overall, to those that have the fewest. Returns
     /// whether anything changed.
     fn even_out(&mut self, topic: Option<usize>) -> bool {
-        let (mut blocked, mut has_changed) = (BTreeSet::new(), false);
+        let mut blocked = BTreeSet::new();
+        let mut has_changed = false;
         while let Some((from, to)) = self.widest_gap(topic, &blocked) {
             let there = Transfer { from, to, topics: topic.map_or(Topics::Any, Topics::Only) };
             let back = Transfer { from: to, to: from, topics: Topics::Surplus };
@@ -182,7 +184,9 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
     /// Evens out two nodes that can't exchange an item directly, through others. Returns whether anything changed.
     fn follow_chain(&mut self) -> bool {
         let Some(chain) = self.shortest_chain() else { return false };
-        let (from, to, mut has_changed) = (chain[0].from, chain[chain.len() - 1].to, false);
+        let from = chain[0].from;
+        let to = chain[chain.len() - 1].to;
+        let mut has_changed = false;
         while self.totals[to] + 2 <= self.totals[from] && self.transfer_all(&chain) {
             has_changed = true;
         }
@@ -254,7 +258,8 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
     /// `None` if the item does not allow the transfer.
     fn rank(&self, item: usize, Transfer { from, to, topics }: Transfer) -> Option<Rank> {
         let Item { topic, original, .. } = &self.items[item];
-        let (giver, receiver) = (self.by_topic[*topic][from], self.by_topic[*topic][to]);
+        let giver = self.by_topic[*topic][from];
+        let receiver = self.by_topic[*topic][to];
         if (topics == Topics::Surplus && giver <= receiver) || !self.can_shift(item, from, to) {
             return None;
         }

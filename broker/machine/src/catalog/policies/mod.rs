@@ -133,7 +133,8 @@ impl Policies {
     }
 
     pub(super) fn apply(&mut self, command: PolicyCommand, topics: &Topics) -> Result<Applied, Refusal> {
-        let (before, (next, outcome)) = (self.revision(), self.after(command, topics)?);
+        let before = self.revision();
+        let (next, outcome) = self.after(command, topics)?;
         *self = next;
         Ok(Applied::changed_if(self.revision() != before, Outcome::Policies(outcome)))
     }

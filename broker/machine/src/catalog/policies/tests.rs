@@ -15,7 +15,9 @@ fn catalog() -> Catalog {
     let _ = catalog.apply(Command::InitCluster { cluster: "c".into(), incarnation: "i".into() });
     let _ = catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
     for (name, id) in ["a", "b", "c"].into_iter().zip(1..) {
-        let (name, id, config) = (name.into(), TopicId::from_bytes([id; 16]), TopicConfig::default());
+        let name = name.into();
+        let id = TopicId::from_bytes([id; 16]);
+        let config = TopicConfig::default();
         let create = Command::CreateTopic {
             name,
             id,
@@ -137,7 +139,9 @@ fn only_an_expired_fault_makes_an_unchanged_document_a_new_version() {
 #[test]
 fn policies_overlap_if_they_set_one_section_for_one_scope() {
     let setting = |name, section: &str, [topics, principals, groups]: [&str; 3]| {
-        let (topics, principals, groups) = (patterns(topics), patterns(principals), patterns(groups));
+        let topics = patterns(topics);
+        let principals = patterns(principals);
+        let groups = patterns(groups);
         document(
             name,
             0,

@@ -143,7 +143,8 @@ impl Catalog {
         if let Some(known) = self.topics.by_name(&name).filter(is_same) {
             return Ok(Unchanged(Outcome::TopicCreated { id: known.id }));
         }
-        let (name, (partitions, raft_groups)) = (topics::parse_name(&name)?, check_layout(&layout)?);
+        let name = topics::parse_name(&name)?;
+        let (partitions, raft_groups) = check_layout(&layout)?;
         let whole = NewTopic { partitions, config, properties, raft_groups: Some(raft_groups), ..NewTopic::default() };
         let room = super::Room::widest(self.feature_level);
         let topic = self.check_creation_in(room, &name, id, &whole, &unreachable, Some(wanted.node_replicas_max))?;

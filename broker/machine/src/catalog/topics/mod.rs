@@ -129,7 +129,8 @@ impl Topics {
         properties: &Properties,
         level: FeatureLevel,
     ) -> Result<(), Refusal> {
-        let (name, before) = (&topic.name, &topic.config);
+        let name = &topic.name;
+        let before = &topic.config;
         let invalid = |fault: &str| Err(refusal(Reason::InvalidArgument, format!("topic '{name}' {fault}")));
         if (config.replicas, config.durability) != (before.replicas, before.durability) {
             return invalid("keeps the replica count and the durability that it was created with");
@@ -150,9 +151,11 @@ impl Topics {
 
     /// The topics of a snapshot. They have no partitions until [`Self::restore_partitions`].
     pub(super) fn restore(topics: Vec<Topic>, deleted: VecDeque<TopicId>) -> Result<Self, DecodeError> {
-        let (mut by_id, mut ids) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_id = BTreeMap::new();
+        let mut ids = BTreeMap::new();
         for topic in topics {
-            let (id, name) = (topic.id, &topic.name);
+            let id = topic.id;
+            let name = &topic.name;
             ensure(ids.insert(name.clone(), id).is_none(), "topic name", name)?;
             ensure(topic.config.replicas > 0 && topic.config.validate().is_ok(), "configuration of topic", name)?;
             ensure(properties::are_valid(&topic.properties, FeatureLevel::LATEST), "properties of topic", name)?;
@@ -302,7 +305,8 @@ impl Topics {
 
     pub(super) fn reconfigure(&mut self, wanted: Reconfiguration, level: FeatureLevel) -> Result<Applied, Refusal> {
         let topic = self.require_user(&wanted.name, Some(wanted.id))?;
-        let (id, changes) = (topic.id, topic.changes.count());
+        let id = topic.id;
+        let changes = topic.changes.count();
         if topic.changes.includes(wanted.number) {
             return Ok(Unchanged(Outcome::TopicAltered { id, changes }));
         }
@@ -319,7 +323,8 @@ impl Topics {
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic {id} was just looked up") };
         self.property_bytes += properties::bytes(&wanted.properties);
         self.property_bytes -= properties::bytes(&topic.properties);
-        (topic.config, topic.properties) = (config, wanted.properties);
+        topic.config = config;
+        topic.properties = wanted.properties;
         topic.changes.record(wanted.number);
         Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
     }

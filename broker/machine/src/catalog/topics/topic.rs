@@ -69,7 +69,8 @@ impl Topic {
         kind: TopicKind,
         config: TopicConfig,
     ) -> Self {
-        let (properties, changes) = (Properties::new(), Changes::default());
+        let properties = Properties::new();
+        let changes = Changes::default();
         Self { id, name, kind, config, properties, changes, partitions: Vec::new(), earlier_counts: Vec::new() }
     }
 
@@ -83,7 +84,8 @@ impl Topic {
         growth: &Growth,
         eligible: &BTreeSet<NodeId>,
     ) -> Result<(), Refusal> {
-        let (assignments, replicas) = (&growth.assignments, self.config.replicas as usize);
+        let assignments = &growth.assignments;
+        let replicas = self.config.replicas as usize;
         let partitions = growth.partitions - self.partition_count();
         let is_valid = |nodes: &Vec<NodeId>| {
             let distinct: BTreeSet<NodeId> = nodes.iter().copied().collect();
@@ -102,7 +104,8 @@ impl Topic {
 
     /// Checks the number of Raft groups that `growth` asks for, and returns it.
     pub(in crate::catalog) fn check_raft_groups(&self, growth: &Growth, level: FeatureLevel) -> Result<u32, Refusal> {
-        let (name, added) = (&self.name, growth.partitions - self.partition_count());
+        let name = &self.name;
+        let added = growth.partitions - self.partition_count();
         let Some(groups) = growth.raft_groups.filter(|groups| *groups != added) else { return Ok(added) };
         let fewest = added.div_ceil(PARTITIONS_PER_SET_MAX);
         let advice = if self.config.cleanup.compacts() && level < FeatureLevel::V5 {
@@ -134,7 +137,8 @@ impl Topic {
     }
 
     pub(super) fn check_may_grow(&self, partitions: u32, level: FeatureLevel) -> Result<(), Refusal> {
-        let (name, before) = (&self.name, self.partition_count());
+        let name = &self.name;
+        let before = self.partition_count();
         if partitions < before {
             let message = format!(
                 "topic '{name}' has {before} partitions and can't shrink to {partitions}, because that would remove \

@@ -88,12 +88,15 @@ fn without_needless_migration(change: Change, group: Option<&Group>) -> Change {
 }
 
 fn change_existing(shard: &mut GroupShard, name: &GroupName, change: Change, now_ms: i64) -> Result<Reply, KafkaError> {
-    let (free_bytes, limits, unused) = (shard.free_bytes(), shard.limits, shard.next_member);
+    let free_bytes = shard.free_bytes();
+    let limits = shard.limits;
+    let unused = shard.next_member;
     // A member can always leave. New targets stay within the bounds.
     let is_limited = !matches!(change, Change::Leave(_));
     let changed = shard.change(name, |group, topics| {
         let Membership::Kafka(kafka) = &mut group.membership else { return Err(KafkaError::UnknownMemberId) };
-        let (bounds, before) = (Bounds { topics, canary: group.canary.as_ref(), free_bytes, limits }, kafka.bytes());
+        let bounds = Bounds { topics, canary: group.canary.as_ref(), free_bytes, limits };
+        let before = kafka.bytes();
         let (reply, differs) = kafka.try_change(|kafka| {
             let reply = change_members(kafka, change, unused, bounds)?;
             if is_limited {
@@ -108,7 +111,8 @@ fn change_existing(shard: &mut GroupShard, name: &GroupName, change: Change, now
             {
                 *kafka = KafkaGroup::Classic(classic);
             }
-            (group.bytes, group.idle_since_ms) = (group.bytes - before + kafka.bytes(), now_ms);
+            group.bytes = group.bytes - before + kafka.bytes();
+            group.idle_since_ms = now_ms;
             group.bump_generation();
         }
         Ok((reply, next_member))

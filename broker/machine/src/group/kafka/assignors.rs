@@ -46,7 +46,8 @@ pub(super) fn targets(group: &ConsumerGroup, bounds: Bounds<'_>) -> BTreeMap<Par
     let mut left = limits::GROUP_PARTITIONS_MAX as u32;
     let rule = bounds.canary.filter(|_| group.follows_canary);
     let sides = bounds.topics.iter().filter_map(|(id, topic)| {
-        let (members, count) = (subscribers.remove(&topic.name)?, topic.partitions.min(left));
+        let members = subscribers.remove(&topic.name)?;
+        let count = topic.partitions.min(left);
         left -= count;
         let sides = canary::divide(rule, count, members.into_iter());
         Some(sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members }))
@@ -69,7 +70,8 @@ fn uniform(
         let keys = partitions.map(|partition| PartitionKey { topic, partition: PartitionId::new(partition) });
         by_members.entry(members).or_default().extend(keys);
     }
-    let (mut merged, mut originals) = (Vec::new(), BTreeMap::new());
+    let mut merged = Vec::new();
+    let mut originals = BTreeMap::new();
     for (members, mut keys) in by_members.into_iter().filter(|(_, keys)| !keys.is_empty()) {
         keys.sort_by_key(|key| key.partition);
         // A real id would not be unique: the two sides of a canary share their topics.
@@ -89,7 +91,8 @@ fn ranges(group: &ConsumerGroup, subscription: TopicSubscription) -> impl Iterat
         let instance = &group.members[number].identity.instance_id;
         (instance.is_none(), instance)
     });
-    let (each, extra) = (partitions.len() / members.len(), partitions.len() % members.len());
+    let each = partitions.len() / members.len();
+    let extra = partitions.len() % members.len();
     let share = move |(index, member)| std::iter::repeat_n(member, each + usize::from(index < extra));
     let keys = partitions.map(move |partition| PartitionKey { topic, partition: PartitionId::new(partition) });
     keys.zip(members.into_iter().enumerate().flat_map(share))

@@ -273,7 +273,8 @@ impl ClassicGroup {
                     member.assignment = assignments.remove(&member.join.identity.member_id).unwrap_or_default();
                 });
             }
-            (self.phase, self.assigned_generation) = (Phase::Stable, generation);
+            self.phase = Phase::Stable;
+            self.assigned_generation = generation;
         }
         Ok(())
     }

@@ -216,7 +216,8 @@ impl ConsumerGroup {
         else {
             return;
         };
-        let (regex, new) = (member.regex.clone(), matched - &member.matched);
+        let regex = member.regex.clone();
+        let new = matched - &member.matched;
         if new.is_empty() {
             return;
         }
@@ -280,7 +281,8 @@ impl ConsumerGroup {
             return;
         }
         self.release_revoked(number);
-        let (owner, epoch) = (Some(number), self.epoch);
+        let owner = Some(number);
+        let epoch = self.epoch;
         self.change_slots(number, |slot| slot.owner.is_none().then_some(Slot { owner, since_epoch: epoch, ..slot }));
         if self.members[&number].epoch != epoch {
             self.members.update(number, |member| member.previous_epoch = std::mem::replace(&mut member.epoch, epoch));
@@ -389,7 +391,8 @@ impl ConsumerGroup {
         if !committer.has_epoch && !is_classic {
             return Err(KafkaError::UnsupportedVersion);
         }
-        let (sent, epoch) = (committer.generation, self.members[&number].epoch);
+        let sent = committer.generation;
+        let epoch = self.members[&number].epoch;
         let has_kept = |key| self.slots.get(&key).is_some_and(|it| it.owner == Some(number) && it.since_epoch <= sent);
         match sent > 0 && (sent == epoch || (sent < epoch && keys.all(has_kept))) {
             true => Ok(()),

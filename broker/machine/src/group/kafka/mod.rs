@@ -180,7 +180,8 @@ impl KafkaGroup {
     fn without_maps(&self) -> Self {
         match self {
             Self::Classic(group) => {
-                let (protocol_type, protocol) = (group.protocol_type.clone(), group.protocol.clone());
+                let protocol_type = group.protocol_type.clone();
+                let protocol = group.protocol.clone();
                 Self::Classic(ClassicGroup { protocol_type, protocol, members: Indexed::default(), ..*group })
             }
             Self::Consumer(group) => {

@@ -168,7 +168,9 @@ fn growth(
     entries: &BTreeMap<PartitionKey, OffsetEntry>,
     negative: &BTreeMap<PartitionKey, i64>,
 ) -> Result<usize, KafkaError> {
-    let (mut before, mut after, mut added) = (0, 0, 0);
+    let mut before = 0;
+    let mut after = 0;
+    let mut added = 0;
     for entry in entries.values() {
         let is_too_long = entry.metadata.as_ref().is_some_and(|it| it.text.len() > OFFSET_METADATA_BYTES_MAX);
         if is_too_long || entry.offset.is_some_and(|offset| i64::try_from(offset.get()).is_err()) {

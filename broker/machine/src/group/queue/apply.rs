@@ -90,16 +90,19 @@ fn change_queue<T>(
 }
 
 fn join(shard: &mut GroupShard, name: &GroupName, id: &str, worker: Worker, now_ms: i64) -> Result<Reply, Refusal> {
-    let (queue, bytes) = (shard.group(name).and_then(Group::queue), worker.bytes(id));
+    let queue = shard.group(name).and_then(Group::queue);
+    let bytes = worker.bytes(id);
     let others = queue.map_or(0, |queue| queue.workers.len() - usize::from(queue.workers.contains_key(id)));
     if others >= shard.limits.members || queue.map_or(0, Queue::bytes) + bytes > shard.limits.membership_bytes {
-        let (members, bytes) = (shard.limits.members, shard.limits.membership_bytes);
+        let members = shard.limits.members;
+        let bytes = shard.limits.membership_bytes;
         let message = format!("queue '{name}' may have {members} workers, whose names and topics take {bytes} bytes");
         return Err(refusal(Reason::LimitReached, message));
     }
     open(shard, name, bytes, now_ms)?;
     let joined = change_queue(shard, name, now_ms, |queue| {
-        let (epoch, topics) = (queue.next_epoch(), worker.topics.clone());
+        let epoch = queue.next_epoch();
+        let topics = worker.topics.clone();
         queue.set_worker(id, Some((epoch, worker)));
         Reply::Joined { epoch, topics }
     });
@@ -125,7 +128,8 @@ fn claim(
     }
     open(shard, name, if is_new { POSITION_BYTES } else { 0 }, now_ms)?;
     let claimed = shard.change(name, |group, _| {
-        let (claim, position) = (group.next_claim(), group.position(key));
+        let claim = group.next_claim();
+        let position = group.position(key);
         position.claim = claim;
         let first = || Committed { offset: start, state: Bytes::new(), record_time_ms: 0 };
         let committed = position.committed.clone().unwrap_or_else(first);

@@ -71,9 +71,11 @@ impl<'a> RawRecord<'a> {
 
     /// The value of its last header with this name; `None` if there is none, it is null, or the headers are malformed.
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
-        let (mut rest, mut found) = (self.headers, None);
+        let mut rest = self.headers;
+        let mut found = None;
         for _ in 0..number(&mut rest)? {
-            let (key, value) = (nullable(&mut rest)??, nullable(&mut rest)?);
+            let key = nullable(&mut rest)??;
+            let value = nullable(&mut rest)?;
             if key == name.as_bytes() {
                 found = value;
             }
@@ -99,7 +101,8 @@ impl OpenBatch {
     pub fn new(batch: Bytes, limit: usize) -> Result<Self, OpenError> {
         batch::verify_stored(&batch)?;
         let (header, section) = batch::records_section(batch, limit)?;
-        let (mut rest, mut next) = (&section[..], header.base_offset);
+        let mut rest = &section[..];
+        let mut next = header.base_offset;
         let mut positions = Vec::new();
         for index in 0..header.record_count {
             let position = section.len() - rest.len();

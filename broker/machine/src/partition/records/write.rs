@@ -54,7 +54,8 @@ impl OpenBatch {
 
     /// Like [`Self::thinned`], with some of its records, in their order.
     pub fn thinned_to<'a>(&self, records: impl IntoIterator<Item = RawRecord<'a>>) -> Option<Bytes> {
-        let (mut section, mut record_count) = (Vec::new(), 0);
+        let mut section = Vec::new();
+        let mut record_count = 0;
         for record in records {
             section.extend_from_slice(record.encoded);
             record_count += 1;
@@ -66,7 +67,8 @@ impl OpenBatch {
     /// exceed `bytes_max`, but not before the first record. `None` if the compressor fails.
     pub fn dense(&self, from: Offset, bytes_max: usize) -> Option<DenseBatches> {
         let mut dense = DenseBatches::default();
-        let (mut run, mut bytes): (Vec<RawRecord<'_>>, usize) = (Vec::new(), 0);
+        let mut run: Vec<RawRecord<'_>> = Vec::new();
+        let mut bytes: usize = 0;
         for record in self.records().filter(|record| record.offset >= from) {
             let continues = run.last().is_some_and(|last| last.offset.advance(1) == record.offset);
             bytes += record.encoded.len() + if continues { 0 } else { HEADER_BYTES };
@@ -87,7 +89,8 @@ impl OpenBatch {
 
     /// A batch of records with consecutive offsets. It is compressed only if it would exceed `bytes_max`.
     fn dense_batch(&self, run: &[RawRecord<'_>], bytes_max: usize) -> Option<DenseBatch> {
-        let (mut section, append_time_ms) = (Vec::new(), self.header.append_time_ms());
+        let mut section = Vec::new();
+        let append_time_ms = self.header.append_time_ms();
         for (delta, record) in (0..).zip(run) {
             let before_delta = if append_time_ms.is_some() { AT_BASE_TIME } else { record.before_delta };
             let delta = varint::zigzag(delta);
@@ -97,7 +100,8 @@ impl OpenBatch {
             varint::put_unsigned(&mut section, delta);
             section.extend_from_slice(record.after_delta);
         }
-        let (base_offset, record_count) = (run.first()?.offset, run.len() as u32);
+        let base_offset = run.first()?.offset;
+        let record_count = run.len() as u32;
         let mut header = BatchHeader { base_offset, record_count, last_offset_delta: record_count - 1, ..self.header };
         header.max_timestamp_ms = run.iter().map(|record| record.timestamp_ms).max()?;
         if header.is_idempotent() {

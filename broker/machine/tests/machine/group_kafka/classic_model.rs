@@ -49,7 +49,8 @@ impl Model {
 
     /// The client's next request, or the response to the one that waits.
     fn advance(&mut self, index: usize) {
-        let (client, world) = (&mut self.clients[index], &mut self.world);
+        let client = &mut self.clients[index];
+        let world = &mut self.world;
         let identity = id(&client.name);
         let group = world.classic().clone();
         let must_join = match client.waits {
@@ -59,7 +60,8 @@ impl Model {
                 Ok(JoinProgress::Joined(number)) => {
                     let members = group.members.values().filter(|_| group.leader == Some(number));
                     client.members = members.map(|member| member.join.identity.member_id.clone()).collect();
-                    (client.generation, client.waits) = (group.generation, Waits::Sync);
+                    client.generation = group.generation;
+                    client.waits = Waits::Sync;
                     false
                 }
                 Ok(JoinProgress::Outdated) | Err(_) => true,
@@ -73,7 +75,8 @@ impl Model {
                 let sync = Change::Sync { identity: identity.clone(), generation: client.generation, assignments };
                 let synced = world.apply(sync).and_then(|_| world.classic().assignment(&identity, client.generation));
                 if let Ok(Some(partitions)) = synced {
-                    (client.partitions, client.waits) = (partitions.clone(), Waits::Nothing);
+                    client.partitions = partitions.clone();
+                    client.waits = Waits::Nothing;
                     partitions.iter().for_each(|number| self.owners[usize::from(*number)] = Some(index));
                 }
                 synced.is_err()

@@ -100,7 +100,8 @@ fn targets_follow_topics_that_appear_grow_and_go() {
         assert_eq!(world.heartbeat(beat("a", epoch)), expected);
     }
     assert!(world.group().unwrap().partitions().is_empty(), "auto.offset.reset decides where new partitions start");
-    (world.topics.known, world.topics.gone) = (vec![], vec![topic.id]);
+    world.topics.known = vec![];
+    world.topics.gone = vec![topic.id];
     let _ = world.run(Command::UpdateTopics(world.topics.clone()));
     assert_eq!(world.heartbeat(beat("a", 3)), reply(3, &[]));
     world.heartbeat(owning("a", 3, &[])).unwrap();

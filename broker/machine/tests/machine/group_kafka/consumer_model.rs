@@ -92,7 +92,8 @@ impl Model {
     }
 
     fn check_targets(&self) {
-        let (group, topics) = (self.world.consumer(), self.world.shard.topics());
+        let group = self.world.consumer();
+        let topics = self.world.shard.topics();
         for (key, target) in group.slots.iter().filter_map(|(key, slot)| Some((key, slot.target?))) {
             assert!(group.members[&target].topics.contains(&topics[&key.topic].name), "{key:?} is not subscribed");
         }
@@ -190,7 +191,10 @@ proptest! {
                     let expired = Identity { instance_id: None, ..id(&client.name) };
                     model.world.apply(Change::Leave(vec![expired])).unwrap();
                 }
-                2 => (client.subscription, client.must_repeat) = ((client.subscription + 1) % 3, true),
+                2 => {
+                    client.subscription = (client.subscription + 1) % 3;
+                    client.must_repeat = true;
+                }
                 3 => {
                     model.world.topics.known[index % 2].partitions += 1;
                     model.world.topics.catalog_version += 1;

@@ -71,7 +71,8 @@ impl World {
                 | Change::Commit { .. }
                 | Change::CommitWithNegative { .. }
         );
-        let (before, topics) = (self.group().cloned(), needs_topics.then(|| self.topics.clone()));
+        let before = self.group().cloned();
+        let topics = needs_topics.then(|| self.topics.clone());
         let is_view_new = topics.as_ref().is_some_and(|view| view.catalog_version != self.shard.catalog_version());
         let command = KafkaCommand { group: self.name.clone(), now_ms: NOW_MS, topics, change };
         let Outcome::Kafka(result) = self.run(Command::Kafka(Box::new(command))) else { panic!("another outcome") };

@@ -111,8 +111,10 @@ fn stored_bytes_do_not_change() {
             world.apply(commit_negative(-2, "note")).unwrap();
         } else {
             world.apply(commit_alone(key(0, 0), Some(300), "note")).unwrap();
-            let (regex, matched) = (Some("t1.*".to_owned()), Some(["t1".parse().unwrap()].into()));
-            let (rack, assignor) = (Some("r".to_owned()), Some(Assignor::Range));
+            let regex = Some("t1.*".to_owned());
+            let matched = Some(["t1".parse().unwrap()].into());
+            let rack = Some("r".to_owned());
+            let assignor = Some(Assignor::Range);
             world.heartbeat(Heartbeat { regex, matched, rack, assignor, ..subscribe("a@i", &["t0"]) }).unwrap();
             world.apply(Change::Leave(vec![id("x")])).unwrap();
             world.apply(Change::DeleteIfUnused).unwrap();

@@ -38,7 +38,8 @@ fn stage(world: &mut World, serial: u64, offset: u64) {
 
 /// Returns the committed offset afterwards.
 fn mark(world: &mut World, serial: u64, outcome: transaction::Outcome) -> Option<u64> {
-    let (before, transaction) = (world.shard.bytes(), staging(serial).transaction);
+    let before = world.shard.bytes();
+    let transaction = staging(serial).transaction;
     let mark = PendingCommand::Mark { group: world.name.clone(), transaction, outcome };
     assert_eq!(world.run(Command::Pending(Box::new(mark))), Outcome::PendingChanged);
     assert!(world.shard.bytes() <= before, "a marker needs no room");
@@ -62,7 +63,9 @@ fn join_native(world: &mut World, instance: &'static str) -> Option<HeldClaim> {
 /// The commit's number is its offset. Without a serial it is in no transaction.
 fn commit_native(world: &mut World, held: HeldClaim, serial: Option<u64>, offset: u64) -> Result<(), Reason> {
     let committed = Committed { offset: Offset::new(offset), state: "s".into(), record_time_ms: 9 };
-    let (group, member, number) = (world.name.clone(), MEMBER, CommitNumber::new(offset));
+    let group = world.name.clone();
+    let member = MEMBER;
+    let number = CommitNumber::new(offset);
     let entries = vec![CommitEntry { held, committed }];
     let command = match serial.map(staging) {
         Some(staging) => Command::Pending(Box::new(PendingCommand::Stage { staging, group, member, number, entries })),

@@ -34,7 +34,8 @@ fn join_natively(world: &mut World) -> MemberId {
 
 #[test]
 fn stored_bytes_do_not_change() {
-    let (mut world, mut native) = (World::new([2, 1]), MemberId::new(0));
+    let mut world = World::new([2, 1]);
+    let mut native = MemberId::new(0);
     golden::replay("group_protocols.txt", |line| {
         let (name, step) = line.split_once(' ').unwrap();
         world.name = name.parse().unwrap();

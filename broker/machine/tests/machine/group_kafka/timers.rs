@@ -50,7 +50,8 @@ fn removal(member: &str) -> Vec<Change> {
 
 #[test]
 fn a_silent_member_expires_unless_it_waits_for_the_others() {
-    let (mut world, mut leader) = (stable(["a", "b"]), Leader::new());
+    let mut world = stable(["a", "b"]);
+    let mut leader = Leader::new();
     leader.update(&world, 0);
     assert_eq!(leader.first_due(&world, 0, &["a"]), (10, removal("b")));
 
@@ -65,7 +66,8 @@ fn a_silent_member_expires_unless_it_waits_for_the_others() {
 
 #[test]
 fn each_new_member_extends_the_first_rebalance() {
-    let (mut world, mut leader) = (World::new([1, 1]), Leader::new());
+    let mut world = World::new([1, 1]);
+    let mut leader = Leader::new();
     for (member, second) in [("a", 0), ("b", 2)] {
         let Change::Join { protocol_type, join, .. } = join(member, &["range"], true) else { unreachable!() };
         world.apply(Change::Join { protocol_type, join, is_new: true, gathers: true }).unwrap();
@@ -76,7 +78,8 @@ fn each_new_member_extends_the_first_rebalance() {
 
 #[test]
 fn a_member_that_keeps_a_revoked_partition_is_removed() {
-    let (mut world, mut leader) = (World::new([2, 1]), Leader::new());
+    let mut world = World::new([2, 1]);
+    let mut leader = Leader::new();
     for heartbeat in [subscribe("a", &["t0"]), subscribe("b", &["t0"])] {
         world.heartbeat(heartbeat).unwrap();
     }
@@ -90,7 +93,8 @@ fn a_member_that_keeps_a_revoked_partition_is_removed() {
 
 #[test]
 fn reserved_member_ids_are_bounded_and_used_once() {
-    let (name, mut timers) = ("g".parse().unwrap(), Timers::default());
+    let name = "g".parse().unwrap();
+    let mut timers = Timers::default();
     (0..=10_000).for_each(|number| timers.reserve_id(&name, &number.to_string()));
     assert_eq!(["0", "1", "1"].map(|member| timers.take_reserved_id(&name, member)), [false, true, false]);
 }

@@ -34,7 +34,8 @@ impl World {
 
     /// Also checks that the command, the reply and a small state survive their encoding.
     fn apply(&mut self, change: Change) -> Response<Reply> {
-        let (completed, epoch_max) = (std::mem::take(&mut self.completed), ProducerEpoch::new(2));
+        let completed = std::mem::take(&mut self.completed);
+        let epoch_max = ProducerEpoch::new(2);
         let command = TransactionCommand { shard: SHARD, now_ms: self.now_ms, epoch_max, completed, change };
         let command = Command::Transaction(Box::new(command));
         let encoded = command.encode();
@@ -58,7 +59,9 @@ impl World {
     }
 
     fn enlist(&mut self, producer: Producer, all: Vec<Participant>, adds: bool) -> Response<TransactionSerial> {
-        let (id, participants, ended) = (self.id.clone(), all.into_iter().collect(), TransactionSerial::default());
+        let id = self.id.clone();
+        let participants = all.into_iter().collect();
+        let ended = TransactionSerial::default();
         match self.apply(Change::Enlist(Enlist { id, producer, participants, adds, ended }))? {
             Reply::Enlisted(transaction) => Ok(transaction.serial),
             other => panic!("{other:?}"),

@@ -77,7 +77,8 @@ proptest! {
 
     #[test]
     fn everyone_learns_the_same_outcome(steps in vec((0..16_u8, 0..40_usize, -9..9_i64), 0..120)) {
-        let (mut world, mut told) = (World::new(), Told::default());
+        let mut world = World::new();
+        let mut told = Told::default();
         told.start_instance(&mut world);
         for (action, age, clock_step) in steps {
             world.now_ms += clock_step;

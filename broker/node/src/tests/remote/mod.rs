@@ -63,14 +63,16 @@ impl World {
         let mut config = Config::default();
         config.node.data_dir = PathBuf::from("/data");
         config.cluster.feature_level_max = Some(level.into());
-        (config.listen.address, config.listen.peer_address) =
-            (HostPort::new("127.0.0.1", 0), HostPort::new("127.0.0.1", 0));
-        (config.remote.url, config.remote.object_bytes) = (Some(URL.to_owned()), ByteSize::new(object_bytes));
+        config.listen.address = HostPort::new("127.0.0.1", 0);
+        config.listen.peer_address = HostPort::new("127.0.0.1", 0);
+        config.remote.url = Some(URL.to_owned());
+        config.remote.object_bytes = ByteSize::new(object_bytes);
         config.remote.upload_within_ms = Millis::new(100);
         config.retention.check_interval_ms = Millis::new(100);
         config.retention.erase_within_ms = Millis::new(1_000);
         config.compaction.check_interval_ms = Millis::new(100);
-        let (disk, buckets) = (TestDisk::new(Arc::new(MemoryState::default())), Arc::<MemoryBuckets>::default());
+        let disk = TestDisk::new(Arc::new(MemoryState::default()));
+        let buckets = Arc::<MemoryBuckets>::default();
         let world = Self::open(disk, config, buckets).await;
         let catalog = world.node.broker().catalog();
         wait_until_formed(world.node.broker()).await;
@@ -122,9 +124,11 @@ impl World {
     async fn reconfigure(&self, change: impl FnOnce(&mut TopicConfig)) -> Result<(), Refusal> {
         let catalog = self.node.broker().catalog();
         let topic = catalog.read(|catalog| catalog.topics().by_id(TOPIC).cloned()).unwrap();
-        let (mut config, after_changes) = (topic.config, topic.changes.count());
+        let mut config = topic.config;
+        let after_changes = topic.changes.count();
         change(&mut config);
-        let (name, properties) = (topic.name.to_string(), topic.properties);
+        let name = topic.name.to_string();
+        let properties = topic.properties;
         let wanted = Reconfiguration { name, id: TOPIC, number: after_changes, after_changes, config, properties };
         catalog.submit(Command::ReconfigureTopic(wanted)).await?.into_result().map(drop)
     }
@@ -199,7 +203,8 @@ pub(super) async fn read(
     from: u64,
     isolation: Isolation,
 ) -> Result<Vec<(u64, String)>, Refusal> {
-    let (mut reader, mut found) = (replica.reader(Offset::new(from))?.isolated(isolation), Vec::new());
+    let mut reader = replica.reader(Offset::new(from))?.isolated(isolation);
+    let mut found = Vec::new();
     while reader.next_offset() < reader.end() {
         reader.readable().await?;
         for (_, batch) in reader.next(700).await?.into_iter().flat_map(|run| batch::split(run.batches)).flatten() {
@@ -278,7 +283,8 @@ async fn a_damaged_or_missing_object_is_named() {
     let world = World::start(1, TopicConfig { remote: TIERED, ..TopicConfig::default() }, 1 << 20).await;
     world.publish(0..3).await;
     world.wait_until_only_remote().await;
-    let (path, replica) = (world.paths("/objects/").remove(0), world.replicas().remove(0));
+    let path = world.paths("/objects/").remove(0);
+    let replica = world.replicas().remove(0);
     let intact = world.bucket.objects.lock().remove(&path).unwrap();
     let mut flipped = intact.to_vec();
     flipped[100] ^= 1;
@@ -342,8 +348,10 @@ async fn deletion_and_retention_reach_the_bucket() {
 #[tokio::test]
 async fn an_open_transaction_is_not_uploaded_and_an_aborted_one_never() {
     let world = World::tiered(1).await;
-    let (brokers, replica) = ([&**world.node.broker()], world.replicas().remove(0));
-    let (mut aborted, mut committed) = (Writer::init(&brokers, "a").await, Writer::init(&brokers, "b").await);
+    let brokers = [&**world.node.broker()];
+    let replica = world.replicas().remove(0);
+    let mut aborted = Writer::init(&brokers, "a").await;
+    let mut committed = Writer::init(&brokers, "b").await;
     world.publish(0..1).await;
     aborted.send(&brokers, TOPIC, 0).await.unwrap();
     committed.send(&brokers, TOPIC, 0).await.unwrap();
@@ -366,8 +374,10 @@ async fn an_open_transaction_is_not_uploaded_and_an_aborted_one_never() {
 #[tokio::test]
 async fn a_partition_with_only_aborted_records_hides_none_of_another() {
     let world = World::start(2, TopicConfig::default(), 1 << 20).await;
-    let (brokers, replicas) = ([&**world.node.broker()], world.replicas());
-    let (mut aborted, open) = (Writer::init(&brokers, "a").await, Writer::init(&brokers, "b").await);
+    let brokers = [&**world.node.broker()];
+    let replicas = world.replicas();
+    let mut aborted = Writer::init(&brokers, "a").await;
+    let open = Writer::init(&brokers, "b").await;
     aborted.send(&brokers, TOPIC, 0).await.unwrap();
     open.send(&brokers, TOPIC, 0).await.unwrap();
     aborted.end(&brokers, Outcome::Abort).await;

@@ -51,7 +51,8 @@ async fn source(buckets: &Arc<MemoryBuckets>) -> Site {
     site.publish("plain", 4).await;
     site.replicas("plain").await[0].set().trim(&[(PartitionId::new(0), Offset::new(3))]).await.unwrap();
     site.publish("plain", 4).await;
-    let (brokers, id) = ([&**site.node.broker()], site.topic("transactions").id);
+    let brokers = [&**site.node.broker()];
+    let id = site.topic("transactions").id;
     let mut writer = Writer::init(&brokers, "writer").await;
     for outcome in [Outcome::Commit, Outcome::Abort, Outcome::Commit, Outcome::Abort] {
         writer.send(&brokers, id, 0).await.unwrap();
@@ -87,7 +88,8 @@ async fn all_records(site: &Site) -> Vec<((Offset, Offset), Vec<(u64, String)>)>
 async fn a_restore_has_the_same_records_and_outlives_its_source() {
     let buckets = Arc::default();
     let first = source(&buckets).await;
-    let (records, theirs) = (all_records(&first).await, first.catalog());
+    let records = all_records(&first).await;
+    let theirs = first.catalog();
     first.node.shutdown().await;
     let before = objects(&buckets, FIRST, "");
 
@@ -100,7 +102,8 @@ async fn a_restore_has_the_same_records_and_outlives_its_source() {
     assert_eq!((report.topics[1].name.as_str(), report.topics[1].status()), ("local", Status::Empty));
     assert_eq!(all_records(&second).await, records);
     assert_eq!(second.offsets(), RESTORED_OFFSETS);
-    let (grown, was) = (second.topic("grown"), theirs.topics().by_name("grown").unwrap());
+    let grown = second.topic("grown");
+    let was = theirs.topics().by_name("grown").unwrap();
     assert_eq!((&grown.earlier_counts, &grown.properties), (&was.earlier_counts, &was.properties));
     assert!(grown.id != was.id && grown.groups().count() == 3 && grown.config.remote.expires_from_ms.is_some());
     let id = second.node.broker().producers.allocate(&CONTEXT).await.unwrap();
@@ -213,7 +216,8 @@ async fn a_full_restore_adds_users_rules_and_policies_and_replaces_nothing() {
 
     assert_eq!(second.start_restore(FIRST, &["state", "plain"]).await.unwrap_err().reason, Reason::FailedPrecondition);
     assert!(second.catalog().topics().by_name("state").is_none());
-    let (report, catalog) = (second.restore(FIRST, &[]).await, second.catalog());
+    let report = second.restore(FIRST, &[]).await;
+    let catalog = second.catalog();
     let skipped: Vec<_> = report.skipped.iter().map(|it| it.kind.as_str()).collect();
     assert_eq!((skipped, report.is_complete), (vec!["topic", "acl", "acl", "user"], false));
     assert_eq!(report.skipped[2].reason, "user both of this cluster is not the source's");
@@ -236,7 +240,8 @@ async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() 
     let site = Site::start(&Arc::default(), None, 1).await;
     site.create("other", 1, TopicConfig::default()).await;
     site.commit("reader", "other", 0).await;
-    let (id, remote) = (TopicId::from_bytes([5; 16]), RemoteConfig { is_restoring: true, ..RemoteConfig::default() });
+    let id = TopicId::from_bytes([5; 16]);
+    let remote = RemoteConfig { is_restoring: true, ..RemoteConfig::default() };
     let wanted = RestoredTopic {
         name: "events".to_owned(),
         id,
@@ -265,7 +270,8 @@ async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() 
 async fn a_deleted_topic_and_old_backups_leave_the_bucket_and_nothing_else_does() {
     let buckets: Arc<MemoryBuckets> = Arc::default();
     let site = source(&buckets).await.restart(|config| config.retention.erase_within_ms = Millis::new(1_000)).await;
-    let (cluster, deleted) = (site.catalog().incarnation().unwrap().to_owned(), site.topic("grown").id);
+    let cluster = site.catalog().incarnation().unwrap().to_owned();
+    let deleted = site.topic("grown").id;
     let unknown = format!("{cluster}/topics/{}/0/objects/1", TopicId::from_bytes([7; 16]));
     buckets.bucket(FIRST).objects.lock().insert(unknown.clone(), Bytes::new());
     site.submit(Command::DeleteTopic { name: "grown".to_owned(), id: None }).await.unwrap();

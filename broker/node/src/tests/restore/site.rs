@@ -40,10 +40,12 @@ pub(super) fn remote(cleanup: Cleanup) -> TopicConfig {
 impl Site {
     pub(super) async fn start(buckets: &Arc<MemoryBuckets>, url: Option<&str>, shards: u32) -> Self {
         let mut config = Config::default();
-        (config.node.data_dir, config.groups.shards) = (PathBuf::from("/data"), shards);
-        (config.listen.address, config.listen.peer_address) =
-            (HostPort::new("127.0.0.1", 0), HostPort::new("127.0.0.1", 0));
-        (config.remote.url, config.remote.object_bytes) = (url.map(str::to_owned), ByteSize::new(1 << 10));
+        config.node.data_dir = PathBuf::from("/data");
+        config.groups.shards = shards;
+        config.listen.address = HostPort::new("127.0.0.1", 0);
+        config.listen.peer_address = HostPort::new("127.0.0.1", 0);
+        config.remote.url = url.map(str::to_owned);
+        config.remote.object_bytes = ByteSize::new(1 << 10);
         config.remote.upload_within_ms = Millis::new(100);
         config.retention.check_interval_ms = Millis::new(100);
         Self::open(TestDisk::new(Arc::new(MemoryState::default())), config, buckets.clone()).await
@@ -96,8 +98,11 @@ impl Site {
     }
 
     pub(super) async fn grow(&self, name: &str, partitions: u32) -> Result<(), Refusal> {
-        let (name, unreachable, assignments) = (name.to_owned(), Vec::new(), Vec::new());
-        let (id, raft_groups) = (None, None);
+        let name = name.to_owned();
+        let unreachable = Vec::new();
+        let assignments = Vec::new();
+        let id = None;
+        let raft_groups = None;
         self.submit(Command::GrowTopic {
             name,
             id,
@@ -124,8 +129,8 @@ impl Site {
     pub(super) async fn publish(&self, name: &str, count: u32) {
         for replica in self.replicas(name).await {
             for number in 0..count {
-                let (key, value) =
-                    (format!("{number}"), format!("{}/{number} {}", replica.partition(), "x".repeat(200)));
+                let key = format!("{number}");
+                let value = format!("{}/{number} {}", replica.partition(), "x".repeat(200));
                 send(&replica, 1_000, &key, Some(&value)).await.await.unwrap().unwrap();
             }
         }
@@ -163,7 +168,8 @@ impl Site {
 
     /// `GROUP TOPIC OFFSET EPOCH TEXT`, sorted.
     pub(super) fn offsets(&self) -> Vec<String> {
-        let (catalog, mut all) = (self.catalog(), Vec::new());
+        let catalog = self.catalog();
+        let mut all = Vec::new();
         for shard in self.node.broker().shards() {
             for (name, group) in shard.read().groups() {
                 all.extend(group.partitions().iter().map(|(key, at)| {
@@ -214,7 +220,8 @@ impl Site {
 
     pub(super) async fn start_restore(&self, url: &str, topics: &[&str]) -> Result<ops::StartRestoreResponse, Refusal> {
         let mut request = ops::RestoreRequest::default();
-        (request.url, request.topics) = (url.to_owned(), topics.iter().map(|&name| name.to_owned()).collect());
+        request.url = url.to_owned();
+        request.topics = topics.iter().map(|&name| name.to_owned()).collect();
         self.node.broker().restores.start(&CONTEXT, request).await
     }
 

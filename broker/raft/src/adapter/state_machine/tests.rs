@@ -21,7 +21,8 @@ use crate::{
 fn the_log_size_is_checked_rarely_but_in_time() {
     const MIB: u64 = 1 << 20;
     for (entry_bytes, due_bytes, checks_max) in [(1_000, 64 * MIB, 110), (MIB, 64 * MIB, 40), (8 * MIB, 64 * MIB, 20)] {
-        let (mut size_check, mut checks) = (SizeCheck::default(), 0);
+        let mut size_check = SizeCheck::default();
+        let mut checks = 0;
         let entries = (1..).take_while(|index| index * entry_bytes < due_bytes && *index < 6_400);
         let mut last = 0;
         for index in entries {
@@ -175,7 +176,9 @@ async fn a_checkpoint_before_the_log_start_does_not_replace_the_missing_one() {
 /// Simulates a crash after an installed checkpoint was stored and before its truncation and purge were.
 #[tokio::test]
 async fn a_log_that_an_installed_checkpoint_had_replaced_does_not_come_back() {
-    let (old, mixed, newer) = ([1; 10], [1, 1, 1, 1, 1, 2, 2, 4, 4, 4], [1, 1, 1, 1, 1, 1, 1, 1, 1, 4]);
+    let old = [1; 10];
+    let mixed = [1, 1, 1, 1, 1, 2, 2, 4, 4, 4];
+    let newer = [1, 1, 1, 1, 1, 1, 1, 1, 1, 4];
     for (terms, term, index, is_replaced, why) in [
         (old, 3, 5, true, "the whole log is older"),
         (mixed, 3, 5, true, "the entry differs, although newer terms follow"),

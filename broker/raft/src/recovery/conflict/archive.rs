@@ -142,14 +142,16 @@ impl Archive {
             threading: Threading::Manual,
             ..LogOptions::default()
         };
-        let (files, dir) = (self.files.clone(), self.dir.join("log"));
+        let files = self.files.clone();
+        let dir = self.dir.join("log");
         let (engine, _) = tasks.spawn_blocking(move || LogEngine::open(files, &dir, options)).await?.map_err(other)?;
         let copied = async {
             let copy = engine.group(log.id()).map_err(other)?;
             let next = || copy.state().last.map_or(self.description.first_index, |last| last.index + 1);
             while next() <= last.index {
                 let entries = log.read(next(), last.index + 1, STEP_BYTES, ReadMode::Full).await.map_err(other)?;
-                let (engine, copy) = (engine.clone(), copy.clone());
+                let engine = engine.clone();
+                let copy = copy.clone();
                 tasks.spawn_blocking(move || append(&engine, &copy, entries)).await??;
             }
             io::Result::Ok(())
@@ -186,7 +188,8 @@ pub struct Contents {
 
 /// Reads a log from `from` to its end.
 pub async fn read_contents(log: &GroupLog, mut from: u64) -> io::Result<Contents> {
-    let (mut contents, end) = (Contents::default(), log.state().last.map_or(0, |last| last.index + 1));
+    let mut contents = Contents::default();
+    let end = log.state().last.map_or(0, |last| last.index + 1);
     while from < end {
         for entry in log.read(from, end, STEP_BYTES, ReadMode::Full).await.map_err(other)? {
             contents.has_data |= convert::is_normal(entry.kind);
@@ -208,7 +211,8 @@ mod tests {
 
     #[test]
     fn the_description_of_the_largest_shared_group_is_read_back() {
-        let (vfs, data) = (Arc::new(SimVfs::new()), Path::new("/data"));
+        let vfs = Arc::new(SimVfs::new());
+        let data = Path::new("/data");
         let json = r#"{"group":7,"topic":"t","partition":1,"leader":2,"first_index":3,"first_offset":0,"end_offset":0,
             "certain":true,"shared":[{"partition":4000000000,"first_offset":9000000000000000000,
             "end_offset":9100000000000000000}]}"#;
@@ -221,7 +225,8 @@ mod tests {
     /// More than the archive's journal holds.
     #[tokio::test]
     async fn an_archive_is_an_ordinary_log_that_survives_a_power_loss() {
-        let (vfs, data) = (SimVfs::new(), Path::new("/data"));
+        let vfs = SimVfs::new();
+        let data = Path::new("/data");
         let options = LogOptions { file_bytes: 8 << 20, threading: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), &data.join("log"), options).unwrap();
         let log = engine.group(GroupId(7)).unwrap();

@@ -132,7 +132,8 @@ impl ConflictCheck {
             (*state.vote_ref(), replaced, shared, state.log_ids.last().copied())
         });
         let (vote, replaced, shared, last) = asked.await.ok()?;
-        let (vote, leader) = (convert::vote_to_log(&vote), convert::vote_to_log(&append.vote));
+        let vote = convert::vote_to_log(&vote);
+        let leader = convert::vote_to_log(&append.vote);
         if leader.term < vote.term {
             return None; // the core responds with the higher vote
         }

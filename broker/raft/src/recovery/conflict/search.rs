@@ -38,7 +38,8 @@ impl Difference {
             Ok(EntryHead::Batches { batches, .. }) => batches.first().map(|batch| batch.base_offset.get()),
             _ => None,
         };
-        let (first_offset, end_offset) = (first_offset.unwrap_or(entry.mark), log.state().last_mark.unwrap_or(0));
+        let first_offset = first_offset.unwrap_or(entry.mark);
+        let end_offset = log.state().last_mark.unwrap_or(0);
         Ok(Self { first_index, first_offset, end_offset })
     }
 }
@@ -57,7 +58,8 @@ impl Search<'_> {
     pub async fn run(&self, known: Option<u64>) -> io::Result<Option<Difference>> {
         let state = self.log.state();
         let (Some(first), Some(last)) = (state.first, state.last) else { return Ok(None) };
-        let (mut low, mut high) = (first, known.unwrap_or(last.index).clamp(first, last.index));
+        let mut low = first;
+        let mut high = known.unwrap_or(last.index).clamp(first, last.index);
         if known.is_none() && !self.differs_by(first, high).await? {
             return Ok(None);
         }
@@ -72,15 +74,16 @@ impl Search<'_> {
     /// ones.
     async fn differs_by(&self, first: u64, index: u64) -> io::Result<bool> {
         for index in (index.saturating_sub(LOOKBACK_ENTRIES).max(first)..=index).rev() {
-            let (hello, group) = (Some(self.identity.hello()), self.log.id().0);
+            let hello = Some(self.identity.hello());
+            let group = self.log.id().0;
             let request = FetchEntriesRequest { hello, group, from_index: index, to_index: index + 1 };
             let response = self.rpc.fetch_entries(self.peer_address, request).await.map_err(io::Error::other)?;
             if index < response.first_index {
                 return Ok(false);
             }
             let Some(theirs) = response.entries.into_iter().next() else { return Ok(true) };
-            let (ours, theirs) =
-                (read(self.log, index).await?, convert::stored_from_wire(theirs).map_err(io::Error::other)?);
+            let ours = read(self.log, index).await?;
+            let theirs = convert::stored_from_wire(theirs).map_err(io::Error::other)?;
             let differs = (ours.term, fingerprint::of(&ours)) != (theirs.term, fingerprint::of(&theirs));
             if differs || convert::is_normal(ours.kind) {
                 return Ok(differs);

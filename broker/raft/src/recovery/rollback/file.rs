@@ -40,11 +40,13 @@ impl CounterFiles {
     /// Reads the newest intact version.
     pub(super) fn open(files: Arc<dyn Vfs>, dir: &Path) -> (Self, Stored) {
         let mut this = Self { files, dir: dir.to_owned(), sequence: 0, is_name_synced: [false; 2] };
-        let (mut newest, mut is_damaged) = (Stored::default(), false);
+        let mut newest = Stored::default();
+        let mut is_damaged = false;
         for slot in 0..2 {
             match this.read(slot) {
                 Ok(Some(found)) if found.sequence > this.sequence => {
-                    (this.sequence, newest) = (found.sequence, found.state);
+                    this.sequence = found.sequence;
+                    newest = found.state;
                 }
                 Ok(_) => {}
                 Err(error) => {

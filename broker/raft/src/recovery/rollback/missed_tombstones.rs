@@ -61,7 +61,8 @@ impl MissedTombstones {
             && self.empty_in_epoch != Some(self.rollback.epoch())
             && let Some(horizon) = self.last_horizon_in(request)
         {
-            let (vote, previous) = (request.vote, request.prev_log_id);
+            let vote = request.vote;
+            let previous = request.prev_log_id;
             let would_append = Box::pin(self.core.raft().with_raft_state(move |state| {
                 let is_purged = |id: LogId| state.log_ids.last().is_some_and(|last| id.index() <= last.index());
                 let has = |id: LogId| state.log_ids.get(id.index()).map_or(is_purged(id), |own| own == id);

@@ -160,7 +160,8 @@ impl Rollback {
         let files = Arc::new(Mutex::new(files));
         let mut ticker = tokio::time::interval(ADVANCE_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut frames, mut has_failed) = (0, false);
+        let mut frames = 0;
+        let mut has_failed = false;
         loop {
             let is_last = tokio::select! {
                 biased;
@@ -176,7 +177,8 @@ impl Rollback {
             };
             let changed = self.state.lock().prepare_save();
             if let Some(stored) = changed {
-                let (files, copy) = (files.clone(), stored.clone());
+                let files = files.clone();
+                let copy = stored.clone();
                 let saved = tasks.spawn_blocking(move || files.lock().save(&copy)).await;
                 let saved = saved.unwrap_or_else(|error| Err(std::io::Error::other(error)));
                 match &saved {

@@ -109,7 +109,8 @@ impl State {
     }
 
     pub(super) fn receive(&mut self, peer: NodeId, theirs: wire::Counters) -> Received {
-        let (peer, stored) = (peer.get(), &mut self.stored);
+        let peer = peer.get();
+        let stored = &mut self.stored;
         if stored.own.len() >= PEERS_MAX && !stored.own.contains_key(&peer) {
             return Received::Nothing;
         }
@@ -331,7 +332,9 @@ mod tests {
     #[test]
     fn doubt_survives_a_restart_until_the_group_has_caught_up() {
         let [mut one, ..] = nodes();
-        let (done, gone, new) = (GroupId::new(8), GroupId::new(9), GroupId::new(10));
+        let done = GroupId::new(8);
+        let gone = GroupId::new(9);
+        let new = GroupId::new(10);
         one.state.record_rollback(0);
         assert!(!one.state.set_phase(0, GROUP, Phase::Current), "concluded before the rollback");
         assert!(one.state.set_phase(1, GROUP, Phase::CatchingUp(None)) && one.state.set_phase(1, done, Phase::Current));

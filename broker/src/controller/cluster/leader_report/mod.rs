@@ -89,14 +89,16 @@ impl LeaderReporter {
 
     /// Returns the links that were down, and so did not carry a report.
     fn send_reports(&mut self) -> Vec<Link> {
-        let (own, now) = (self.node.id(), self.node.clock.now());
+        let own = self.node.id();
+        let now = self.node.clock.now();
         let nodes: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         self.node.leaders.expect(now, &nodes);
         let with_shards = self.node.catalog.read(nodes_with_shards);
-        let (mut recipients, mut missed) =
-            (vec![Recipient { node: own, connection: 0, needs_bounds: false }], Vec::new());
+        let mut recipients = vec![Recipient { node: own, connection: 0, needs_bounds: false }];
+        let mut missed = Vec::new();
         for node in nodes.into_iter().filter(|node| *node != own) {
-            let (link, needs_bounds) = (self.node.links.get(node, Lane::Control), with_shards.contains(&node));
+            let link = self.node.links.get(node, Lane::Control);
+            let needs_bounds = with_shards.contains(&node);
             match link.connection() {
                 Some(connection) => recipients.push(Recipient { node, connection, needs_bounds }),
                 None => missed.push(link),

@@ -88,7 +88,8 @@ impl Outbox {
         recipients: &[Recipient],
         leaders: &Leaders,
     ) -> Vec<(NodeId, LeaderReport)> {
-        let (mut before, mut reports) = (std::mem::take(&mut self.sent), Vec::new());
+        let mut before = std::mem::take(&mut self.sent);
+        let mut reports = Vec::new();
         for &to in recipients {
             let last = before.remove(&to.node).filter(|last| last.to == to);
             if last.is_none() {

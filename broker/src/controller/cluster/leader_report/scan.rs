@@ -42,7 +42,8 @@ enum Visit {
 
 impl Scanner {
     pub(super) fn scan(&mut self, node: &LocalNode, connected: &[Recipient], round: &Round, outbox: &mut Outbox) {
-        let (now, changed) = (round.now, node.leaders.take_changed());
+        let now = round.now;
+        let changed = node.leaders.take_changed();
         let inputs = Inputs {
             reachable: connected.iter().copied().filter(|it| node.leaders.is_alive(it.node, now)).collect(),
             silent: node.leaders.silent_nodes(now),
@@ -60,7 +61,8 @@ impl Scanner {
             }
             return;
         }
-        let (mut led, mut skipped) = (Vec::new(), Vec::new());
+        let mut led = Vec::new();
+        let mut skipped = Vec::new();
         for replica in node.replicas.all() {
             match self.visit(node, &replica, outbox) {
                 Visit::NotLed => continue,
@@ -75,7 +77,8 @@ impl Scanner {
     }
 
     fn visit(&mut self, node: &LocalNode, replica: &LocalReplica, outbox: &mut Outbox) -> Visit {
-        let (group, leadership) = (replica.group(), replica.group().leadership());
+        let group = replica.group();
+        let leadership = replica.group().leadership();
         if !leadership.is_self {
             return Visit::NotLed;
         }

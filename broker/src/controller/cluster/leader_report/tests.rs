@@ -21,7 +21,8 @@ impl TestNode {
     /// Node 1 or 2.
     fn new(id: u64, boot: u64) -> Self {
         let peer = Recipient { node: NodeId::new(3 - id), connection: 1, needs_bounds: false };
-        let (outbox, leaders) = (Outbox::new(boot), Leaders::default());
+        let outbox = Outbox::new(boot);
+        let leaders = Leaders::default();
         Self { id: NodeId::new(id), peer, outbox, leaders, now: SystemClock.now() }
     }
 
@@ -54,7 +55,8 @@ impl TestNode {
 
 /// Two nodes that have confirmed each other's lists. The first leads the groups 1 to 3.
 fn pair() -> (TestNode, TestNode) {
-    let (mut one, mut two) = (TestNode::new(1, u64::MAX), TestNode::new(2, 200));
+    let mut one = TestNode::new(1, u64::MAX);
+    let mut two = TestNode::new(2, 200);
     one.lead(&[1, 2, 3], 0);
     assert_eq!([one.send(&two, true), two.send(&one, true), one.send(&two, true)], [Some(3), Some(0), Some(0)]);
     (one, two)

@@ -77,7 +77,8 @@ impl SharedLog {
     }
 
     pub(super) async fn read(&self, cursor: &mut Cursor, selection: Selection<'_>) -> Result<Read, Refusal> {
-        let (from, Selection { max_bytes, has_gaps, .. }) = (cursor.offset, selection);
+        let from = cursor.offset;
+        let Selection { max_bytes, has_gaps, .. } = selection;
         let (mut sections, start, following) = loop {
             if !has_record(from, self.bounds())? {
                 return Ok(Read::empty(Cursor::at(from)));
@@ -159,13 +160,14 @@ impl SharedLog {
         cursor: &mut Cursor,
         selection: Selection<'_>,
     ) -> Result<(Vec<StoredEntry>, Offset, Following), ReadError> {
-        let (offset, generation) = (cursor.offset, self.index.generation());
+        let offset = cursor.offset;
+        let generation = self.index.generation();
         let all = match cursor.following.take().filter(|known| known.generation == generation) {
             Some(known) => known.locations,
             None => self.index.locations(self.partition, offset).await?,
         };
-        let (max_bytes, skips_removed) =
-            (selection.max_bytes, selection.has_gaps && selection.listing != Listing::RunsAndRemoved);
+        let max_bytes = selection.max_bytes;
+        let skips_removed = selection.has_gaps && selection.listing != Listing::RunsAndRemoved;
         let end = all.last().map_or(offset, Location::next_offset).min(selection.end);
         let selected = all.iter().take_while(|it| it.base_offset < end);
         let left: Vec<Location> = selected.filter(|it| !(skips_removed && it.is_removed())).copied().collect();
@@ -201,11 +203,13 @@ impl SharedLog {
     ) -> Result<Vec<StoredEntry>, ReadError> {
         let part = |it: &Location| Part { index: it.index.get(), range: it.start..it.start.saturating_add(it.bytes) };
         let crcs: Vec<u32> = locations.iter().map(|location| location.crc).collect();
-        let (parts, next) = (locations.iter().map(part).collect(), next.iter().map(part).collect());
+        let parts = locations.iter().map(part).collect();
+        let next = next.iter().map(part).collect();
         let parts = self.group.log().open_parts(parts, next, move |parts| open_sections(parts, crcs)).await;
         // Whatever has failed, reading the whole entry either succeeds or names the cause.
         let mut parts = parts.unwrap_or_default().into_iter();
-        let (mut sections, mut extra_bytes) = (Vec::with_capacity(locations.len()), 0);
+        let mut sections = Vec::with_capacity(locations.len());
+        let mut extra_bytes = 0;
         for location in locations {
             if let Some((head, body)) = parts.next().flatten() {
                 sections.push(StoredEntry { index: location.index, head, body });
@@ -229,7 +233,8 @@ impl SharedLog {
     /// Reads a section that is not at its location, because its entry is rewritten or damaged. Also returns the length
     /// of that entry.
     async fn fetch_from_entry(&self, location: &Location) -> Result<(StoredEntry, usize), ReadError> {
-        let (index, generation) = (location.index, self.index.generation());
+        let index = location.index;
+        let generation = self.index.generation();
         let (entries, _) = self.group.read_records_to(index, index.next(), 0).await?;
         let found = entries.first().filter(|entry| entry.index == index).and_then(|entry| {
             let head = SetHead::decode(&entry.head).ok()?;

@@ -143,7 +143,8 @@ impl Reclaimer {
         let purged_bytes: u64 = segments.iter().take_while(is_purged).map(|segment| segment.bytes).sum();
         let mut excess = self.group.log().size_bytes().saturating_sub(purged_bytes);
         excess = excess.saturating_sub(self.size_limit(retained.bytes));
-        let (mut freed, mut result) = (0, Ok(()));
+        let mut freed = 0;
+        let mut result = Ok(());
         for segment in segments.iter().skip_while(is_purged).filter(|segment| segment.sealed) {
             if freed >= excess || state.safe.starts.is_empty() || self.group.is_stopped() {
                 break;
@@ -168,7 +169,8 @@ impl Reclaimer {
         let _pause = self.group.log().pause_merges().await;
         let segments = self.refresh(&mut state).await;
         let mut ahead = self.starts_in_log(&state.safe.starts);
-        let (mut last, mut result) = (None, Ok(()));
+        let mut last = None;
+        let mut result = Ok(());
         for segment in &segments {
             if ahead.is_empty() || self.group.is_stopped() {
                 break;
@@ -224,7 +226,8 @@ impl Reclaimer {
     /// Reads the segment, pausing for half of the time. A fixed rate could be lower than that of the publishes.
     async fn scan(&self, segment: &SegmentInfo) -> Result<SegmentUsage, ReadError> {
         let mut usage = SegmentUsage::new(segment.last_index, self.rejected(segment));
-        let (mut at, end) = (LogIndex::new(segment.first_index), LogIndex::new(segment.last_index).next());
+        let mut at = LogIndex::new(segment.first_index);
+        let end = LogIndex::new(segment.last_index).next();
         while at < end {
             let began = timer_now();
             let (entries, next) = match self.group.read_records_to(at, end, READ_BYTES).await {

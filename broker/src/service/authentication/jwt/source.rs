@@ -87,7 +87,8 @@ impl KeySource {
     }
 
     async fn read_file(&self, path: &Path) -> Result<Bytes, ReadError> {
-        let (disk, path) = (self.disk.clone(), path.to_owned());
+        let disk = self.disk.clone();
+        let path = path.to_owned();
         Ok(self.tasks.spawn_blocking(move || disk.read_config_file(&path)).await??.into())
     }
 
@@ -104,7 +105,8 @@ impl KeySource {
         ca_file: Option<PathBuf>,
         token: Option<HeaderValue>,
     ) -> Result<Bytes, ReadError> {
-        let (host, is_https) = (url.host().unwrap_or_default(), url.scheme_str() != Some("http"));
+        let host = url.host().unwrap_or_default();
+        let is_https = url.scheme_str() != Some("http");
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let stream = self.net.dial(&format!("{host}:{port}")).await?;
         if !is_https {

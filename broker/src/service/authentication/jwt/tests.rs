@@ -20,7 +20,8 @@ const NOW_MS: i64 = 1_000_000;
 
 fn verify(token: &str, keys: &KeySet) -> Result<Caller, JwtError> {
     let mut config = Config::default().jwt;
-    (config.issuer, config.audience) = (Some("issuer".to_owned()), Some("busbar".to_owned()));
+    config.issuer = Some("issuer".to_owned());
+    config.audience = Some("busbar".to_owned());
     token::verify(token, keys, &config, NOW_MS)
 }
 
@@ -163,7 +164,8 @@ fn accepts(config: &Jwt, keys: &KeySet, claims: &Value) -> bool {
 
 #[test]
 fn the_audience_may_be_in_another_claim_or_unchecked() {
-    let (keys, base) = (key_set(&[jwk(1)]), Jwt { issuer: Some("issuer".into()), ..Jwt::default() });
+    let keys = key_set(&[jwk(1)]);
+    let base = Jwt { issuer: Some("issuer".into()), ..Jwt::default() };
     let by_client = Jwt { audience: Some("busbar".into()), audience_claim: "client_id".into(), ..base.clone() };
     let unchecked = Jwt { check_audience: false, ..base };
     for (claims, want) in [

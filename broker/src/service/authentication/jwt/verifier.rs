@@ -46,7 +46,8 @@ impl JwtVerifier {
         verifying: &Arc<tokio::sync::Mutex<()>>,
     ) -> Option<Arc<Self>> {
         let source = KeySource::of(node, config)?;
-        let (config, verifying) = (config.clone(), verifying.clone());
+        let config = config.clone();
+        let verifying = verifying.clone();
         let (keys, reload, reload_failures, verified) = Default::default();
         let verifier =
             Arc::new(Self { node: node.clone(), config, keys, reload, reload_failures, verified, verifying });
@@ -100,9 +101,11 @@ impl JwtVerifier {
         if let Some(caller) = self.cached(digest) {
             return Ok(caller);
         }
-        let (this, token) = (self.clone(), token.to_owned());
+        let this = self.clone();
+        let token = token.to_owned();
         let verified = self.node.tasks.spawn_blocking(move || {
-            let (_turn, now_ms) = (turn, this.node.clock.unix_ms());
+            let _turn = turn;
+            let now_ms = this.node.clock.unix_ms();
             let caller = token::verify(&token, &this.keys.load(), &this.config, now_ms)?;
             this.cache(digest, caller.clone(), now_ms);
             Ok(caller)

@@ -217,12 +217,15 @@ fn group_details(name: &GroupName, group: &KafkaGroup, members: &[MemberView<'_>
         details.member_id = member.number.get();
         details.kafka_member_id = printable(&member.identity.member_id);
         details.instance_id = member.identity.instance_id.as_deref().map(printable).unwrap_or_default();
-        (details.client_id, details.client_host) = (printable(&member.client.id), printable(&member.client.host));
+        details.client_id = printable(&member.client.id);
+        details.client_host = printable(&member.client.host);
         details
     };
     let mut details = ops::KafkaGroup::default();
-    (details.group, details.state) = (name.to_string(), group.state().name().to_owned());
-    (details.protocol, details.protocol_type) = (group.protocol().to_owned(), printable(group.protocol_type()));
+    details.group = name.to_string();
+    details.state = group.state().name().to_owned();
+    details.protocol = group.protocol().to_owned();
+    details.protocol_type = printable(group.protocol_type());
     details.assignor = printable(group.assignor());
     details.members = members.iter().map(member_details).collect();
     details

@@ -72,7 +72,8 @@ async fn authorize<T>(
     topics: ByTopic<T>,
     access: fn(&str) -> Access<'_>,
 ) -> Result<Results<T>, GroupError> {
-    let (authorizer, mut denied) = (&led.groups.authorizer, BTreeSet::new());
+    let authorizer = &led.groups.authorizer;
+    let mut denied = BTreeSet::new();
     for (topic, _) in &topics {
         // Confirming a denial takes time, and one confirmation brings all rules up to date.
         let checked = match denied.is_empty() {
@@ -196,7 +197,8 @@ async fn commit_to(
                 Some(seen.ok_or_else(no_leader)?)
             }
         };
-        let (committer, entries) = (committer.clone(), valid.clone());
+        let committer = committer.clone();
+        let entries = valid.clone();
         let change = match negative.is_empty() {
             true => Change::Commit { committer, entries },
             false => Change::CommitWithNegative { committer, entries, negative: negative.clone() },

@@ -92,7 +92,9 @@ impl GroupRates {
         for ((group, topic), lag) in self.lags.lags(node, IDLE_TRACKED_MAX) {
             let Some(edge) = self.groups.get_mut(&group).and_then(|topics| topics.get_mut(&topic)) else { continue };
             let mut sample = ops::GroupSample::default();
-            (sample.time_ms, sample.lag, sample.records_per_second) = (time_ms, lag.records, edge.window.rates()[0]);
+            sample.time_ms = time_ms;
+            sample.lag = lag.records;
+            sample.records_per_second = edge.window.rates()[0];
             edge.history.retain(|earlier| earlier.time_ms > oldest_ms && earlier.time_ms < time_ms);
             edge.history.push_back(sample);
         }
@@ -136,13 +138,18 @@ impl GroupRates {
         let omitted = keep_busiest(&mut lags, |((group, topic), lag)| {
             lag.records as f64 + edge(group, topic).map_or(0.0, |edge| edge.window.rates()[0])
         });
-        let (shards, mut listed) = (node.replicas.shards(), Vec::new());
+        let shards = node.replicas.shards();
+        let mut listed = Vec::new();
         for ((group, id), lag) in lags {
             let Some(topic) = selection.topics.get(&id) else { continue };
             let found = shards.iter().find_map(|shard| shard.read().group(&group).map(|it| readers(it, topic)));
-            let (mut wire, (members, kind)) = (ops::GroupTraffic::default(), found.unwrap_or_default());
-            (wire.group, wire.topic, wire.members) = (group.to_string(), topic.clone(), members);
-            (wire.lag, wire.lag_seconds) = (lag.records, lag.seconds);
+            let mut wire = ops::GroupTraffic::default();
+            let (members, kind) = found.unwrap_or_default();
+            wire.group = group.to_string();
+            wire.topic = topic.clone();
+            wire.members = members;
+            wire.lag = lag.records;
+            wire.lag_seconds = lag.seconds;
             wire.policies = selection.policies.of_group(topic, group.as_str(), selection.principal, kind);
             if let Some(edge) = edge(&group, &id) {
                 [wire.records_per_second, wire.failures_per_second, wire.dead_letters_per_second] = edge.window.rates();

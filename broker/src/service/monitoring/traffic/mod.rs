@@ -88,7 +88,8 @@ impl TrafficHandler {
         loop {
             let wait_ms = 1_500 - (self.node.clock.unix_ms() + 500).rem_euclid(1_000);
             tokio::time::sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
-            let (now, time_ms) = (self.node.clock.now(), (self.node.clock.unix_ms() + 500) / 1_000 * 1_000);
+            let now = self.node.clock.now();
+            let time_ms = (self.node.clock.unix_ms() + 500) / 1_000 * 1_000;
             let seconds = now.saturating_duration_since(std::mem::replace(&mut last, now)).as_secs_f64();
             let published = self.producers.sample(seconds);
             self.throughput.lock().sample(&self.node.metrics, &published, time_ms, seconds);
@@ -108,7 +109,8 @@ impl TrafficHandler {
             false => self.authorizer.admit(context).await?,
         }
         let mut response = ops::GetTrafficResponse::default();
-        (response.node, response.time_ms) = (self.node.id().get(), self.node.clock.unix_ms());
+        response.node = self.node.id().get();
+        response.time_ms = self.node.clock.unix_ms();
         response.peers = status::peers(&self.node, context.listener.as_deref());
         let history_from_ms = match request.history_seconds {
             0 => i64::MAX,
@@ -120,7 +122,8 @@ impl TrafficHandler {
             // A named listener has no HTTP port.
             status.http_address =
                 self.http_address.get().filter(|_| context.listener.is_none()).cloned().unwrap_or_default();
-            (response.cluster, response.status) = (Some(status::of_cluster(&self.node)), Some(status));
+            response.cluster = Some(status::of_cluster(&self.node));
+            response.status = Some(status);
         }
         if request.flow {
             self.add_flow(context, request, history_from_ms, &mut response);
@@ -153,11 +156,14 @@ impl TrafficHandler {
             history_from_ms,
         };
         let mut usage = stored::by_topic(&self.node, |id| topics.contains_key(&id));
-        let (published, throughput) = (self.producers.by_topic(), self.throughput.lock());
+        let published = self.producers.by_topic();
+        let throughput = self.throughput.lock();
         for (id, (name, partitions)) in topics {
             let mut topic = throughput.of_topic(id, published.get(&id));
             let leaderless = partitions.iter().filter(|group| self.node.leaders.leader(**group).is_none()).count();
-            (topic.name, topic.partitions, topic.leaderless) = (name, count(partitions.len()), count(leaderless));
+            topic.name = name;
+            topic.partitions = count(partitions.len());
+            topic.leaderless = count(leaderless);
             topic.usage = usage.remove(&id);
             response.topics.push(topic);
         }

@@ -38,7 +38,8 @@ pub(super) struct Policies<'a> {
 impl Policies<'_> {
     pub(super) fn of_producer(&self, topic: &str, principal: &str, is_kafka: bool) -> Vec<ops::AppliedPolicy> {
         let applied = |active: &ActivePolicy| {
-            let (policy, routes) = (&active.policy, !is_kafka && !active.policy.routes_to(topic));
+            let policy = &active.policy;
+            let routes = !is_kafka && !active.policy.routes_to(topic);
             let limits = |it: &RateLimit| {
                 it.publish_records_per_second.or(it.publish_bytes_per_second).is_some() || it.connections.is_some()
             };
@@ -109,7 +110,8 @@ impl Policies<'_> {
 fn applied(active: &ActivePolicy, limits: bool, others: &[(&str, bool)]) -> Option<ops::AppliedPolicy> {
     let others = others.iter().filter(|(_, acts)| *acts).map(|(section, _)| *section);
     let mut applied = ops::AppliedPolicy::default();
-    (applied.name, applied.version) = (active.id.name.to_string(), active.id.version);
+    applied.name = active.id.name.to_string();
+    applied.version = active.id.version;
     applied.sections = limits.then_some("rate_limit").into_iter().chain(others).map(str::to_owned).collect();
     Some(applied).filter(|applied| !applied.sections.is_empty())
 }

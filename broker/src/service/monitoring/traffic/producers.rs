@@ -64,7 +64,8 @@ pub(super) struct Producers(Mutex<BTreeMap<(TopicId, Producer), Edge>>);
 
 impl Producers {
     fn counters(&self, topic: TopicId, producer: &Producer) -> Arc<Counters> {
-        let (mut edges, mut key) = (self.0.lock(), (topic, producer.clone()));
+        let mut edges = self.0.lock();
+        let mut key = (topic, producer.clone());
         if edges.len() >= EDGES_MAX && !edges.contains_key(&key) {
             key.1 = Producer::default();
         }
@@ -103,8 +104,10 @@ impl Producers {
             let is_visible = selection.principal.is_none_or(|own| own == producer.principal);
             let Some(topic) = selection.topics.get(topic).filter(|_| is_visible) else { continue };
             let mut wire = ops::ProducerTraffic::default();
-            (wire.principal, wire.client) = (producer.principal.clone(), producer.client.clone());
-            (wire.protocol, wire.topic) = (producer.protocol.to_owned(), topic.clone());
+            wire.principal = producer.principal.clone();
+            wire.client = producer.client.clone();
+            wire.protocol = producer.protocol.to_owned();
+            wire.topic = topic.clone();
             [wire.records_per_second, wire.bytes_per_second, wire.failures_per_second, wire.throttled_per_second] =
                 edge.window.rates();
             if edge.samples_without_failure < IDLE_SAMPLES_MAX {
@@ -197,7 +200,8 @@ impl BatchCount {
     /// Counts the batch by its result.
     pub fn finish(self, result: &PublishResult) {
         let Some(counters) = &self.counters else { return };
-        let ([stored, bytes, _, throttled], records) = (&counters.totals, u64::from(self.records));
+        let [stored, bytes, _, throttled] = &counters.totals;
+        let records = u64::from(self.records);
         match result {
             Ok(acknowledged) if acknowledged.duplicate => {}
             Ok(_) => {

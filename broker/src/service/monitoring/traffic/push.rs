@@ -15,7 +15,9 @@ pub(super) struct PushReports(BTreeMap<MemberId, (u32, PushStatus)>);
 impl PushReports {
     pub(super) fn insert(&mut self, member: MemberId, reported: &PushStatus) {
         let mut status = PushStatus::default();
-        (status.members, status.paused, status.concurrency) = (1, reported.paused.min(1), reported.concurrency);
+        status.members = 1;
+        status.paused = reported.paused.min(1);
+        status.concurrency = reported.concurrency;
         status.failure = reported.failure.chars().take(FAILURE_CHARS_MAX).filter(|c| !c.is_control()).collect();
         self.0.insert(member, (0, status));
     }

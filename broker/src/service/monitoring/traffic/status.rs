@@ -21,7 +21,9 @@ pub(super) fn peers(node: &LocalNode, listener: Option<&str>) -> Vec<ops::Traffi
     let nodes = node.catalog.read(|catalog| views::nodes(node, catalog, listener));
     let peer = |v1::Node { id, address, .. }| {
         let mut peer = ops::TrafficPeer::default();
-        (peer.node, peer.address, peer.reachable) = (id, address, node.is_in_contact(NodeId::new(id)));
+        peer.node = id;
+        peer.address = address;
+        peer.reachable = node.is_in_contact(NodeId::new(id));
         peer
     };
     nodes.into_iter().map(peer).collect()
@@ -78,13 +80,15 @@ fn held_back(node: &LocalNode) -> ops::PartitionList {
 }
 
 pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
-    let (mut summary, mut nodes) = (ops::ClusterSummary::default(), BTreeMap::<NodeId, ops::NodeSummary>::new());
+    let mut summary = ops::ClusterSummary::default();
+    let mut nodes = BTreeMap::<NodeId, ops::NodeSummary>::new();
     let stalled = node.leaders.stalled_for(Duration::ZERO, node.clock.now());
     let groups: Vec<(GroupId, u32)> = node.catalog.read(|catalog| {
         describe_catalog(catalog, &mut summary);
         for known in catalog.nodes().iter() {
             let listed = nodes.entry(known.id).or_default();
-            (listed.node, listed.draining) = (known.id.get(), known.draining);
+            listed.node = known.id.get();
+            listed.draining = known.draining;
             listed.stalled = stalled.contains(&known.id);
             listed.rack = known.rack.clone().unwrap_or_default();
         }
@@ -110,7 +114,8 @@ pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
         listed.version = node.leaders.build_of(*id).unwrap_or_default().0;
     }
     let leader = quorum::confirmed_leader(node.catalog.group(), |peer| node.is_in_contact(peer));
-    (summary.name, summary.catalog_leader) = (node.config.cluster.name.clone(), leader.map_or(0, NodeId::get));
+    summary.name = node.config.cluster.name.clone();
+    summary.catalog_leader = leader.map_or(0, NodeId::get);
     summary.nodes = nodes.into_values().collect();
     summary
 }
@@ -126,7 +131,8 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     let members = moving().flat_map(|set| set.members().map(move |number| (number, set)));
     for (number, partition) in members.take(MOVES_LISTED_MAX) {
         let mut listed = ops::MoveSummary::default();
-        (listed.topic, listed.partition) = (topic_name(catalog, partition).to_owned(), number.get());
+        listed.topic = topic_name(catalog, partition).to_owned();
+        listed.partition = number.get();
         [listed.from, listed.to] =
             [&partition.replicas[..], partition.target()].map(|nodes| nodes.iter().map(|node| node.get()).collect());
         listed.reason = partition.healed.as_ref().map(|healed| healed.cause.to_string()).unwrap_or_default();
@@ -135,7 +141,9 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     let running = rebalance_progress(catalog).filter(|latest| latest.state() == ops::RebalanceState::Running);
     summary.rebalance = running.map(|progress| {
         let mut rebalance = ops::RebalanceSummary::default();
-        (rebalance.done, rebalance.moving, rebalance.waiting) = (progress.done, progress.moving, progress.waiting);
+        rebalance.done = progress.done;
+        rebalance.moving = progress.moving;
+        rebalance.waiting = progress.waiting;
         rebalance
     });
 }

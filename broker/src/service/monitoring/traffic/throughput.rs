@@ -28,7 +28,8 @@ impl Throughput {
     pub(super) fn sample(&mut self, metrics: &Metrics, published: &Published<u64>, time_ms: i64, seconds: f64) {
         let totals = |counters: &TopicCounters| [counters.read.records(), counters.read.bytes()];
         let topics = metrics.topics().into_iter().map(|(id, counters)| (Some(id), totals(&counters)));
-        let (mut before, mut read) = (std::mem::take(&mut self.reads), [0; 2]);
+        let mut before = std::mem::take(&mut self.reads);
+        let mut read = [0; 2];
         for (topic, totals) in topics.chain([(None, totals(&metrics.other_topics))]).filter(|(_, all)| all[0] > 0) {
             let mut window = before.remove(&topic).unwrap_or_default();
             read = sum(read, window.sample(seconds, totals));
@@ -78,12 +79,14 @@ fn node_sample(time_ms: i64, rates: Counts<f64>, latency: &[f64]) -> ops::NodeSa
 
 /// Interpolates in a histogram whose bucket `n` ends at 2^n microseconds. `None` if it is empty.
 fn quantile_ms(buckets: &[f64], quantile: f64) -> Option<f64> {
-    let (mut left, mut end_us) = (buckets.iter().sum::<f64>() * quantile, 1.0);
+    let mut left = buckets.iter().sum::<f64>() * quantile;
+    let mut end_us = 1.0;
     for &count in buckets {
         if count > 0.0 && left <= count {
             return Some(end_us / 2.0 * (1.0 + left / count) / 1e3);
         }
-        (left, end_us) = (left - count, end_us * 2.0);
+        left -= count;
+        end_us *= 2.0;
     }
     None
 }
@@ -99,13 +102,15 @@ mod tests {
     fn a_quantile_lies_within_its_bucket() {
         let mut buckets = [0.0; 32];
         assert_eq!(quantile_ms(&buckets, 0.5), None);
-        (buckets[10], buckets[13]) = (3.0, 1.0);
+        buckets[10] = 3.0;
+        buckets[13] = 1.0;
         assert_eq!([0.375, 0.875].map(|quantile| quantile_ms(&buckets, quantile)), [Some(0.768), Some(6.144)]);
     }
 
     #[test]
     fn the_history_is_bounded_and_ascends_even_if_the_clock_goes_back() {
-        let (mut throughput, metrics) = (Throughput::default(), Metrics::new(Arc::new(SystemClock)));
+        let mut throughput = Throughput::default();
+        let metrics = Metrics::new(Arc::new(SystemClock));
         for second in (0..400).chain([398]) {
             throughput.sample(&metrics, &[2, 0, 0, 0], second * 1_000, 1.0);
         }

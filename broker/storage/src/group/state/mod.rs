@@ -74,7 +74,8 @@ impl GroupState {
         damaged: BTreeSet<u64>,
         unknown_term: BTreeSet<u64>,
     ) -> GroupState {
-        let (durable_next, first_durable) = (hard.next, hard.first);
+        let durable_next = hard.next;
+        let first_durable = hard.first;
         GroupState { hard, slots, durable_next, first_durable, damaged, unknown_term, ..GroupState::default() }
     }
 
@@ -172,7 +173,8 @@ impl GroupState {
         let mut expected = if self.hard.started { self.hard.next } else { entries.first().map_or(0, |e| e.index) };
         let mut before = if self.is_empty() { 0 } else { self.hard.last_mark };
         for entry in entries {
-            let (index, bytes) = (entry.index, entry.payload.len());
+            let index = entry.index;
+            let bytes = entry.payload.len();
             if index != expected || index >= INDEX_LIMIT {
                 return Err(AppendError::NotContiguous { group, expected, found: index });
             }
@@ -182,7 +184,8 @@ impl GroupState {
             if bytes > limit || entry.head_len as usize > bytes {
                 return Err(AppendError::TooLarge { group, index, bytes, limit });
             }
-            (expected, before) = (index + 1, entry.mark);
+            expected = index + 1;
+            before = entry.mark;
         }
         Ok(())
     }
@@ -196,7 +199,8 @@ impl GroupState {
             }
             assert_eq!(entry.index, self.hard.next, "entries are contiguous");
             self.hard.next = entry.index + 1;
-            (self.hard.last_term, self.hard.last_mark) = (entry.term, entry.mark);
+            self.hard.last_term = entry.term;
+            self.hard.last_mark = entry.mark;
             cost += entry.cost();
             self.cache.push_back(entry.clone());
         }
@@ -210,8 +214,11 @@ impl GroupState {
     }
 
     fn begin(&mut self, index: u64) {
-        (self.hard.started, self.hard.first, self.hard.next) = (true, index, index);
-        (self.slots.base, self.durable_next) = (index, index);
+        self.hard.started = true;
+        self.hard.first = index;
+        self.hard.next = index;
+        self.slots.base = index;
+        self.durable_next = index;
     }
 
     /// Truncates the entries from `next` on. Returns the freed cache bytes, and the term and mark of the new last
@@ -251,7 +258,8 @@ impl GroupState {
         if !self.hard.started {
             self.begin(first);
         }
-        (self.hard.purged, self.hard.first) = (Some(upto), first);
+        self.hard.purged = Some(upto);
+        self.hard.first = first;
         if self.hard.committed.is_none_or(|at| at.index < upto.index) {
             self.hard.committed = Some(upto);
         }
@@ -331,7 +339,8 @@ impl GroupState {
     /// Clears the state and marks the group as removed. Returns the freed cache bytes.
     pub(crate) fn clear(&mut self) -> usize {
         let freed = self.cache.iter().map(Entry::cost).sum();
-        let (drops, drops_durable) = (self.drops, self.drops_durable);
+        let drops = self.drops;
+        let drops_durable = self.drops_durable;
         *self = GroupState { removed: true, drops, drops_durable, ..GroupState::default() };
         freed
     }

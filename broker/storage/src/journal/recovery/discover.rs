@@ -46,7 +46,8 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
         let file = vfs.open(&path, Open::Existing).map_err(OpenError::io("open", &path))?;
         let bytes = file.len().map_err(OpenError::io("get the size of", &path))?;
         let blocks = read_vec(&*file, 0, SNAPSHOT_AT as usize).map_err(OpenError::io("read", &path))?;
-        let (mut header, mut blank) = (None, true);
+        let mut header = None;
+        let mut blank = true;
         for block in blocks.chunks(BLOCK as usize) {
             match FileHeader::parse(block) {
                 Parsed::Header(h) if h.slot == slot && h.fits(bytes) => header = header.or(Some(h)),
@@ -95,7 +96,8 @@ pub(super) fn newest(
         if superblock.is_some_and(|superblock| superblock.header == header) || c.has_durable_head()? {
             return Ok(Some(header));
         }
-        (c.header, c.blank) = (None, true); // its first write never became durable
+        c.header = None;
+        c.blank = true; // its first write never became durable
     }
 }
 
@@ -105,7 +107,10 @@ fn restore_header(dir: &Path, candidates: &mut [Candidate], known: &FileHeader) 
         return Ok(());
     }
     match candidates.iter_mut().find(|c| c.slot == known.slot && known.fits(c.bytes)) {
-        Some(c) => (c.header, c.blank) = (Some(*known), false),
+        Some(c) => {
+            c.header = Some(*known);
+            c.blank = false;
+        }
         None => {
             let text = format!("{} is missing or truncated, and it was the newest journal file", file_name(known.slot));
             return Err(damage(dir, 0, text));
@@ -147,9 +152,12 @@ fn infer_headers(files: &mut [Candidate], newest: &FileHeader) -> Result<(), Ope
         }
         for c in files.iter_mut().filter(|c| c.header.is_none()) {
             if c.was_used(generation)? {
-                let (slot, file_bytes, opened) = (c.slot, c.bytes, 0);
+                let slot = c.slot;
+                let file_bytes = c.bytes;
+                let opened = 0;
                 // These values match no snapshot, since the snapshot cannot be located without the header.
-                let (snapshot_bytes, snapshot_crc) = (0, u32::MAX);
+                let snapshot_bytes = 0;
+                let snapshot_crc = u32::MAX;
                 let oldest = generation;
                 c.header =
                     Some(FileHeader { slot, generation, file_bytes, oldest, opened, snapshot_bytes, snapshot_crc });

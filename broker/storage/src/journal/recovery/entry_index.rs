@@ -72,7 +72,8 @@ mod tests {
         /// Compares the index with a plain map.
         #[test]
         fn any_order_of_changes(changes in proptest::collection::vec((0u8..8, 0u64..40, 0u64..40), 0..80)) {
-            let (mut entries, mut model) = (EntryIndex::default(), BTreeMap::new());
+            let mut entries = EntryIndex::default();
+            let mut model = BTreeMap::new();
             for (number, (what, a, b)) in (0..).zip(changes) {
                 if what == 0 {
                     let range = a.min(b)..a.max(b);

@@ -128,7 +128,9 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     let newest = newest(dir, &mut candidates, has_segments, superblock.as_ref())?;
     let mut recovery =
         Recovery { vfs, dir, superblock: None, replay: Replay::default(), report: RecoveryReport::default() };
-    let (mut active, mut sealed, mut spares) = (None, VecDeque::new(), candidates);
+    let mut active = None;
+    let mut sealed = VecDeque::new();
+    let mut spares = candidates;
     if let Some(header) = newest {
         recovery.superblock = superblock.filter(|superblock| superblock.header.generation == header.generation);
         let run;
@@ -208,7 +210,9 @@ impl Recovery<'_> {
     /// Replays the files, oldest first. A freed file may have been partly overwritten at a power loss. That is
     /// harmless, because nothing in it is needed.
     fn read_run(&mut self, run: &[Candidate]) -> Result<Files, OpenError> {
-        let (mut sealed, mut active, mut next) = (VecDeque::new(), None, None);
+        let mut sealed = VecDeque::new();
+        let mut active = None;
+        let mut next = None;
         self.report.files = run.len();
         for (n, c) in run.iter().enumerate() {
             let header = c.header.ok_or_else(|| damage(&c.path, 0, "no readable header"))?;
@@ -249,7 +253,9 @@ impl Recovery<'_> {
         file: &Arc<JournalFile>,
         is_newest: bool,
     ) -> Result<Option<Active>, OpenError> {
-        let (salt, start, end) = (file.salt(), file.start, header.file_bytes);
+        let salt = file.salt();
+        let start = file.start;
+        let end = header.file_bytes;
         let mut superblock = self.superblock.take_if(|_| is_newest && !planted(Bug::CutAtDamage));
         if let Some(superblock) = superblock.as_ref().filter(|superblock| !(start..=end).contains(&superblock.pos)) {
             let detail = format!("the superblock's durable end is outside the file's frames ({start}..{end})");
@@ -258,7 +264,8 @@ impl Recovery<'_> {
         // The file is known to have been durable up to here.
         let durable = if is_newest { superblock.as_ref().map_or(0, |superblock| superblock.pos) } else { end };
         let mut scanner = Scanner::new(&*c.file, salt, start, end, Some(header.chain()));
-        let (mut synced, mut bad) = (0, Vec::new());
+        let mut synced = 0;
+        let mut bad = Vec::new();
         loop {
             if is_newest && self.replay.is_lost() && scanner.pos() >= durable {
                 let Some(known) = superblock.take() else {
@@ -269,7 +276,8 @@ impl Recovery<'_> {
                 self.replay.resume(known.snapshot);
                 scanner = Scanner::new(&*c.file, salt, known.pos, end, Some(known.chain));
             }
-            let (pos, prev) = (scanner.pos(), scanner.prev().unwrap_or_default());
+            let pos = scanner.pos();
+            let prev = scanner.prev().unwrap_or_default();
             let found = scanner.next().map_err(OpenError::io("read", &c.path))?;
             if let Some((pos, header)) = scanner.take_corrected() {
                 self.write_back(c, pos, &header)?;
@@ -282,7 +290,8 @@ impl Recovery<'_> {
             if !was_durable && self.is_tail(c, file, pos..scanner.pos(), &found)? {
                 self.report.bytes += scanner.read_bytes();
                 rewrite_tail(c, synced.max(durable), pos, &bad)?;
-                let (file, header) = (Arc::clone(file), *header);
+                let file = Arc::clone(file);
+                let header = *header;
                 return Ok(Some(Active { file, header, salt, pos, prev, synced: pos, direct: None }));
             }
             bad.extend(matches!(found, Found::BadPayload(_)).then(|| pos..scanner.pos()));

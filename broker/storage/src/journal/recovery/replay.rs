@@ -222,7 +222,8 @@ fn complete(
 ) -> (VecDeque<Slot>, BTreeSet<u64>) {
     let before = hard.segment.filter(|end| end.last.index + 1 == from).map(|end| end.last.term);
     let mut before = before.or(hard.purged.filter(|at| at.index + 1 == from).map(|at| at.term));
-    let (mut slots, mut unknown_term) = (VecDeque::new(), BTreeSet::new());
+    let mut slots = VecDeque::new();
+    let mut unknown_term = BTreeSet::new();
     // The hard state gives the bounds for lost entries at the log's end.
     let end = Slot::lost(hard.last_term, hard.last_mark, i64::MAX);
     for (index, slot) in entries.iter().map(|(index, slot)| (index, *slot)).chain([(hard.next, end)]) {

@@ -32,7 +32,8 @@ impl FillRate {
         }
         let latest = rate(*sum, took);
         let kept = if took < WINDOW * FORGOTTEN_AFTER { (self.rate * 3 + latest) / 4 } else { latest };
-        (self.rate, self.window) = (latest.max(kept), Some((now, 0)));
+        self.rate = latest.max(kept);
+        self.window = Some((now, 0));
     }
 
     pub(super) fn get(&self) -> u64 {
@@ -58,7 +59,8 @@ mod tests {
 
     #[test]
     fn the_rate_rises_at_once_decays_slowly_and_resets_when_idle() {
-        let (mut fill, mut now) = (FillRate::default(), Instant::now());
+        let mut fill = FillRate::default();
+        let mut now = Instant::now();
         assert!(fill.is_quiet());
         let mut pass = |fill: &mut FillRate, took: Duration, bytes: u64| {
             now += took;

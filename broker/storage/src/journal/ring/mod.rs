@@ -148,7 +148,8 @@ impl Ring {
             left.filled_to.fetch_max(fill, Ordering::Relaxed);
         }
         state.sealed.extend(left);
-        (state.is_roll_requested, state.next_active) = (false, None);
+        state.is_roll_requested = false;
+        state.next_active = None;
         self.wanted.notify_all();
     }
 
@@ -217,7 +218,8 @@ impl Ring {
         if size_factor > state.size_factor.max(1) {
             state.replacements_due = state.replacements_due.max(SPARES_TO_ROLL);
         }
-        (state.size_factor, state.is_disk_tight) = (size_factor, !has_space(scaled_size(usual, size_factor)));
+        state.size_factor = size_factor;
+        state.is_disk_tight = !has_space(scaled_size(usual, size_factor));
         state.file_bytes(usual)
     }
 
@@ -391,7 +393,8 @@ impl Ring {
     /// retirements that also cover later files.
     pub(crate) fn note_emptied(&self, bytes: u64, took: Duration) {
         let (all, time) = &mut self.state.lock().emptied;
-        (*all, *time) = (*all / 2 + bytes, *time / 2 + took);
+        *all = *all / 2 + bytes;
+        *time = *time / 2 + took;
         self.emptied_per_second.store(rate(*all, *time), Ordering::Relaxed);
     }
 

@@ -153,7 +153,8 @@ impl State {
 
     pub(super) fn put(&mut self, spare: Spare) {
         self.spares.push_back(spare);
-        (self.waiting, self.urgent_lane_waiting) = (false, false);
+        self.waiting = false;
+        self.urgent_lane_waiting = false;
     }
 
     pub(super) fn wait(&mut self) {

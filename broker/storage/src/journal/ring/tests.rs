@@ -9,7 +9,8 @@ use crate::sim::SimVfs;
 use crate::vfs::{Open, Vfs, VfsFile};
 
 fn journal_file(file: &Arc<dyn VfsFile>, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile> {
-    let (file, filled_to) = (Arc::clone(file), bytes.into());
+    let file = Arc::clone(file);
+    let filled_to = bytes.into();
     let (groups, fragmented, is_shared) = Default::default();
     Arc::new(JournalFile { slot, generation, bytes, start: 0, file, groups, fragmented, is_shared, filled_to })
 }
@@ -24,7 +25,8 @@ fn file(vfs: &SimVfs, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile
 fn a_small_ring_grows_early_and_slowly() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
-    let (bytes, options) = (32 << 20, LogOptions::default());
+    let bytes = 32 << 20;
+    let options = LogOptions::default();
     let spare = file(&vfs, 1, 0, bytes);
     let spare = Spare { slot: 1, bytes, file: Arc::clone(&spare.file), filled_to: bytes };
     let ring = Ring::new(VecDeque::new(), [spare].into(), 2);
@@ -47,7 +49,8 @@ fn a_small_ring_grows_early_and_slowly() {
 fn a_busy_ring_gets_files_that_suit_many_groups() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
-    let (usual, options) = (32 << 20, LogOptions::default());
+    let usual = 32 << 20;
+    let options = LogOptions::default();
     let spare = |slot, bytes| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: 0 };
     let sealed = (0..3).map(|slot| file(&vfs, slot, slot.into(), usual)).collect();
     let ring = Ring::new(sealed, [spare(5, usual)].into(), 6);
@@ -81,7 +84,8 @@ fn a_busy_ring_gets_files_that_suit_many_groups() {
 fn a_quiet_ring_deletes_enlarged_files() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
-    let (usual, options) = (32 << 20, LogOptions { files_max: 8, ..LogOptions::default() });
+    let usual = 32 << 20;
+    let options = LogOptions { files_max: 8, ..LogOptions::default() };
     let spare = |slot, bytes| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: 0 };
     let sealed = (0..3).map(|slot| file(&vfs, slot, slot.into(), 4 * usual)).collect();
     let ring = Ring::new(sealed, [spare(4, 4 * usual), spare(5, 4 * usual)].into(), 6);
@@ -145,7 +149,8 @@ fn a_filled_file_is_kept_for_quiet_times() {
 fn an_oversized_ring_shrinks() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
-    let (bytes, options) = (32 << 20, LogOptions { files_max: 6, ..LogOptions::default() });
+    let bytes = 32 << 20;
+    let options = LogOptions { files_max: 6, ..LogOptions::default() };
     let sealed = (0..5).map(|slot| file(&vfs, slot, slot.into(), bytes)).collect();
     let spare = |slot| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: bytes };
     let ring = Ring::new(sealed, [spare(6), spare(7)].into(), 8);
@@ -190,7 +195,8 @@ fn freeing_a_file_twice_frees_no_other() {
 fn a_file_is_listed_while_the_writer_rolls_to_it() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
-    let (bytes, next) = (1 << 20, file(&vfs, 1, 2, 1 << 20));
+    let bytes = 1 << 20;
+    let next = file(&vfs, 1, 2, 1 << 20);
     let spare = Spare { slot: 1, bytes, file: Arc::clone(&next.file), filled_to: bytes };
     let ring = Ring::new(VecDeque::new(), [spare].into(), 2);
     ring.set_active(file(&vfs, 0, 1, bytes), 0);

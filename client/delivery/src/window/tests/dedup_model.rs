@@ -236,7 +236,8 @@ impl Model {
         self.next = self.window.next_offset().get();
         // Records that are done beyond the committed offset are skipped without being counted.
         self.done = (0..RECORDS as u64).map(Offset::new).filter(|&offset| self.is_done(offset)).collect();
-        (self.auto_done, self.drop_counts) = (0, DropCounts::default());
+        self.auto_done = 0;
+        self.drop_counts = DropCounts::default();
         let kept = |offset: &Offset| self.is_done(*offset);
         assert!(self.acked.offsets.iter().all(kept), "an acknowledgement was lost");
     }

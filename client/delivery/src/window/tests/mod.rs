@@ -53,15 +53,19 @@ impl Fixture {
     }
 
     fn take_at(&mut self, offset: u64, key: Option<u64>, times: Times) -> bool {
-        let (bytes, timestamp_ms) = (10, offset as i64);
+        let bytes = 10;
+        let timestamp_ms = offset as i64;
         let new_record =
             NewRecord { offset: Offset::new(offset), timestamp_ms, bytes, key, id: None, times, record: offset };
         self.window.insert(new_record, &self.clock)
     }
 
     fn take_with_id(&mut self, offset: u64, id: u64) -> bool {
-        let (bytes, timestamp_ms, times) = (10, offset as i64, Times::default());
-        let (id, key) = (Some(id), None);
+        let bytes = 10;
+        let timestamp_ms = offset as i64;
+        let times = Times::default();
+        let id = Some(id);
+        let key = None;
         let new_record = NewRecord { offset: Offset::new(offset), timestamp_ms, bytes, key, id, times, record: offset };
         self.window.insert(new_record, &self.clock)
     }
@@ -423,7 +427,8 @@ fn a_snapshot_for_a_transaction_equals_one_after_its_acknowledgements_and_change
     };
     for subset in 0..16_u64 {
         let acked: Vec<_> = (0..4).filter(|offset| subset & (1 << offset) != 0).map(Offset::new).collect();
-        let (mut pending, mut plain) = (leased(), leased());
+        let mut pending = leased();
+        let mut plain = leased();
         let snapshot = pending.window.snapshot_as_if_acked(&acked, pending.clock.now);
         assert_eq!(pending.commit(), plain.commit(), "{acked:?}");
         for offset in &acked {

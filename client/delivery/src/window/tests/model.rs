@@ -99,7 +99,8 @@ impl Model {
 
     fn take(&mut self) {
         if self.next < RECORDS && self.window.has_capacity() {
-            let (offset, key) = (Offset::new(self.next), Some(self.next % 3).filter(|_| self.by_key));
+            let offset = Offset::new(self.next);
+            let key = Some(self.next % 3).filter(|_| self.by_key);
             let new_record = NewRecord {
                 offset,
                 timestamp_ms: 0,
@@ -191,7 +192,8 @@ impl Model {
             self.window.dead_lettered(offset, &self.clock);
             let expected = self.expected(offset);
             assert!(!expected.dead_lettered);
-            (expected.dead_lettered, expected.done) = (true, true);
+            expected.dead_lettered = true;
+            expected.done = true;
         }
     }
 

@@ -33,7 +33,8 @@ fn work(fixture: &mut Fixture, keys: &[Option<u64>], delay: impl Fn(u64) -> Opti
 #[test]
 fn postponed_records_block_nothing_and_keep_their_delay_and_count_through_a_crash() {
     for (records, every) in [(30_000_usize, 1_usize), (12_000, 3)] {
-        let (mut first, log) = (Fixture::fresh(policy()), vec![None; records]);
+        let mut first = Fixture::fresh(policy());
+        let log = vec![None; records];
         let delay = |offset: u64| offset.is_multiple_of(every as u64).then_some(HOUR);
         assert_eq!(work(&mut first, &log, delay).len(), records);
         let found = first.window.inspect(Offset::new(3), &first.clock);
@@ -54,7 +55,8 @@ fn postponed_records_block_nothing_and_keep_their_delay_and_count_through_a_cras
 
 #[test]
 fn a_full_state_stops_the_partition_and_says_so() {
-    let (mut fixture, log) = (Fixture::fresh(policy()), vec![None; 4_000]);
+    let mut fixture = Fixture::fresh(policy());
+    let log = vec![None; 4_000];
     // No two neighbours can share a run.
     let delivered = work(&mut fixture, &log, |offset| Some(HOUR * (1 + 9 * (offset % 2) as u32))).len();
     assert!((2_000..4_000).contains(&delivered), "{delivered}");
@@ -66,7 +68,8 @@ fn a_full_state_stops_the_partition_and_says_so() {
 #[test]
 fn a_due_record_passes_the_later_ones_that_fill_the_window_and_the_state() {
     for records_max in [100, 10_000] {
-        let (mut fixture, log) = (Fixture::fresh(Policy { records_max, ..policy() }), vec![None; 5_000]);
+        let mut fixture = Fixture::fresh(Policy { records_max, ..policy() });
+        let log = vec![None; 5_000];
         let long = |offset: u64| HOUR * (1 + 9 * (offset % 2) as u32);
         let delivered = work(&mut fixture, &log, |offset| Some(if offset < 500 { LEASE } else { long(offset) }));
         assert!(delivered.len() < log.len());

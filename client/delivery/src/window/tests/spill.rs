@@ -30,7 +30,8 @@ impl Partition {
     fn new(records_max: usize, log: Vec<Option<i64>>) -> Self {
         let policy = Policy { records_max, deliveries_max: u32::MAX, lease: types::FAR, ..policy() };
         let mut fixture = Fixture::fresh(policy);
-        let (last_commit, acked) = (fixture.commit(), vec![false; log.len()]);
+        let last_commit = fixture.commit();
+        let acked = vec![false; log.len()];
         Self { fixture, policy, log, last_commit, acked, uncommitted: vec![], leased: vec![], reads: 0 }
     }
 
@@ -211,8 +212,10 @@ fn retention_counts_spilled_and_unread_records_but_not_finished_ones() {
 fn a_spilled_duplicate_is_dropped_when_it_is_due() {
     let mut fixture = Fixture::fresh(Policy { records_max: 4, ids_max: 10, ..policy() });
     let take = |fixture: &mut Fixture, offset: u64| {
-        let (id, times) = (Some(offset % 2), Times { due_ms: Some(2000), expires_ms: None });
-        let (record, offset) = (offset, Offset::new(offset));
+        let id = Some(offset % 2);
+        let times = Times { due_ms: Some(2000), expires_ms: None };
+        let record = offset;
+        let offset = Offset::new(offset);
         fixture
             .window
             .insert(NewRecord { offset, timestamp_ms: 0, bytes: 1, key: None, id, times, record }, &fixture.clock)

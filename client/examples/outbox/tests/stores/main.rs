@@ -147,7 +147,8 @@ async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlie
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("orders", 2);
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
-    let (mut database, handle) = (connect(&postgres), relay.handle());
+    let mut database = connect(&postgres);
+    let handle = relay.handle();
     let mut place_orders = async |orders| {
         for number in 0..orders {
             place_order(&mut database, &handle, &format!("customer-{}", number % 7), "12.50").await.expect("an order");

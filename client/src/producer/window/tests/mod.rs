@@ -255,7 +255,8 @@ fn a_batch_found_stored_is_not_renumbered() {
     let again = window.send(StreamId(2), now).expect("the second again").attempt_id();
     window.refused(again, RefusalAction::Gap, now, 0);
     assert!(window.needs_identity() && window.has_uncertain_entries(), "copies of both may be in transit");
-    let (ours, other) = (ProducerEpoch::new(0), ProducerEpoch::new(1));
+    let ours = ProducerEpoch::new(0);
+    let other = ProducerEpoch::new(1);
     assert!(window.take_stored(ours, Sequence::new(0)).is_empty(), "nothing of these");
     assert!(window.take_stored(other, Sequence::new(1)).is_empty());
     let stored = window.take_stored(ours, Sequence::new(1));

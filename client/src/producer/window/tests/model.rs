@@ -51,7 +51,8 @@ impl Log {
             if sequence != Sequence::new(0) {
                 return Err(RefusalAction::Gap);
             }
-            (self.epoch, self.next) = (epoch, sequence);
+            self.epoch = epoch;
+            self.next = sequence;
             self.known.clear();
         }
         if let Some(&(_, number)) = self.known.iter().find(|(stored, _)| *stored == sequence) {

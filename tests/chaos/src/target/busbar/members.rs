@@ -45,7 +45,8 @@ pub(super) async fn run(
             sleep(RETRY_DELAY).await;
             continue;
         };
-        let (process, held) = (recorder.process(), BTreeMap::new());
+        let process = recorder.process();
+        let held = BTreeMap::new();
         let mut member = Member { consumer, process, recorder: recorder.clone(), held };
         let lifetime = LIFETIME * (number as u32 + 1);
         let ended = tokio::select! {
@@ -98,7 +99,8 @@ impl Member {
     /// Records and acknowledges one record. A late acknowledgement stops the member, because its view of its claims is
     /// stale.
     fn take(&mut self, record: Received) -> anyhow::Result<()> {
-        let (read, claim) = (decode(&record), record.claim());
+        let read = decode(&record);
+        let claim = record.claim();
         if self.held.get(&read.partition).is_none_or(|(held, _)| *held != claim) {
             let consumer = &self.consumer;
             self.held.retain(|partition, (claim, _)| consumer.claim_of(TOPIC, *partition) == Some(*claim));
@@ -106,7 +108,8 @@ impl Member {
             let keys = self.held.iter().map(|(partition, (claim, _))| (Key::new(TOPIC, *partition), *claim)).collect();
             self.recorder.record(self.process, Kind::Ok, Op::Assign { group: Some(GROUP.into()), keys });
         }
-        let (key, records) = (Key::new(TOPIC, read.partition), vec![(read.offset, read.value)]);
+        let key = Key::new(TOPIC, read.partition);
+        let records = vec![(read.offset, read.value)];
         self.recorder.record(self.process, Kind::Ok, Op::Poll { key, records, watermark: None });
         record.ack()?;
         self.held.insert(read.partition, (claim, read.offset + 1));

@@ -76,7 +76,8 @@ impl BusbarNodes {
             if options.paced || options.target.uses_kafka_port() {
                 let [public, inner] = free_addresses()?;
                 net.open(node.id, PortKind::Clients, &public, &inner)?;
-                (node.advertised_kafka, node.kafka_address) = (Some(public), Some(inner));
+                node.advertised_kafka = Some(public);
+                node.kafka_address = Some(inner);
             }
             dirs.push((node.id, node.config_file().with_file_name("")));
             routes.push((node.id, node.advertised.clone(), [node.address.clone(), node.peer_address.clone()]));
@@ -141,7 +142,8 @@ pub(crate) async fn read_replicas(
     let state = described.partitions.iter().find(|state| state.partition == partition).context("no such partition")?;
     let mut found = Vec::new();
     for &node in &state.replicas {
-        let (mut hash, mut hashes) = (XxHash64::with_seed(0), Hashes::new());
+        let mut hash = XxHash64::with_seed(0);
+        let mut hashes = Hashes::new();
         let each = |next: u64, batch: bytes::Bytes| {
             hash.write(&batch);
             hashes.push((next - 1, hash.finish()));

@@ -57,7 +57,8 @@ impl Servers {
         for id in 1..=count {
             let server_dir = dir.path().join(format!("n{id}"));
             fs::create_dir(&server_dir)?;
-            let (inner, public) = (free_addresses()?, [free_address()?, free_address()?]);
+            let inner = free_addresses()?;
+            let public = [free_address()?, free_address()?];
             servers.push(Server { id, dir: server_dir, inner, public, child: None });
         }
         let dirs: Vec<_> = servers.iter().map(|server| (server.id, server.dir.clone())).collect();
@@ -162,7 +163,8 @@ impl Server {
     fn configure(&self, routes: &[String], sync_always: bool) -> anyhow::Result<()> {
         let Self { id, dir, inner: [client, route], public: [client_proxy, route_proxy], .. } = self;
         let sync = if sync_always { "sync_interval: always" } else { "" };
-        let (store, routes) = (dir.join("store"), routes.join(", "));
+        let store = dir.join("store");
+        let routes = routes.join(", ");
         let text = format!(
             "server_name: n{id}\nlisten: {client}\nclient_advertise: {client_proxy:?}\n\
              jetstream {{ store_dir: {store:?}, {sync} }}\n\

@@ -120,11 +120,13 @@ impl Probes {
     }
 
     async fn repeat<P: Protocol>(&self, mut client: P, script: [Operation; 2]) -> Result<Vec<Duration>, String> {
-        let (mut rng, mut times) = (self.workload.rng(), Vec::new());
+        let mut rng = self.workload.rng();
+        let mut times = Vec::new();
         loop {
             let name = format!("probe-{:x}", rng.draw());
             for operation in script {
-                let (start, mut last_error) = (os::elapsed(), "none".to_owned());
+                let start = os::elapsed();
+                let mut last_error = "none".to_owned();
                 let is_over = start > self.promise.lock().until;
                 if is_over || self.is_excused(operation) {
                     return Ok(times);

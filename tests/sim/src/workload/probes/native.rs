@@ -31,7 +31,8 @@ pub(super) struct NativeProbe {
 
 impl NativeProbe {
     pub(super) fn new(workload: &Workload, server: &str) -> Self {
-        let (workload, server) = (workload.clone(), server.to_owned());
+        let workload = workload.clone();
+        let server = server.to_owned();
         Self { workload, server, client: None, producer: None, consumer: None, member: None, published: 0 }
     }
 

@@ -45,7 +45,8 @@ pub(super) struct Job {
 
 impl Job {
     pub(super) fn draw(rng: &mut SimRng, id: usize) -> Self {
-        let (key, now) = (rng.within(0..KEYS), Moment::now());
+        let key = rng.within(0..KEYS);
+        let now = Moment::now();
         let value = format!("{id} {}", ".".repeat(rng.within(FILLER_BYTES) as usize));
         let mut record = Record::new(value).header(HEADER, id.to_string()).partition(key as u32 % JOBS_PARTITIONS);
         record.key = rng.percent(KEYED_PERCENT).then(|| key.to_string().into());

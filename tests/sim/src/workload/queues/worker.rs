@@ -43,7 +43,8 @@ struct Worker {
 }
 
 pub(super) async fn run(workload: Workload) {
-    let (rng, machine_id) = (workload.rng(), MachineId::of_client(workload.next_process()));
+    let rng = workload.rng();
+    let machine_id = MachineId::of_client(workload.next_process());
     let queue = workload.client_at(machine_id).await.queue(GROUP);
     let mut worker = Worker { workload, rng, machine_id, queue, name: None };
     loop {
@@ -99,8 +100,10 @@ impl Worker {
 
     async fn pull(&mut self) -> Vec<(Held, Receipt)> {
         let mut options = PullOptions::default();
-        (options.max_records, options.wait) = (self.rng.within(PULL_RECORDS) as u32, self.rng.ms(PULL_WAIT_MS));
-        (options.start, options.worker) = (StartAt::Earliest, self.name.clone());
+        options.max_records = self.rng.within(PULL_RECORDS) as u32;
+        options.wait = self.rng.ms(PULL_WAIT_MS);
+        options.start = StartAt::Earliest;
+        options.worker = self.name.clone();
         let limit = if self.misbehaves(CANCEL_PERCENT) { self.rng.ms(CANCEL_MS) } else { REQUEST_LIMIT };
         let asked = Moment::now();
         match timeout(limit, self.queue.pull(&[JOBS.name], options)).await {
@@ -121,7 +124,9 @@ impl Worker {
     }
 
     fn cut_off(&mut self) {
-        let (network, machine_id, lasts) = (self.workload.network.clone(), self.machine_id, self.rng.ms(LONG_MS));
+        let network = self.workload.network.clone();
+        let machine_id = self.machine_id;
+        let lasts = self.rng.ms(LONG_MS);
         network.cut_off(machine_id, true);
         tokio::spawn(async move {
             sleep(lasts).await;
@@ -130,7 +135,8 @@ impl Worker {
     }
 
     fn outcome(&mut self, held: Held) -> Settle {
-        let (reason, pause) = (String::from("failed"), self.rng.ms(0..500));
+        let reason = String::from("failed");
+        let pause = self.rng.ms(0..500);
         let after = self.rng.percent(50).then_some(pause);
         match held.poison {
             Some(Poison::BacksOff) if held.attempt == 1 => Settle::Nack { after: Some(BACKOFF), reason },
@@ -146,7 +152,8 @@ impl Worker {
     }
 
     async fn settle(&self, leases: &[(Held, Receipt)], outcomes: Vec<Settle>) {
-        let (ledger, sent_at) = (&self.workload.queue, os::elapsed());
+        let ledger = &self.workload.queue;
+        let sent_at = os::elapsed();
         let settlements = || leases.iter().zip(&outcomes);
         settlements().for_each(|((held, _), settle)| ledger.lock().settling(*held, settle));
         let request = settlements().map(|((_, receipt), settle)| (receipt.clone(), settle.clone())).collect();

@@ -43,7 +43,8 @@ struct Processor {
 
 pub(super) async fn run(workload: Workload, protocol: &'static str, input: Input) {
     let mut rng = workload.rng();
-    let (timeout, client) = (rng.ms(TIMEOUT_MS), workload.kafka_client(None).with_late_requests(rng.split()));
+    let timeout = rng.ms(TIMEOUT_MS);
+    let client = workload.kafka_client(None).with_late_requests(rng.split());
     let producer = with_new_id(&workload, protocol, timeout);
     let mut processor = Processor { workload: workload.clone(), protocol, timeout, input, client, producer };
     let mut needs_epoch = true;
@@ -53,7 +54,8 @@ pub(super) async fn run(workload: Workload, protocol: &'static str, input: Input
             processor.producer = processor.producer.successor();
         }
         recorded.note(processor.producer.describe());
-        let (plan, began) = (Plan::draw(&mut rng, workload.load.partitions, timeout), Instant::now());
+        let plan = Plan::draw(&mut rng, workload.load.partitions, timeout);
+        let began = Instant::now();
         let (result, kind) = match processor.act(&mut recorded, plan.actions).await {
             Ok(()) if plan.commits => {
                 let result = processor.step(&recorded, Step::Commit).await;
@@ -96,7 +98,8 @@ impl Processor {
                     let successor = self.producer.successor();
                     let fenced = std::mem::replace(&mut self.producer, successor);
                     self.step(recorded, Step::Init).await?;
-                    (self.producer, recorded.is_fenced) = (fenced, true);
+                    self.producer = fenced;
+                    recorded.is_fenced = true;
                 }
                 Action::Crash { keeps_id } => {
                     recorded.note(format!("{action:?}"));

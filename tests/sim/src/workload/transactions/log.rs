@@ -57,7 +57,8 @@ pub(super) struct Recorded {
 
 impl Recorded {
     pub(super) fn begin(workload: &Workload, protocol: &'static str) -> Self {
-        let (process, id) = (workload.next_process(), workload.progress.next_value());
+        let process = workload.next_process();
+        let id = workload.progress.next_value();
         workload.in_flight.fetch_add(1, Relaxed);
         workload.history.note(process, Kind::Invoke, Op::Transaction { id });
         let mut log = workload.transactions.lock();
@@ -92,8 +93,10 @@ impl Recorded {
 
     /// Invokes a send. Returns its value, and a function to call with the acknowledged offset.
     pub(super) fn send(&self, topic: &str, partition: u32) -> (u64, impl FnOnce(Option<u64>) + Send + use<>) {
-        let (key, value) = (Key::new(topic, partition), self.workload.progress.next_value());
-        let (history, process) = (self.workload.history.clone(), self.process);
+        let key = Key::new(topic, partition);
+        let value = self.workload.progress.next_value();
+        let history = self.workload.history.clone();
+        let process = self.process;
         history.note(process, Kind::Invoke, Op::Send { key: key.clone(), value, offset: None });
         (value, move |offset| history.note(process, Kind::Ok, Op::Send { key, value, offset }))
     }

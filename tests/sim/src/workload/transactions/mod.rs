@@ -52,7 +52,8 @@ pub fn note_processed(workload: &Workload, machines: &[Machine]) {
             let process = workload.next_process();
             for (of, position) in group.partitions() {
                 let Some(committed) = &position.committed else { continue };
-                let (key, offset) = (Workload::key(of.partition.get()), committed.offset.get());
+                let key = Workload::key(of.partition.get());
+                let offset = committed.offset.get();
                 let assign = Op::Assign { group: Some(name.as_str().into()), keys: vec![(key.clone(), 0)] };
                 workload.history.note(process, Kind::Ok, assign);
                 workload.history.note(process, Kind::Ok, Op::Commit { key, offset, generation: 0 });

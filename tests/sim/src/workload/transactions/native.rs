@@ -47,7 +47,9 @@ struct Application {
 }
 
 pub(super) async fn run(workload: Workload) {
-    let (mut rng, id, machine_id) = (workload.rng(), new_id(&workload), MachineId::of_client(0));
+    let mut rng = workload.rng();
+    let id = new_id(&workload);
+    let machine_id = MachineId::of_client(0);
     let mut application = Application { timeout: rng.ms(TIMEOUT_MS), workload, rng, id, machine_id, unresolved: None };
     // A named member takes over its predecessor's partitions at once.
     let name = if application.rng.percent(60) { application.id.clone() } else { String::new() };
@@ -107,7 +109,9 @@ impl Application {
                 for _ in 0..INPUTS_MAX {
                     let Ok(next) = timeout(INPUT_WAIT, consumer.next()).await else { break };
                     let Some(record) = next? else { break };
-                    let (partition, offset, claim) = (record.partition(), record.offset(), record.claim());
+                    let partition = record.partition();
+                    let offset = record.offset();
+                    let claim = record.claim();
                     recorded.consume(GROUP, partition, offset);
                     recorded.note(format!("ack {partition}@{offset} in claim {claim}: {:?}", transaction.ack(record)));
                 }
@@ -181,7 +185,8 @@ impl Application {
 
     /// Holds back the machine's traffic for a time.
     fn disconnect(&self, time: Duration, resets: bool) {
-        let (network, machine_id) = (self.workload.network.clone(), self.machine_id);
+        let network = self.workload.network.clone();
+        let machine_id = self.machine_id;
         network.cut_off(machine_id, true);
         tokio::spawn(async move {
             sleep(time).await;

@@ -89,7 +89,8 @@ async fn add(call: &Call, creations: &[Binding]) -> Result<Vec<Result<(), Failur
     if matches!(call.broker.catalog().read(|catalog| catalog.feature_level()), FeatureLevel::V3 | FeatureLevel::V4) {
         return Ok(native::create(call, &current.all(), creations).await);
     }
-    let (mut results, mut valid) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut valid = Vec::new();
     for (position, creation) in creations.iter().enumerate() {
         results.push(binding::parse(creation).map(|acl| valid.push((position, acl))).map_err(Failure::invalid_request));
     }
@@ -149,7 +150,8 @@ async fn select<'a>(
     filters: &[Filter],
     results: &mut [DeleteAclsFilterResult],
 ) -> Result<Vec<(Listed<'a>, Vec<usize>)>, Failure> {
-    let (mut selected, mut count) = (Vec::new(), 0);
+    let mut selected = Vec::new();
+    let mut count = 0;
     for listed in list(rules) {
         tokio::task::consume_budget().await;
         let selects = |at: usize, binding: &Binding| filters[at].matches(binding, listed.is_part_of_all);

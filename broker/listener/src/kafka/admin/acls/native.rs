@@ -166,7 +166,8 @@ pub(super) fn list(rules: &[AnyRule]) -> Vec<Listed<'_>> {
     let mut held: BTreeMap<_, Vec<Right>> = BTreeMap::new();
     native(rules).for_each(|rule| held.entry(subject(rule)).or_default().push(rule.permission.right));
     let has_all = |rule: &Rule| {
-        let (held, wanted) = (&held[&subject(rule)], resource(rule.permission.right));
+        let held = &held[&subject(rule)];
+        let wanted = resource(rule.permission.right);
         RIGHTS.iter().all(|(right, resource, _)| Some(*resource) != wanted || held.contains(right))
     };
     let listed = rules.iter().map(|rule| match rule {

@@ -13,7 +13,8 @@ use crate::kafka::{Call, dispatch::METADATA_VERSION_NAME, sasl::Mechanism};
 /// The listeners are only the caller's.
 pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<Entry> {
     use Kind::{Boolean, Int, List, Text};
-    let (config, node) = (broker.config(), broker.metadata.kafka_node(context, id));
+    let config = broker.config();
+    let node = broker.metadata.kafka_node(context, id);
     let topic = TopicConfig { replicas: broker.topics.default_replicas(), ..TopicConfig::default() };
     let named = config.listen.named.get(context.listener.as_deref());
     let bound = named.map_or(&config.listen.kafka_address, |named| &named.kafka_address);

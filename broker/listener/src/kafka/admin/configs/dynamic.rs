@@ -58,7 +58,8 @@ fn group_defaults(config: &Config) -> [(&'static str, &'static str, u64); 2] {
 }
 
 pub(super) fn group_entries(broker: &Broker, group: &str) -> Vec<Entry> {
-    let (configs, group) = (broker.entity_configs.all(), Entity::Group(group.to_owned()));
+    let configs = broker.entity_configs.all();
+    let group = Entity::Group(group.to_owned());
     let entries = group_defaults(broker.config()).map(|(name, broker_name, default)| {
         let own = configs.get(&group, name);
         Entry {
@@ -132,8 +133,10 @@ pub(super) async fn alter(
 async fn alter_group(call: &Call, name: &str, edit: &Edit<'_>) -> Result<(), Refusal> {
     let Call { broker, context, .. } = call;
     let (of_queue, others): (Vec<_>, Vec<_>) = edit.configs.iter().copied().partition(|it| queue::is_setting(it.1));
-    let (of_queue, others) = (Edit { configs: of_queue, ..*edit }, Edit { configs: others, ..*edit });
-    let (entity, changes) = (Entity::Group(name.to_owned()), group_changes(broker, name, &others));
+    let of_queue = Edit { configs: of_queue, ..*edit };
+    let others = Edit { configs: others, ..*edit };
+    let entity = Entity::Group(name.to_owned());
+    let changes = group_changes(broker, name, &others);
     broker.entity_configs.alter(context, entity.clone(), changes.clone(), true).await?;
     queue::alter(call, name, &of_queue).await?;
     if edit.validate_only || changes.as_ref().is_ok_and(ValueChanges::is_empty) {
@@ -145,8 +148,10 @@ async fn alter_group(call: &Call, name: &str, edit: &Edit<'_>) -> Result<(), Ref
 fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
     validate::group_name(name)?;
     let changes = edit.changes(GROUP_KEYS, |_| "describe a group's configs to see those that it has".to_owned())?;
-    let (kafka, group) = (&broker.config().kafka, Entity::Group(name.to_owned()));
-    let (min, max) = (kafka.session_timeout_min_ms.get(), kafka.session_timeout_max_ms.get());
+    let kafka = &broker.config().kafka;
+    let group = Entity::Group(name.to_owned());
+    let min = kafka.session_timeout_min_ms.get();
+    let max = kafka.session_timeout_max_ms.get();
     if changes.get(SESSION_TIMEOUT).copied().flatten().is_some_and(|timeout| !(min..=max).contains(&timeout)) {
         return Err(invalid(format!("{SESSION_TIMEOUT} must be from {min} to {max} (kafka.session_timeout_*_ms)")));
     }

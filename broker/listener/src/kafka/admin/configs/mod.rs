@@ -84,7 +84,8 @@ pub(super) struct Entry {
 
 impl Entry {
     fn read_only(name: &'static str, kind: Kind, value: Option<String>) -> Self {
-        let (source, note) = (Source::StaticBroker, "from the node's configuration");
+        let source = Source::StaticBroker;
+        let note = "from the node's configuration";
         Self { name, value, source, is_read_only: true, kind, inherited: None, is_ignored: false, note }
     }
 
@@ -124,14 +125,16 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeConfigsRequ
         let configs = configs.filter(|entry| wanted.is_empty() || wanted.iter().any(|name| name == entry.name));
         let configs = configs.map(|entry| entry.into_result(include_synonyms, include_documentation)).collect();
         let (error_code, error_message) = error_fields(entries);
-        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+        let resource_type = resource.resource_type;
+        let resource_name = resource.resource_name;
         DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
     });
     DescribeConfigsResponse { results: results.await, ..Default::default() }
 }
 
 async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<Entry>, Failure> {
-    let (broker, name) = (&call.broker, resource.resource_name.as_str());
+    let broker = &call.broker;
+    let name = resource.resource_name.as_str();
     if resource.resource_type == TOPIC {
         validate::topic_name(name).map_err(Failure::of_topic)?;
         let topic =
@@ -288,7 +291,8 @@ fn is_operation(entry: &incremental::AlterableConfig) -> bool {
 }
 
 fn apply(entry: &incremental::AlterableConfig, topic: &mut TopicConfigs<'_>) -> Result<(), Refusal> {
-    let (name, value) = (&entry.name, entry.value.as_deref().unwrap_or_default());
+    let name = &entry.name;
+    let value = entry.value.as_deref().unwrap_or_default();
     match entry.config_operation {
         SET => topic.set(name, value),
         DELETE => topic.reset(name),

@@ -96,7 +96,8 @@ fn list(configs: &TopicConfigs<'_>) -> TopicConfigList {
         let mut wire = TopicConfigEntry::default();
         wire.ignored = entry.is_ignored || items(&ignored).any(|name| name == entry.name);
         wire.is_default = entry.source != Source::Topic;
-        (wire.name, wire.value) = (entry.name.to_owned(), entry.value.unwrap_or_default());
+        wire.name = entry.name.to_owned();
+        wire.value = entry.value.unwrap_or_default();
         wire
     };
     let mut list = TopicConfigList::default();

@@ -227,9 +227,11 @@ impl Builder {
     /// progress.
     async fn store_until_damaged(&self) {
         let SectionIndex { tail, attention, requested_refresh, .. } = &*self.index;
-        let (mut purged, mut refresh) = (None, None::<Refresh>);
+        let mut purged = None;
+        let mut refresh = None::<Refresh>;
         let spread_ms = self.index.group.id().get().wrapping_mul(10) % TAIL_AGE_SPREAD_MS;
-        let (period, mut periods) = (TAIL_AGE + Duration::from_millis(spread_ms), 0);
+        let period = TAIL_AGE + Duration::from_millis(spread_ms);
+        let mut periods = 0;
         loop {
             let is_old = refresh.is_none() && tokio::time::timeout(period, attention.notified()).await.is_err();
             let requested = requested_refresh.lock().take();
@@ -305,7 +307,9 @@ impl Builder {
 pub(super) fn locations_in(heads: &[Entry]) -> Result<Vec<(PartitionId, Location)>, Failure> {
     let mut found = Vec::new();
     for entry in heads.iter().filter(|entry| convert::is_normal(entry.kind)) {
-        let (head, index, body) = (SetHead::decode(&entry.payload)?, LogIndex::new(entry.index), entry.payload.len());
+        let head = SetHead::decode(&entry.payload)?;
+        let index = LogIndex::new(entry.index);
+        let body = entry.payload.len();
         found.extend(head.ranges().filter_map(|(section, range)| {
             Some((section.partition, Location::of(section, index, body + range.start..body + range.end, 0)?))
         }));

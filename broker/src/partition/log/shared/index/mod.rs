@@ -181,7 +181,8 @@ impl SectionIndex {
         if self.wait_until_complete().await.is_err() {
             return;
         }
-        let ((done, finished), mut progress) = (oneshot::channel(), self.progress.subscribe());
+        let (done, finished) = oneshot::channel();
+        let mut progress = self.progress.subscribe();
         *self.requested_refresh.lock() = Some(Refresh::new(done));
         self.attention.notify_one();
         let failed = async { drop(progress.wait_for(|progress| progress.failure.is_some()).await) };

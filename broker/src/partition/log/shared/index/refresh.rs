@@ -36,10 +36,12 @@ impl Refresh {
     /// Returns `None` after the last.
     pub(super) async fn step(self, index: &SectionIndex) -> Result<Option<Self>, Failure> {
         let Some(newer) = index.rows.manifest_below(self.end).await? else { return Ok(None) };
-        let (end, mut older) = (newer.at.index, step_start(index, &newer).await?);
+        let end = newer.at.index;
+        let mut older = step_start(index, &newer).await?;
         let first = older.as_ref().map_or(0, |older| older.at.index.next().get());
         let current = read_locations(index, first..end.next().get()).await?;
-        let (mut changed, mut is_recounted) = (Vec::new(), false);
+        let mut changed = Vec::new();
+        let mut is_recounted = false;
         for &(partition, last) in &newer.ends {
             let before = older.as_mut().and_then(|older| older.ends.iter_mut().find(|(it, _)| *it == partition));
             let offsets = before.as_ref().map_or(Offset::ZERO, |(_, it)| it.next_offset)..last.next_offset;

@@ -98,7 +98,8 @@ impl Tail {
         let base_offset = tail.end.next_offset;
         let later = damaged.partition_point(|index| Some(*index) <= tail.last_index);
         if let Some(&index) = damaged.get(later).filter(|_| base_offset < next) {
-            let (record_count, latest_time_ms) = (next.distance_from(base_offset), i64::MAX);
+            let record_count = next.distance_from(base_offset);
+            let latest_time_ms = i64::MAX;
             let (start, bytes, crc, bytes_before) = Default::default();
             let unreadable = Location {
                 index,

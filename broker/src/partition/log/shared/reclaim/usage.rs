@@ -37,7 +37,8 @@ impl Stored {
         if log_start < self.first_end {
             return 0;
         }
-        let (deleted, all) = (log_start.min(self.end).distance_from(self.start), self.end.distance_from(self.start));
+        let deleted = log_start.min(self.end).distance_from(self.start);
+        let all = self.end.distance_from(self.start);
         (u128::from(self.bytes) * u128::from(deleted)).div_ceil(all.max(1).into()) as u64
     }
 }
@@ -73,8 +74,10 @@ impl SegmentUsage {
                 let known =
                     self.stored.entry(section.partition).or_insert(Stored { start, first_end: end, end, bytes: 0 });
                 // A rejected section may have any offsets.
-                (known.start, known.first_end) = (known.start.min(start), known.first_end.min(end));
-                (known.end, known.bytes) = (known.end.max(end), known.bytes + bytes);
+                known.start = known.start.min(start);
+                known.first_end = known.first_end.min(end);
+                known.end = known.end.max(end);
+                known.bytes += bytes;
             }
         }
     }

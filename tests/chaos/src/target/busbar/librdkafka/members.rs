@@ -84,7 +84,8 @@ impl Member {
 
     fn take(&self, Read { partition, offset, value }: Read) {
         self.held().entry(partition).and_modify(|(_, next)| *next = Some(offset + 1));
-        let (key, records) = (Key::new(TOPIC, partition), vec![(offset, value)]);
+        let key = Key::new(TOPIC, partition);
+        let records = vec![(offset, value)];
         self.record(Kind::Ok, Op::Poll { key, records, watermark: None });
     }
 

@@ -106,7 +106,8 @@ impl Clients for KafkaClients {
             let config = self.config(&[&MEMBER_SETTINGS, settings].concat());
             let group = Arc::new(Group::new(name, config, recorder.clone()));
             for number in 0..MEMBERS {
-                let (group, stop) = (group.clone(), stop.clone());
+                let group = group.clone();
+                let stop = stop.clone();
                 members
                     .push(async move { tokio::task::spawn_blocking(move || group.run(number, &stop)).await? }.boxed());
             }
