@@ -106,9 +106,10 @@ async fn measure(cluster: &LocalCluster, options: &Options) -> anyhow::Result<[f
         for (is_http, (count, took)) in [false, true].into_iter().zip(&mut measured) {
             let mut workers = Vec::new();
             for address in cluster.http_addresses().cycle().take(options.connections.into()) {
-                workers.push(match is_http {
-                    true => Worker::connect(address, &value).await?,
-                    false => Worker::Client(producer.clone(), value.clone()),
+                workers.push(if is_http {
+                    Worker::connect(address, &value).await?
+                } else {
+                    Worker::Client(producer.clone(), value.clone())
                 });
             }
             let started = Instant::now();

@@ -151,10 +151,7 @@ impl Load {
     pub(crate) fn acknowledged(&self, took: Duration, now_ms: u64) {
         let sample = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let before = self.ack_us(now_ms);
-        let smoothed = match sample >= before {
-            true => sample,
-            false => before - ((before - sample) >> Self::SMOOTHING_SHIFT),
-        };
+        let smoothed = if sample >= before { sample } else { before - ((before - sample) >> Self::SMOOTHING_SHIFT) };
         self.ack_us.store(smoothed, Ordering::Relaxed);
         self.acked_ms.store(now_ms, Ordering::Relaxed);
     }

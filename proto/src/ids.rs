@@ -222,9 +222,10 @@ impl GroupName {
     /// The text is empty or too long, or has a character that would break a line, control a terminal or reorder text.
     pub fn from_free_text(text: &str) -> Result<Self, InvalidFreeTextName> {
         let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        match (1..=limits::GROUP_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(is_unsafe) {
-            true => Ok(Self(text.to_owned())),
-            false => Err(InvalidFreeTextName),
+        if (1..=limits::GROUP_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(is_unsafe) {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(InvalidFreeTextName)
         }
     }
 

@@ -129,10 +129,7 @@ pub fn closed_segments(node: &ServerNode) -> anyhow::Result<Vec<PathBuf>> {
 fn each_file(dir: &Path, visit: &mut dyn FnMut(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => each_file(&entry.path(), visit)?,
-            false => visit(&entry.path())?,
-        }
+        if entry.file_type()?.is_dir() { each_file(&entry.path(), visit)? } else { visit(&entry.path())? }
     }
     Ok(())
 }

@@ -53,9 +53,10 @@ pub(crate) async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send))
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("raise the limit of open files")?;
     let cluster = LocalCluster::start(options.nodes, options.base_port).await?;
-    let report = match options.steady {
-        true => run_steady(&cluster, options, print).await,
-        false => run_phases(&cluster, options, print).await,
+    let report = if options.steady {
+        run_steady(&cluster, options, print).await
+    } else {
+        run_phases(&cluster, options, print).await
     };
     cluster.stop().await?;
     report
@@ -81,9 +82,10 @@ async fn run_phases(
         (format!("{knocks} connections/s, {drips} drips"), 1, HostileCounts { sleepers: 0, ..all }),
         ("everything".to_owned(), times, all),
     ] {
-        let hostile = match counts.sleepers + counts.drips > 0 || counts.knocks > 0 {
-            true => Some(HostileClients::start(counts, &client, &nodes, "load-0", options).await?),
-            false => None,
+        let hostile = if counts.sleepers + counts.drips > 0 || counts.knocks > 0 {
+            Some(HostileClients::start(counts, &client, &nodes, "load-0", options).await?)
+        } else {
+            None
         };
         let phase = phase(cluster, options, name, "load", processes).await?;
         drop(hostile);

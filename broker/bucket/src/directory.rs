@@ -156,9 +156,12 @@ impl Files {
         path: &str,
         select: impl FnOnce(u64) -> Result<Range<u64>, BucketError>,
     ) -> Result<Bytes, BucketError> {
-        let failed = |error: io::Error| match listing::is_absent(&error) {
-            true => self.check_root().err().unwrap_or_else(missing),
-            false => self.unavailable(&error),
+        let failed = |error: io::Error| {
+            if listing::is_absent(&error) {
+                self.check_root().err().unwrap_or_else(missing)
+            } else {
+                self.unavailable(&error)
+            }
         };
         let mut file = File::open(self.object(path)?).map_err(failed)?;
         let range = select(file.metadata().map_err(failed)?.len())?;

@@ -105,9 +105,10 @@ fn variables(provider: Provider) -> &'static str {
 
 /// Why a client can't be built. A parser's error may quote a key.
 pub(crate) fn setup(provider: Provider, error: &object_store::Error) -> String {
-    match causes(error).any(|cause| cause.to_string().contains("No CA certificates")) {
-        true => "this system has no CA certificates: install them, or set remote.ca_file".to_owned(),
-        false => format!("the provider's variables are incomplete or invalid: check {}", variables(provider)),
+    if causes(error).any(|cause| cause.to_string().contains("No CA certificates")) {
+        "this system has no CA certificates: install them, or set remote.ca_file".to_owned()
+    } else {
+        format!("the provider's variables are incomplete or invalid: check {}", variables(provider))
     }
 }
 

@@ -57,9 +57,10 @@ impl Buckets for SystemBuckets {
 }
 
 fn check_length(length: u64, bytes_max: u64) -> Result<(), BucketError> {
-    match length <= bytes_max {
-        true => Ok(()),
-        false => Err(BucketError::Damaged(format!("it has {length} bytes, and the maximum is {bytes_max}"))),
+    if length <= bytes_max {
+        Ok(())
+    } else {
+        Err(BucketError::Damaged(format!("it has {length} bytes, and the maximum is {bytes_max}")))
     }
 }
 

@@ -20,10 +20,11 @@ fn limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         let Some(own) = mount.own_directory(&cgroups) else { continue };
         for directory in own.ancestors().take_while(|directory| directory.starts_with(&mount.point)) {
             let file = |name| read(&directory.join(name)).unwrap_or_default();
-            let texts = match mount.is_v2 {
+            let texts = if mount.is_v2 {
                 // Above `memory.high` the kernel stalls the process.
-                true => [file("memory.max"), file("memory.high")],
-                false => [file("memory.limit_in_bytes"), inherited_limit(&file("memory.stat"))],
+                [file("memory.max"), file("memory.high")]
+            } else {
+                [file("memory.limit_in_bytes"), inherited_limit(&file("memory.stat"))]
             };
             limits.extend(texts.iter().filter_map(|text| text.trim().parse::<u64>().ok()));
         }

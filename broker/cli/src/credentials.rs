@@ -133,9 +133,10 @@ fn check_token_file(file: &Path) -> Result<(), UsageError> {
 
 /// A line that sets a variable in a POSIX shell.
 pub(crate) fn export_line(variable: &str, value: &str) -> String {
-    match value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./:,".contains(&byte)) {
-        true => format!("export {variable}={value}\n"),
-        false => format!("export {variable}='{}'\n", value.replace('\'', r"'\''")),
+    if value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./:,".contains(&byte)) {
+        format!("export {variable}={value}\n")
+    } else {
+        format!("export {variable}='{}'\n", value.replace('\'', r"'\''"))
     }
 }
 

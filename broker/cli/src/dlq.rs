@@ -140,9 +140,10 @@ struct Topics {
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let client = args.common.server.connect().await?;
-    let names = match args.topic.is_empty() {
-        true => dead_letters::readable_topics(&client).await?,
-        false => args.topic.iter().map(ToString::to_string).collect(),
+    let names = if args.topic.is_empty() {
+        dead_letters::readable_topics(&client).await?
+    } else {
+        args.topic.iter().map(ToString::to_string).collect()
     };
     let mut topics = Vec::new();
     for topic in names {

@@ -143,9 +143,10 @@ fn within_bounds<'a>(values: impl Iterator<Item = (String, &'a Bytes)>) -> Vec<(
     let mut remaining = VARIABLES_BYTES_MAX;
     let mut variables = Vec::new();
     for (name, value) in values {
-        let (name, value) = match value.contains(&0) {
-            true => (format!("{name}_BASE64"), OsString::from(STANDARD.encode(value))),
-            false => (name, OsStr::from_bytes(value).to_owned()),
+        let (name, value) = if value.contains(&0) {
+            (format!("{name}_BASE64"), OsString::from(STANDARD.encode(value)))
+        } else {
+            (name, OsStr::from_bytes(value).to_owned())
         };
         let bytes = name.len() + value.len();
         if bytes <= remaining.min(VARIABLE_BYTES_MAX) {

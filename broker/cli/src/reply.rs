@@ -149,10 +149,7 @@ fn result(exited: anyhow::Result<Exited>) -> Result<Record, String> {
         Some(code) => format!("exit code {code}"),
         None => format!("terminated by {status}"),
     };
-    match printed.is_empty() {
-        true => Err(how),
-        false => Err(format!("{how}: {}", String::from_utf8_lossy(&printed))),
-    }
+    if printed.is_empty() { Err(how) } else { Err(format!("{how}: {}", String::from_utf8_lossy(&printed))) }
 }
 
 fn without_newline(mut text: Bytes) -> Bytes {

@@ -207,9 +207,10 @@ pub(crate) fn start_logging(format: LogFormat) -> anyhow::Result<()> {
         format!("{LOG_VARIABLE}={wanted:?} is not a valid log filter: write `info` or `busbar_broker=debug`")
     })?;
     // Only a filter that names the audit records can hide them.
-    let filter = match wanted.split(',').any(|directive| directive.trim().starts_with(audit::TARGET)) {
-        true => filter,
-        false => filter.add_directive(format!("{}=info", audit::TARGET).parse()?),
+    let filter = if wanted.split(',').any(|directive| directive.trim().starts_with(audit::TARGET)) {
+        filter
+    } else {
+        filter.add_directive(format!("{}=info", audit::TARGET).parse()?)
     };
     let layer = fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     match format {

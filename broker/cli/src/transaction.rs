@@ -65,9 +65,12 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
         Command::Abort(IdArgs { id, common }) => {
             let aborted = common.transactions().await?.abort(&id).await?;
-            common.output.print(&AbortedTransaction { id, aborted }, |view| match view.aborted {
-                true => format!("aborted the transaction of {}", view.id),
-                false => format!("{} has no open transaction", view.id),
+            common.output.print(&AbortedTransaction { id, aborted }, |view| {
+                if view.aborted {
+                    format!("aborted the transaction of {}", view.id)
+                } else {
+                    format!("{} has no open transaction", view.id)
+                }
             })?;
         }
     }
@@ -84,9 +87,12 @@ async fn list_transactions(all: bool, common: &CommonArgs) -> anyhow::Result<()>
     let mut found = common.transactions().await?.list(!all).await?;
     found.sort_by_key(|it| std::cmp::Reverse(it.age_ms));
     let listed = Listed { transactions: found.iter().map(TransactionSummary::of).collect() };
-    Ok(common.output.print(&listed, |listed| match listed.transactions.is_empty() && !all {
-        true => "no transaction is in progress; --all lists the idle ids".to_owned(),
-        false => table(&listed.transactions),
+    Ok(common.output.print(&listed, |listed| {
+        if listed.transactions.is_empty() && !all {
+            "no transaction is in progress; --all lists the idle ids".to_owned()
+        } else {
+            table(&listed.transactions)
+        }
     })?)
 }
 

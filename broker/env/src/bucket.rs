@@ -113,10 +113,13 @@ impl MemoryBucket {
         &self,
         request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>,
     ) -> Request<'static, T> {
-        let result = match *self.is_down.lock() {
-            true => Err(BucketError::Unavailable("the bucket is down".to_owned())),
-            false => request(&mut self.objects.lock()),
+        let is_down = self.is_down.lock();
+        let result = if *is_down {
+            Err(BucketError::Unavailable("the bucket is down".to_owned()))
+        } else {
+            request(&mut self.objects.lock())
         };
+        drop(is_down);
         std::future::ready(result).boxed()
     }
 

@@ -141,9 +141,10 @@ pub mod faulty {
             if let Some(until) = until {
                 let _ = tokio::task::block_in_place(|| until.recv()); // returns when the sender is dropped
             }
-            match self.fails.swap(false, Ordering::Relaxed) {
-                true => Err(StateError("the disk has failed once".to_owned())),
-                false => self.inner.scan(range),
+            if self.fails.swap(false, Ordering::Relaxed) {
+                Err(StateError("the disk has failed once".to_owned()))
+            } else {
+                self.inner.scan(range)
             }
         }
     }

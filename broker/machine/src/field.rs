@@ -173,9 +173,10 @@ impl<T: Field + Ord> Field for BTreeSet<T> {
 
     fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
         let values = Vec::<T>::get(reader, name)?;
-        match values.is_sorted_by(|a, b| a < b) {
-            true => Ok(values.into_iter().collect()),
-            false => Err(reader.invalid(name, "out of order")),
+        if values.is_sorted_by(|a, b| a < b) {
+            Ok(values.into_iter().collect())
+        } else {
+            Err(reader.invalid(name, "out of order"))
         }
     }
 }

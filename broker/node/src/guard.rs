@@ -74,9 +74,10 @@ impl Standing {
         if !self.has_cluster_id {
             return true;
         }
-        match self.is_empty {
-            true => !self.has_other && (self.is_new || self.is_alone || self.awaits_other),
-            false => self.is_new && self.is_alone && conflict.has_quorum,
+        if self.is_empty {
+            !self.has_other && (self.is_new || self.is_alone || self.awaits_other)
+        } else {
+            self.is_new && self.is_alone && conflict.has_quorum
         }
     }
 }
@@ -187,9 +188,10 @@ impl Guard {
         let node = self.local.id();
         let name = &self.local.config.cluster.name;
         let at = conflict.peer_address.as_ref().map(|address| format!(" at {address:.261}")).unwrap_or_default();
-        let records = match standing.is_empty {
-            true => "",
-            false => ". Keep this data directory: it has topics that were created since, and no other node has them",
+        let records = if standing.is_empty {
+            ""
+        } else {
+            ". Keep this data directory: it has topics that were created since, and no other node has them"
         };
         format!(
             "node {node} is a member of cluster {name:?} with id {:.64}, says node {}{at}, but its data directory is \

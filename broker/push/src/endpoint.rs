@@ -207,9 +207,10 @@ impl Endpoint {
             Ok(Err(error)) => {
                 let reason = format!("no response: {}", error.source().unwrap_or(&error));
                 // A request that is cancelled was never written.
-                return match error.is_canceled() {
-                    true => failure(Outcome::Unreachable, reason),
-                    false => Reply { is_broken: true, ..failure(Outcome::Failed, reason) },
+                return if error.is_canceled() {
+                    failure(Outcome::Unreachable, reason)
+                } else {
+                    Reply { is_broken: true, ..failure(Outcome::Failed, reason) }
                 };
             }
             Err(_) => return failure(Outcome::TimedOut, format!("no response within {}", Period::from(timeout))),

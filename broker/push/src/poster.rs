@@ -128,9 +128,10 @@ impl Poster {
     }
 
     async fn post(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
-        let was_healthy = match plan.checks_first {
-            true => self.endpoint.check_health(self.authorization()).await.map(|result| result.is_ok()),
-            false => None,
+        let was_healthy = if plan.checks_first {
+            self.endpoint.check_health(self.authorization()).await.map(|result| result.is_ok())
+        } else {
+            None
         };
         // A queue's deliveries include leases that were given back unposted. They still bound what an old history adds.
         let attempt = record.attempt().saturating_add(plan.uncounted).min(record.deliveries());
@@ -218,9 +219,10 @@ impl State {
                     self.head_start_until = Some(now + self.limiter.pause_left(now) + HEAD_START);
                 }
                 let wait = self.limiter.pause_left(now) + backoff;
-                match self.limiter.is_exhausted() {
-                    true => record.nack_uncounted(wait, reason),
-                    false => record.release(wait, reason),
+                if self.limiter.is_exhausted() {
+                    record.nack_uncounted(wait, reason)
+                } else {
+                    record.release(wait, reason)
                 }
             }
             Verdict::Retry { counts, suggests_outage } => {

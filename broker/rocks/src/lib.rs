@@ -51,12 +51,13 @@ impl Opened {
             space::release_preallocated(dir);
         }
         let open = || DB::open(&options(), dir).map_err(|error| not_opened(dir, &error));
-        let retry = |error| match is_full(&error) {
-            true => {
+        let retry = |error| {
+            if is_full(&error) {
                 space::release_reserve(dir); // a quota does not show in the free space
                 open()
+            } else {
+                Err(error)
             }
-            false => Err(error),
         };
         match open().or_else(retry) {
             Ok(db) => Ok((Self { db: Some(db), too_little: 0 }, false)),
@@ -143,9 +144,10 @@ impl RocksState {
                 self.is_full.store(is_full, Relaxed);
             }
         }
-        match self.is_full.load(Relaxed) {
-            true => Err(StateError(format!("can't write to {}: {}", self.dir.display(), FULL[0]))),
-            false => Ok(()),
+        if self.is_full.load(Relaxed) {
+            Err(StateError(format!("can't write to {}: {}", self.dir.display(), FULL[0])))
+        } else {
+            Ok(())
         }
     }
 }

@@ -106,14 +106,13 @@ impl ReplicatedCatalog {
             }
         };
         let outcome = self.isolation.timeout(COMMAND_TIMEOUT, attempts).await;
-        outcome.unwrap_or_else(|| match maybe_applied.load(Ordering::Relaxed) {
-            // The leader may have the command in its log and may still commit it.
-            true => {
+        outcome.unwrap_or_else(|| {
+            if maybe_applied.load(Ordering::Relaxed) {
+                // The leader may have the command in its log and may still commit it.
                 let message = "no quorum has confirmed the change: are most nodes running? \
                                The change may still be applied, so check before you retry";
                 Err(Refusal::new(Reason::OutcomeUnknown, message))
-            }
-            false => {
+            } else {
                 let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
                 Err(Refusal::new(Reason::NoLeader, message))
             }

@@ -57,9 +57,10 @@ pub(crate) async fn before_read(node: &LocalNode, wait: ReadWait) -> Freshness {
     tokio::select! {
         biased;
         () = until_futile(node, wait) => Freshness::PossiblyStale,
-        is_current = node.catalog.catch_up_within(limit) => match is_current {
-            true => Freshness::Current,
-            false => Freshness::PossiblyStale,
+        is_current = node.catalog.catch_up_within(limit) => if is_current {
+            Freshness::Current
+        } else {
+            Freshness::PossiblyStale
         },
     }
 }
@@ -139,9 +140,10 @@ async fn catch_up_by_entry(node: &LocalNode) -> Result<(), Refusal> {
     tokio::time::sleep(ENTRY_PAUSE).await;
     let catalog = &node.catalog;
     // The allocation of an id, which is never used, raises the catalog's version. That sends metadata to every client.
-    let command = match catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3 {
-        true => Command::Acl(AclCommand::Barrier),
-        false => Command::AllocateProducerIds { count: 1 },
+    let command = if catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3 {
+        Command::Acl(AclCommand::Barrier)
+    } else {
+        Command::AllocateProducerIds { count: 1 }
     };
     let is_applied = match catalog.submit(command).await? {
         Outcome::AclsApplied { version } => catalog.wait_until(APPLIED_WAIT, |it| it.version() >= version).await,

@@ -86,8 +86,9 @@ pub(super) async fn read_records(
 
 fn unreadable(what: &str, error: &OpenError) -> Refusal {
     let message = format!("{what} of the batch can't be read: {error}");
-    match error.is_too_large() {
-        true => Refusal::new(Reason::BatchTooLarge, message),
-        false => ErrorCode::InvalidRecord.refusal(message),
+    if error.is_too_large() {
+        Refusal::new(Reason::BatchTooLarge, message)
+    } else {
+        ErrorCode::InvalidRecord.refusal(message)
     }
 }

@@ -36,10 +36,7 @@ impl SourceCluster {
     /// The bucket can't be read, or has not exactly one such cluster.
     pub async fn find(root: &Dir, choice: ClusterChoice<'_>) -> Result<Self, Refusal> {
         let names = root.list_dirs().await.map_err(|error| refusal(&error))?;
-        let dir = match is_cluster(&names) {
-            true => root.clone(),
-            false => root.join(choose(root, names, choice).await?),
-        };
+        let dir = if is_cluster(&names) { root.clone() } else { root.join(choose(root, names, choice).await?) };
         let catalog = dir.catalog().newest_backup(Catalog::decode).await.map_err(|error| refusal(&error))?;
         let id = catalog.found.as_ref().and_then(|(catalog, _)| catalog.incarnation());
         let fault = match id {

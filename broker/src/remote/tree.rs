@@ -281,9 +281,10 @@ fn damaged(dir: &Dir, place: &Place, cause: impl std::fmt::Display) -> BucketErr
 }
 
 fn verified(dir: &Dir, place: &Place, bytes: Bytes) -> Result<Bytes, BucketError> {
-    match bytes.len() as u64 == place.length && crc32fast::hash(&bytes) == place.crc {
-        true => Ok(bytes),
-        false => Err(damaged(dir, place, "the checksum does not match")),
+    if bytes.len() as u64 == place.length && crc32fast::hash(&bytes) == place.crc {
+        Ok(bytes)
+    } else {
+        Err(damaged(dir, place, "the checksum does not match"))
     }
 }
 

@@ -119,10 +119,8 @@ impl Audit {
 
     /// Like [`Self::denial`], where the mode does not tell whether the request is refused.
     pub(crate) fn record_denial(&self, context: &RequestContext, refusal: &Refusal, is_refused: bool) {
-        let (result, counter) = match is_refused {
-            true => ("denied", &self.counters.denied),
-            false => ("would_deny", &self.counters.would_deny),
-        };
+        let (result, counter) =
+            if is_refused { ("denied", &self.counters.denied) } else { ("would_deny", &self.counters.would_deny) };
         counter.fetch_add(1, Relaxed);
         let principal = context.caller.principal();
         let error = cut(&refusal.message);
@@ -190,9 +188,10 @@ impl DenialWindow {
         let denials = self.0.entry(if has_limit { principal } else { OTHER_PRINCIPALS }.to_owned()).or_default();
         let repeats = denials.recorded.iter().filter(|recorded| *recorded == text).count();
         let is_admitted = denials.recorded.len() < RECORDS_MAX && repeats < REPEATS_MAX;
-        match is_admitted {
-            true => denials.recorded.push(text.to_owned()),
-            false => denials.suppressed += 1,
+        if is_admitted {
+            denials.recorded.push(text.to_owned());
+        } else {
+            denials.suppressed += 1;
         }
         is_admitted
     }

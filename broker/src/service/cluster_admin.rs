@@ -42,9 +42,10 @@ impl ClusterAdminHandler {
     ) -> Result<(), Refusal> {
         let after = wanted.to.len();
         // Below level 11 the catalog does not record for which partitions a group has moved.
-        let command = match self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V11) {
-            true => Command::Reassign(wanted),
-            false => Command::MovePartition { topic: topic.to_owned(), partition, to: wanted.to },
+        let command = if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V11) {
+            Command::Reassign(wanted)
+        } else {
+            Command::MovePartition { topic: topic.to_owned(), partition, to: wanted.to }
         };
         self.start_move(context, topic, partition, after, command).await
     }

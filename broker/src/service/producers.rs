@@ -99,13 +99,12 @@ impl ProducerHandler {
         let has_owner = principal != ANONYMOUS && self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         // The command is idempotent, because the number identifies the instance. An instance without a number gets the
         // epoch of the last run, and earlier ones stay unused.
-        let command = match has_owner {
-            false => Command::ClaimProducer { name, instance: number, renews, now_ms },
-            true => {
-                let owner = PrincipalTag::of(principal);
-                let may_take_over = self.authorizer.may_take_over(context, &name);
-                Command::Acl(AclCommand::ClaimProducer { name, instance: number, renews, now_ms, owner, may_take_over })
-            }
+        let command = if has_owner {
+            let owner = PrincipalTag::of(principal);
+            let may_take_over = self.authorizer.may_take_over(context, &name);
+            Command::Acl(AclCommand::ClaimProducer { name, instance: number, renews, now_ms, owner, may_take_over })
+        } else {
+            Command::ClaimProducer { name, instance: number, renews, now_ms }
         };
         let claimed = self.node.catalog.submit(command).await.inspect_err(|refusal| {
             if refusal.error_code() == Some(ErrorCode::PermissionDenied) {

@@ -89,9 +89,12 @@ mod tests {
             let mut params = CertificateParams::default();
             params.distinguished_name = DistinguishedName::new();
             common_name.into_iter().for_each(|name| params.distinguished_name.push(DnType::CommonName, name));
-            let alternative = |name: &&str| match name.contains("://") {
-                true => SanType::URI((*name).try_into().unwrap()),
-                false => SanType::DnsName((*name).try_into().unwrap()),
+            let alternative = |name: &&str| {
+                if name.contains("://") {
+                    SanType::URI((*name).try_into().unwrap())
+                } else {
+                    SanType::DnsName((*name).try_into().unwrap())
+                }
             };
             params.subject_alt_names = others.iter().map(alternative).collect();
             params.not_after = rcgen::date_time_ymd(2001, 1, 1);

@@ -78,9 +78,10 @@ impl Credentials {
             named.extend(own.map(|own| (name.clone(), loader.client_side(own, client_cas.clone()))));
         }
         let peers = peer_own.zip(peer_cas).and_then(|(own, cas)| loader.peer_side(files, own, cas, client_cas));
-        match loader.errors.is_empty() {
-            true => Ok(Self { generation, clients, named, peers, expiries: loader.expiries }),
-            false => Err(ConfigErrors::new(loader.errors)),
+        if loader.errors.is_empty() {
+            Ok(Self { generation, clients, named, peers, expiries: loader.expiries })
+        } else {
+            Err(ConfigErrors::new(loader.errors))
         }
     }
 
@@ -107,10 +108,10 @@ impl Loader {
         let (chain_file, key_file) = chain_file.zip(key_file)?;
         let chain = self.record(chain_file.parse(tls::certificates));
         let key = self.record(key_file.parse(tls::private_key));
-        let own = self.record(tls::certified_key(chain?, key?).map_err(|error| match error.is_about_key() {
-            true => key_file.error(error),
-            false => chain_file.error(error),
-        }))?;
+        let own = self.record(
+            tls::certified_key(chain?, key?)
+                .map_err(|error| if error.is_about_key() { key_file.error(error) } else { chain_file.error(error) }),
+        )?;
         self.record(check_period(chain_file, &own.cert[0], self.now_ms))?;
         self.record_expiry(chain_file, &own.cert);
         Some(own)

@@ -145,9 +145,10 @@ impl PeerNet {
                 (false, _) => tracing::warn!(address, %error, times, "TLS with a peer failed"),
             }
         }
-        match may_fall_back {
-            true => self.net.dial(&address).await,
-            false => Err(io::Error::other(format!("TLS failed: {error}"))),
+        if may_fall_back {
+            self.net.dial(&address).await
+        } else {
+            Err(io::Error::other(format!("TLS failed: {error}")))
         }
     }
 }

@@ -36,12 +36,11 @@ impl DelayedRange {
     pub fn of_record(offset: Offset, due_ms: i64, waits: bool, released_before_ms: i64) -> Self {
         let start = offset;
         let end = offset.advance(1);
-        match waits {
-            true => Self { start, end, released_before_ms, due_ms, waiting: 1 },
-            false => {
-                let released_before_ms = released_before_ms.max(due_ms + 1);
-                Self { start, end, released_before_ms, due_ms: NEVER, waiting: 0 }
-            }
+        if waits {
+            Self { start, end, released_before_ms, due_ms, waiting: 1 }
+        } else {
+            let released_before_ms = released_before_ms.max(due_ms + 1);
+            Self { start, end, released_before_ms, due_ms: NEVER, waiting: 0 }
         }
     }
 

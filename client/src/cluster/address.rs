@@ -78,9 +78,10 @@ pub(crate) fn parse_list(text: &str) -> Result<Vec<Address>, InvalidAddress> {
     let parts = text.split(',').filter(|part| !part.trim().is_empty());
     let addresses: Vec<Address> =
         parts.map(|part| strip_https(part).unwrap_or(part).parse()).collect::<Result<_, _>>()?;
-    match addresses.is_empty() {
-        true => Err(InvalidAddress { text: text.to_owned(), reason: "the list is empty" }),
-        false => Ok(addresses),
+    if addresses.is_empty() {
+        Err(InvalidAddress { text: text.to_owned(), reason: "the list is empty" })
+    } else {
+        Ok(addresses)
     }
 }
 

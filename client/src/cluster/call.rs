@@ -273,10 +273,7 @@ fn refused(call: Call, refusal: Refusal) -> NodeResult {
         || refusal.reason.is_retryable() && (call.repeat == Repeat::Safe || refusal.reason.has_no_side_effects());
     let wait = refusal.retry_after;
     let error = ClientError::Refused(refusal);
-    match again {
-        true => NodeResult::Next { error, wait, node_status },
-        false => NodeResult::Failed(error),
-    }
+    if again { NodeResult::Next { error, wait, node_status } } else { NodeResult::Failed(error) }
 }
 
 fn not_a_broker(address: &Address, status: &Status) -> NodeResult {

@@ -79,12 +79,15 @@ impl Channel {
 
     /// Sends a token with each call. If it would leave this host in plaintext, each call fails unsent.
     pub(super) fn with_tokens(self, tokens: Option<&Arc<Tokens>>, address: &Address, is_encrypted: bool) -> Self {
-        let tokens = tokens.map(|tokens| match is_encrypted || is_loopback(address) {
-            true => Ok(tokens.clone()),
-            false => Err(Arc::new(ErrorCode::NoCredentials.refusal(format_args!(
-                "the token is not sent to {address}, because the connection is neither TLS nor loopback: set \
+        let tokens = tokens.map(|tokens| {
+            if is_encrypted || is_loopback(address) {
+                Ok(tokens.clone())
+            } else {
+                Err(Arc::new(ErrorCode::NoCredentials.refusal(format_args!(
+                    "the token is not sent to {address}, because the connection is neither TLS nor loopback: set \
                  BUSBAR_TLS_CA, or unset BUSBAR_TOKEN"
-            )))),
+                ))))
+            }
         });
         Self { tokens, ..self }
     }
@@ -166,9 +169,10 @@ fn explain_refused_stream(error: transport::Error) -> StdError {
     let is_refused = std::iter::successors(error.source(), |&cause| cause.source())
         .filter_map(|cause| cause.downcast_ref::<h2::Error>())
         .any(|cause| cause.is_reset() && cause.reason() == Some(h2::Reason::REFUSED_STREAM));
-    match is_refused {
-        true => Refusal::new(Reason::Overloaded, "the connection has too many calls in flight").to_status().into(),
-        false => error.into(),
+    if is_refused {
+        Refusal::new(Reason::Overloaded, "the connection has too many calls in flight").to_status().into()
+    } else {
+        error.into()
     }
 }
 

@@ -53,10 +53,11 @@ impl ClusterClock {
         let latest_ms = broker_ms.saturating_add(millis(round_trip));
         let ours_is_good =
             own_ms >= broker_ms.saturating_sub(TOLERANCE_MS) && own_ms <= latest_ms.saturating_add(TOLERANCE_MS);
-        let unix_ms = match ours_is_good {
-            true => own_ms,
+        let unix_ms = if ours_is_good {
+            own_ms
+        } else {
             // The possible value nearest to the local clock.
-            false => own_ms.clamp(broker_ms, latest_ms),
+            own_ms.clamp(broker_ms, latest_ms)
         };
         self.ahead_ms = own_ms.saturating_sub(unix_ms);
         self.anchor = Some(Anchor { at: now, unix_ms });

@@ -41,9 +41,10 @@ pub(crate) async fn partition_counts(cluster: &Cluster, topic: TopicId) -> Resul
     let Some(response) = cluster.call(call, send).await? else { return Ok(None) };
     let counts = response.counts;
     let are_in_range = counts.iter().all(|count| (1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(count));
-    match !counts.is_empty() && are_in_range && counts.is_sorted() {
-        true => Ok(Some(counts)),
-        false => Err(ClientError::Protocol(format!("a broker returned invalid partition counts for topic {topic}"))),
+    if !counts.is_empty() && are_in_range && counts.is_sorted() {
+        Ok(Some(counts))
+    } else {
+        Err(ClientError::Protocol(format!("a broker returned invalid partition counts for topic {topic}")))
     }
 }
 

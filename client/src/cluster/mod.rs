@@ -210,10 +210,7 @@ impl Cluster {
     /// The addresses of all nodes of the cluster; the bootstrap list until they are known.
     pub(crate) fn members(&self) -> Vec<Address> {
         let nodes = self.nodes.lock();
-        match nodes.by_id.is_empty() {
-            true => self.bootstrap.clone(),
-            false => nodes.by_id.values().cloned().collect(),
-        }
+        if nodes.by_id.is_empty() { self.bootstrap.clone() } else { nodes.by_id.values().cloned().collect() }
     }
 
     pub(crate) fn prefer(&self, address: &Address) {

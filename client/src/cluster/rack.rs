@@ -119,9 +119,10 @@ impl Rack {
     }
 
     pub(crate) fn report(&self, event: RackEvent) {
-        match event.is_in_rack {
-            true => tracing::info!(rack = self.name, "{event}"),
-            false => tracing::warn!(rack = self.name, "{event}"),
+        if event.is_in_rack {
+            tracing::info!(rack = self.name, "{event}");
+        } else {
+            tracing::warn!(rack = self.name, "{event}");
         }
         let _nobody_listens = self.events.send(event);
     }

@@ -307,9 +307,10 @@ impl Consumer {
             if record.is_some() || self.positions().get(&partition).is_some_and(|&next| next >= end) {
                 return Ok(record);
             }
-            match self.items.is_empty() {
-                true => poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await,
-                false => tokio::time::sleep(self.opener.retry_after()).await,
+            if self.items.is_empty() {
+                poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await
+            } else {
+                tokio::time::sleep(self.opener.retry_after()).await
             }
         }
     }

@@ -77,14 +77,12 @@ impl BinaryDeserializer for Binary<'_> {
             visitor = visitor.set_attribute("datacontenttype", value(content_type))?;
         }
         for (name, text) in attributes {
-            visitor = match known.contains(&name) {
-                true => visitor.set_attribute(name, value(text))?,
-                false => visitor.set_extension(name, value(text))?,
+            visitor = if known.contains(&name) {
+                visitor.set_attribute(name, value(text))?
+            } else {
+                visitor.set_extension(name, value(text))?
             };
         }
-        match data.is_empty() {
-            true => visitor.end(),
-            false => visitor.end_with_data(data.to_vec()),
-        }
+        if data.is_empty() { visitor.end() } else { visitor.end_with_data(data.to_vec()) }
     }
 }

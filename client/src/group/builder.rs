@@ -424,9 +424,8 @@ impl GroupBuilder {
     fn check(&self) -> Result<(), ClientError> {
         let Self { options, .. } = self;
         let name_rule = "1 to 249 of a-z A-Z 0-9 . _ -, and neither . nor ..";
-        let require = |ok: bool, option, found: String, rule| match ok {
-            true => Ok(()),
-            false => Err(ClientError::InvalidOption { option, found, rule }),
+        let require = |ok: bool, option, found: String, rule| {
+            if ok { Ok(()) } else { Err(ClientError::InvalidOption { option, found, rule }) }
         };
         let is_name = |name: &str| name.parse::<GroupName>().is_ok();
         require(is_name(&options.group), "group", format!("{:?}", options.group), name_rule)?;

@@ -122,10 +122,7 @@ impl Committer {
                 bytes = 0;
             }
         }
-        match planned.is_empty() {
-            true => Ok(()),
-            false => self.commit(number, planned).await,
-        }
+        if planned.is_empty() { Ok(()) } else { self.commit(number, planned).await }
     }
 
     async fn commit(&self, last_number: &mut u64, planned: Vec<PlannedCommit>) -> Result<(), CommitFailure> {

@@ -464,9 +464,10 @@ impl GroupConsumer {
                     }
                 }
                 Item::Error(_, assignment_epoch, error) => {
-                    match self.member.partition(assignment_epoch).is_some_and(|owned| owned.resume()) {
-                        true => return Err(error.into()),
-                        false => tracing::debug!(%error, "ignoring an error of a partition that is being removed"),
+                    if self.member.partition(assignment_epoch).is_some_and(|owned| owned.resume()) {
+                        return Err(error.into());
+                    } else {
+                        tracing::debug!(%error, "ignoring an error of a partition that is being removed")
                     }
                 }
             }

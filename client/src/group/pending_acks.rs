@@ -97,10 +97,8 @@ impl PendingAcks {
         self.snapshots.clear();
         for record in self.records.drain(..) {
             // An error can be ignored: the record is redelivered either way.
-            let _ = match uses_up_delivery {
-                true => record.nack_because(None, reason),
-                false => record.nack_uncounted(None, reason),
-            };
+            let _ =
+                if uses_up_delivery { record.nack_because(None, reason) } else { record.nack_uncounted(None, reason) };
         }
     }
 }

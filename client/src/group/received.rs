@@ -426,9 +426,10 @@ impl Drop for Received {
         } else if !self.settled {
             let reason = "dropped without being settled".into();
             // An error can be ignored: the record is redelivered either way.
-            let _ = match self.member.options.is_push {
-                true => self.release_inner(Duration::ZERO, reason),
-                false => self.nack_inner(None, reason),
+            let _ = if self.member.options.is_push {
+                self.release_inner(Duration::ZERO, reason)
+            } else {
+                self.nack_inner(None, reason)
             };
         }
     }

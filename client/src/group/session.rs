@@ -246,10 +246,7 @@ impl Session {
     async fn serve(&self, stream: &mut Stream, address: &Address) -> StreamEnd {
         let mut heartbeat_at = stream.received_at + stream.heartbeat_interval;
         loop {
-            let timeout = match stream.joined {
-                true => stream.heartbeat_interval * MISSED_HEARTBEATS_MAX,
-                false => JOIN_TIMEOUT,
-            };
+            let timeout = if stream.joined { stream.heartbeat_interval * MISSED_HEARTBEATS_MAX } else { JOIN_TIMEOUT };
             tokio::select! {
                 event = stream.events.message() => {
                     let event = match event {

@@ -242,10 +242,7 @@ impl ResumableProducer {
         // need several batches are sent one batch at a time, because a batch stored after a failed one would hide the
         // gap. Nothing is in flight now, so the new limit applies to everything that follows.
         let batch_bytes = self.producer.refresh_batch_limit().min(BATCH_BYTES);
-        let records_max = match self.is_compacted() {
-            true => limits::COMPACTED_BATCH_RECORDS_MAX as usize,
-            false => usize::MAX,
-        };
+        let records_max = if self.is_compacted() { limits::COMPACTED_BATCH_RECORDS_MAX as usize } else { usize::MAX };
         let mut offsets = Vec::with_capacity(records.len());
         while let Some(rest) = records.get(offsets.len()..).filter(|rest| !rest.is_empty()) {
             let count = fitting_prefix(rest, batch_bytes, records_max);

@@ -53,9 +53,10 @@ async fn find_bounds(
     let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
     loop {
         let described = Staleness::allow(Admin::new(cluster.clone()).describe_topic(topic)).await?;
-        let (described, stable) = match only_stable {
-            true => Transactions::new(cluster.clone()).with_stable_offsets(described).await,
-            false => (described, BTreeMap::new()),
+        let (described, stable) = if only_stable {
+            Transactions::new(cluster.clone()).with_stable_offsets(described).await
+        } else {
+            (described, BTreeMap::new())
         };
         let Some(leaderless) = described.partitions.iter().find(|state| state.leader == 0) else {
             let span = |state: &v1::PartitionState| Span {

@@ -334,9 +334,8 @@ impl ProducerBuilder {
     }
 
     fn check(&self) -> Result<(), ClientError> {
-        let in_range = |option, found: usize, rule, ok: bool| match ok {
-            true => Ok(()),
-            false => Err(ClientError::InvalidOption { option, found: found.to_string(), rule }),
+        let in_range = |option, found: usize, rule, ok: bool| {
+            if ok { Ok(()) } else { Err(ClientError::InvalidOption { option, found: found.to_string(), rule }) }
         };
         in_range("in_flight", self.in_flight, "1 to 5 batches", (1..=IN_FLIGHT_MAX).contains(&self.in_flight))?;
         in_range("eager_batches", self.eager_batches, "at least 1", self.eager_batches >= 1)?;
@@ -351,13 +350,14 @@ impl ProducerBuilder {
             return Err(ClientError::InvalidOption { option: "name", found: format!("{name:?}"), rule: NAME_RULE });
         }
         let written = matches!(self.compression, Compression::None | Compression::Lz4 | Compression::Zstd);
-        match written {
-            true => Ok(()),
-            false => Err(ClientError::InvalidOption {
+        if written {
+            Ok(())
+        } else {
+            Err(ClientError::InvalidOption {
                 option: "compression",
                 found: self.compression.to_string(),
                 rule: "none, lz4 or zstd",
-            }),
+            })
         }
     }
 }

@@ -47,9 +47,10 @@ impl ClockSkew {
 
     /// The deadline that an attempt carries to the broker.
     pub(super) fn deadline_to_send(&self, deadlines: Deadlines, attempts: u32) -> Instant {
-        match attempts > 1 && self.suspected.load(Ordering::Relaxed) {
-            false => deadlines.earliest(),
-            true => deadlines.copies_until(),
+        if attempts > 1 && self.suspected.load(Ordering::Relaxed) {
+            deadlines.copies_until()
+        } else {
+            deadlines.earliest()
         }
     }
 }

@@ -221,9 +221,10 @@ impl Enqueue<'_> {
         if self.core.is_closed() || self.core.identity.is_fenced() {
             return Err(self.core.identity.closed_error());
         }
-        match self.core.gone.load(Ordering::Acquire) {
-            true => Err(SendError::TopicGone { topic: self.core.topic.name.to_string() }),
-            false => Ok(()),
+        if self.core.gone.load(Ordering::Acquire) {
+            Err(SendError::TopicGone { topic: self.core.topic.name.to_string() })
+        } else {
+            Ok(())
         }
     }
 

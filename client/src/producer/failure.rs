@@ -43,12 +43,14 @@ impl Failures<'_> {
     /// A batch that is given up after `last`.
     pub(super) fn refused(&self, entry: Entry<SealedBatch>, last: Refusal) -> FinishedBatch {
         let uncertain = entry.is_uncertain();
-        self.sealed(entry, |report| match uncertain {
-            true => DeliveryError::Unknown { last, report },
-            false if self.queue.named && last.reason == Reason::ProducerFenced => {
+        self.sealed(entry, |report| {
+            if uncertain {
+                DeliveryError::Unknown { last, report }
+            } else if self.queue.named && last.reason == Reason::ProducerFenced {
                 DeliveryError::Fenced { refusal: last, report }
+            } else {
+                DeliveryError::Rejected { refusal: last, report }
             }
-            false => DeliveryError::Rejected { refusal: last, report },
         })
     }
 

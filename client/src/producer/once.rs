@@ -158,9 +158,10 @@ async fn deliver(core: &Core, request: v1::PublishRequest, deadline: Instant) ->
         let is_early =
             matches!(refusal.reason, Reason::UnknownTopic | Reason::UnknownPartition) && !core.topic.view().gone;
         if !(refusal.reason.is_retryable() || is_early) || core.cluster.env.now() + wait >= deadline {
-            return Err(match may_be_stored {
-                true => Refusal::new(Reason::OutcomeUnknown, format!("may or may not be stored: {refusal}")),
-                false => refusal,
+            return Err(if may_be_stored {
+                Refusal::new(Reason::OutcomeUnknown, format!("may or may not be stored: {refusal}"))
+            } else {
+                refusal
             });
         }
         if refusal.reason != Reason::Overloaded {

@@ -73,9 +73,10 @@ impl SendSlots {
     /// `group` is the first partition of its Raft group.
     pub(super) fn acquire_or_wait(&mut self, partition: PartitionId, group: PartitionId, now: Instant) -> bool {
         let is_free = self.waiters.is_empty() && self.has_free_slot(now);
-        match is_free {
-            true => self.occupy(partition, now),
-            false => self.waiters.push(partition, group, now),
+        if is_free {
+            self.occupy(partition, now);
+        } else {
+            self.waiters.push(partition, group, now);
         }
         is_free
     }

@@ -276,13 +276,10 @@ impl Queue {
 }
 
 fn check_topics(topics: &[&str]) -> Result<(), ClientError> {
-    match (1..=limits::MEMBER_TOPICS_MAX).contains(&topics.len()) {
-        true => Ok(()),
-        false => Err(ClientError::InvalidOption {
-            option: "topics",
-            found: topics.len().to_string(),
-            rule: "1 to 100 topics",
-        }),
+    if (1..=limits::MEMBER_TOPICS_MAX).contains(&topics.len()) {
+        Ok(())
+    } else {
+        Err(ClientError::InvalidOption { option: "topics", found: topics.len().to_string(), rule: "1 to 100 topics" })
     }
 }
 

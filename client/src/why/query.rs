@@ -214,9 +214,10 @@ impl RecordQuery {
             Err(_) if delivery.owner.is_some() => false,
             Err(_) => Queue::new(self.cluster.clone(), described.group.clone()).describe().await.is_ok(),
         };
-        let silent = match delivery.is_queue {
-            true => "no worker has asked for records lately, or the partition's leader did not answer",
-            false => "the partition's owner did not answer; it may be starting, stopped, or too old to be asked",
+        let silent = if delivery.is_queue {
+            "no worker has asked for records lately, or the partition's leader did not answer"
+        } else {
+            "the partition's owner did not answer; it may be starting, stopped, or too old to be asked"
         };
         match answer.and_then(|response| Ok((response.member_id, response.inspection.ok_or(silent)?))) {
             Ok((member_id, mut inspection)) => {

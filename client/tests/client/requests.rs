@@ -181,10 +181,13 @@ async fn a_failure_reply_reaches_the_caller_as_an_error() {
         }
         other => panic!("{other:?}"),
     }
-    let serving = responder.serve(2, async |request: Request| match request.value().is_empty() {
-        true => Err("nothing asked"),
-        false => Ok(Record::new("fine")),
-    });
+    let serving =
+        responder.serve(
+            2,
+            async |request: Request| {
+                if request.value().is_empty() { Err("nothing asked") } else { Ok(Record::new("fine")) }
+            },
+        );
     tokio::select! {
         ended = serving => panic!("{ended:?}"),
         () = async {

@@ -213,10 +213,11 @@ impl Records {
         self.next_delta = offset_delta + 1;
         Ok(Fields {
             offset: self.header.base_offset.advance(offset_delta.into()),
-            timestamp_ms: match self.header.attributes.is_log_append_time() {
-                true => self.header.max_timestamp_ms,
+            timestamp_ms: if self.header.attributes.is_log_append_time() {
+                self.header.max_timestamp_ms
+            } else {
                 // Wraps like the writer's subtraction, so any two timestamps round-trip.
-                false => self.header.base_timestamp_ms.wrapping_add(timestamp_delta),
+                self.header.base_timestamp_ms.wrapping_add(timestamp_delta)
             },
             key,
             value,

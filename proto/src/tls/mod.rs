@@ -60,9 +60,10 @@ pub fn describe_certificate_error(error: &CertificateError) -> String {
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<_> = presented.iter().take(NAMES_SHOWN).map(|name| bare_name(name)).collect();
-            let found = match names.is_empty() {
-                true => "it has no subject alternative name".to_owned(),
-                false => format!("it is for {:.512}", names.join(", ").escape_debug().to_string()),
+            let found = if names.is_empty() {
+                "it has no subject alternative name".to_owned()
+            } else {
+                format!("it is for {:.512}", names.join(", ").escape_debug().to_string())
             };
             format!("is not valid for the host name {}: {found}", expected.to_str())
         }

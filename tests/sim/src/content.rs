@@ -205,9 +205,10 @@ fn own_part(replica: &Replica, head: &[u8], body: Bytes) -> anyhow::Result<Optio
     let Some((section, range)) = head.ranges().find(|(section, _)| section.partition == partition) else {
         return Ok(None);
     };
-    let body = match range.is_empty() {
-        true => Bytes::new(),
-        false => Section::open(body.slice(range), section.crc).context("a section fails its checksum")?.1,
+    let body = if range.is_empty() {
+        Bytes::new()
+    } else {
+        Section::open(body.slice(range), section.crc).context("a section fails its checksum")?.1
     };
     Ok(Some((section.head.clone(), body)))
 }

@@ -140,10 +140,11 @@ fn segments(cluster: &ProcessCluster, node: u64) -> anyhow::Result<Vec<(PathBuf,
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir)?.flatten() {
             let path = entry.path();
-            match path.is_dir() {
-                true => dirs.push(path),
+            if path.is_dir() {
+                dirs.push(path)
+            } else {
                 // Files are created and deleted during the listing.
-                false => found.push((path, entry.metadata().map_or(0, |meta| meta.len()))),
+                found.push((path, entry.metadata().map_or(0, |meta| meta.len())))
             }
         }
     }

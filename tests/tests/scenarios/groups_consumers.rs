@@ -138,9 +138,10 @@ async fn drained(client: &Client, log: &Shared) -> anyhow::Result<u64> {
 fn check(log: &Shared, what: &str) -> anyhow::Result<()> {
     let mut log = log.lock().expect("no panic");
     log.report(what);
-    match log.anomalies.is_empty() {
-        true => Ok(()),
-        false => bail!("{} faults: {:?}", log.anomalies.len(), &log.anomalies[..log.anomalies.len().min(10)]),
+    if log.anomalies.is_empty() {
+        Ok(())
+    } else {
+        bail!("{} faults: {:?}", log.anomalies.len(), &log.anomalies[..log.anomalies.len().min(10)])
     }
 }
 

@@ -47,9 +47,10 @@ impl FromStr for Host {
         let mut labels = name.strip_prefix("*.").unwrap_or(&name).split('.');
         // A last label of digits is a mistyped IP address.
         let is_numeric = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
-        match name.len() <= HOST_BYTES_MAX && !is_numeric && labels.all(is_label) {
-            true => Ok(Self(name)),
-            false => Err("write a DNS name or an IP address, without a port"),
+        if name.len() <= HOST_BYTES_MAX && !is_numeric && labels.all(is_label) {
+            Ok(Self(name))
+        } else {
+            Err("write a DNS name or an IP address, without a port")
         }
     }
 }

@@ -54,9 +54,10 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     if !args.cancel {
         confirm_fewer_replicas(&admin, &topic, partition, &args.to, args.yes).await?;
     }
-    let to = match args.cancel {
-        true => admin.placement().cancel_move(topic.as_str(), partition).await?.replicas,
-        false => admin.move_partition(topic.as_str(), partition, args.to.clone()).await.map(|()| args.to)?,
+    let to = if args.cancel {
+        admin.placement().cancel_move(topic.as_str(), partition).await?.replicas
+    } else {
+        admin.move_partition(topic.as_str(), partition, args.to.clone()).await.map(|()| args.to)?
     };
     let moves_along = others_in_group(&admin, &topic, partition).await;
     let mut lag_max = 0;

@@ -48,9 +48,10 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     common.output.print(&Drained { node, moves, done: args.wait.wait }, |drained| {
         let node = drained.node;
         let moves = count(drained.moves, "move");
-        match drained.done {
-            true => format!("drained node {node}: {moves}"),
-            false => format!("draining node {node}: {moves}{PROGRESS_HINT}"),
+        if drained.done {
+            format!("drained node {node}: {moves}")
+        } else {
+            format!("draining node {node}: {moves}{PROGRESS_HINT}")
         }
     })?;
     Ok(())

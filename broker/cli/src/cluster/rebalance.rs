@@ -173,9 +173,12 @@ struct Cancelled {
 async fn cancel(placement: &Placement, output: OutputArgs) -> anyhow::Result<()> {
     let response = placement.cancel_rebalance().await?;
     let cancelled = Cancelled { was_running: response.was_running, cancelled_moves: response.cancelled };
-    Ok(output.print(&cancelled, |cancelled| match cancelled.was_running {
-        true => format!("cancelled the rebalance and {} in progress", count(cancelled.cancelled_moves, "move")),
-        false => "no rebalance is running".to_owned(),
+    Ok(output.print(&cancelled, |cancelled| {
+        if cancelled.was_running {
+            format!("cancelled the rebalance and {} in progress", count(cancelled.cancelled_moves, "move"))
+        } else {
+            "no rebalance is running".to_owned()
+        }
     })?)
 }
 

@@ -72,9 +72,10 @@ impl Contexts {
 
     pub(crate) fn get(&self, name: &str) -> Result<&Context, UsageError> {
         self.contexts.get(name).ok_or_else(|| {
-            let known = match self.contexts.is_empty() {
-                true => "`busbar context add` adds one".to_owned(),
-                false => format!("the contexts are {}", list(&self.contexts.keys().collect::<Vec<_>>())),
+            let known = if self.contexts.is_empty() {
+                "`busbar context add` adds one".to_owned()
+            } else {
+                format!("the contexts are {}", list(&self.contexts.keys().collect::<Vec<_>>()))
             };
             UsageError::new(format!("there is no context {name:?}; {known}"))
         })

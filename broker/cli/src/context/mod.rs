@@ -170,9 +170,12 @@ fn add(args: AddArgs) -> anyhow::Result<()> {
         }
         ContextView::of(file, &name)
     })?;
-    output.print(&added, |added| match added.current {
-        true => format!("saved context {name}; it is the current one"),
-        false => format!("saved context {name}; `busbar context use {name}` makes it the current one"),
+    output.print(&added, |added| {
+        if added.current {
+            format!("saved context {name}; it is the current one")
+        } else {
+            format!("saved context {name}; `busbar context use {name}` makes it the current one")
+        }
     })?;
     if added.current {
         warn_if_overridden();
@@ -210,9 +213,12 @@ fn list(output: OutputArgs) -> anyhow::Result<()> {
     let file = Contexts::load()?;
     let contexts = file.contexts.keys().map(|name| ContextView::of(&file, name)).collect::<Result<_, _>>()?;
     let view = ListView { contexts, file: file::path().map(|path| path.display().to_string()) };
-    output.print(&view, |view| match view.contexts.is_empty() {
-        true => "no contexts; `busbar context add NAME --server ADDRESS,..` adds one".to_owned(),
-        false => table(&view.contexts),
+    output.print(&view, |view| {
+        if view.contexts.is_empty() {
+            "no contexts; `busbar context add NAME --server ADDRESS,..` adds one".to_owned()
+        } else {
+            table(&view.contexts)
+        }
     })?;
     if let Some(Err(unknown)) = file.current.as_ref().map(|name| file.get(name)) {
         output::diagnose(format_args!("warning: `current` in the file is wrong: {unknown}"));

@@ -99,9 +99,10 @@ impl fmt::Display for Report {
         if let Some(fault) = &self.fault {
             writeln!(f, "ERROR          {fault}")?;
         }
-        match self.is_ok() {
-            true => write!(f, "OK: every acknowledged record was read exactly once, in order"),
-            false => write!(f, "FAILED: the delivery guarantee was not met; please report this"),
+        if self.is_ok() {
+            write!(f, "OK: every acknowledged record was read exactly once, in order")
+        } else {
+            write!(f, "FAILED: the delivery guarantee was not met; please report this")
         }
     }
 }

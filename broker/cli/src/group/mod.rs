@@ -239,9 +239,12 @@ struct Lifted {
 async fn lift_rollback(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let lifted = admin.lift_canary_rollback(args.group.as_str()).await?;
-    args.common.output.print(&Lifted { group: args.group.to_string(), lifted }, |result| match result.lifted {
-        true => format!("lifted the rollback of the canary of group {}", result.group),
-        false => format!("group {} has no canary that is rolled back", result.group),
+    args.common.output.print(&Lifted { group: args.group.to_string(), lifted }, |result| {
+        if result.lifted {
+            format!("lifted the rollback of the canary of group {}", result.group)
+        } else {
+            format!("group {} has no canary that is rolled back", result.group)
+        }
     })?;
     Ok(())
 }

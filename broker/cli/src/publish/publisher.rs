@@ -93,9 +93,10 @@ impl Publisher<'_> {
             () = denied.notified() => return (Err(anyhow!("stopped, because access was denied")), false),
             sent = self.send_all(&in_flight) => return (sent, false),
         }
-        match self.input.has_more().await {
-            true => (Err(anyhow!("interrupted by a signal before the end of {}", self.input.name)), true),
-            false => (Ok(()), true),
+        if self.input.has_more().await {
+            (Err(anyhow!("interrupted by a signal before the end of {}", self.input.name)), true)
+        } else {
+            (Ok(()), true)
         }
     }
 
@@ -111,9 +112,10 @@ impl Publisher<'_> {
                 progress.set(shown_bytes, *total);
             }
             last_number = line.number;
-            let record = match line.number > self.skip {
-                true => self.parser.parse(&line, || self.producer.partitions()),
-                false => Ok(None),
+            let record = if line.number > self.skip {
+                self.parser.parse(&line, || self.producer.partitions())
+            } else {
+                Ok(None)
             };
             if let Some(record) = record.with_context(|| format!("{}, line {}", self.input.name, line.number))? {
                 let place = in_flight.reserve().await?;

@@ -63,10 +63,11 @@ impl GroupArgs {
             None => DeadLetterPolicy::Off,
         };
         let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
-        let builder = match self.queue {
+        let builder = if self.queue {
             // The builder refuses what is a setting of the queue, and names that.
-            true => self.max_deliveries.into_iter().fold(builder.queue(), GroupBuilder::max_deliveries),
-            false => builder.lease(LEASE).max_deliveries(deliveries),
+            self.max_deliveries.into_iter().fold(builder.queue(), GroupBuilder::max_deliveries)
+        } else {
+            builder.lease(LEASE).max_deliveries(deliveries)
         };
         let builder = builder.dead_letter(dead_letter);
         let builder = match self.rebalance_timeout {
@@ -90,9 +91,10 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         Some(filter) => builder.filter(filter.as_str()),
         None => builder,
     };
-    let builder = match args.group.queue {
-        true => builder,
-        false => builder.on_removed(move |removed| report_removed(removed, args.output)),
+    let builder = if args.group.queue {
+        builder
+    } else {
+        builder.on_removed(move |removed| report_removed(removed, args.output))
     };
     let notices = Notices::new(args.output);
     let builder = builder.on_event(move |event| notices.report(event));

@@ -89,9 +89,10 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let first = sampler.sample().await?;
     let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
     let is_interactive = io::stdout().is_terminal() && io::stdin().is_terminal() && !is_dumb;
-    match is_interactive && !args.once && args.output.format == Format::Text {
-        true => watch(sampler, first, args.interval).await.context("can't use the terminal")?,
-        false => args.output.print(&first, |sample| text::lines(sample, usize::MAX).join("\n"))?,
+    if is_interactive && !args.once && args.output.format == Format::Text {
+        watch(sampler, first, args.interval).await.context("can't use the terminal")?;
+    } else {
+        args.output.print(&first, |sample| text::lines(sample, usize::MAX).join("\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

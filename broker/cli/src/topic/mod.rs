@@ -282,9 +282,10 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     let name = args.topic.as_str();
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
     let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
-    let storage = match args.remote.changes().is_empty() {
-        true => Storage::default(),
-        false => set_remote(&admin, name, &args.remote, partitions, &mut changes).await?,
+    let storage = if args.remote.changes().is_empty() {
+        Storage::default()
+    } else {
+        set_remote(&admin, name, &args.remote, partitions, &mut changes).await?
     };
     let changed = match set_others(&admin, name, partitions, args.raft_groups, changes).await {
         Err(error) if storage.remote.is_some() => {
@@ -356,10 +357,8 @@ async fn config(args: ConfigArgs) -> anyhow::Result<()> {
     let name = args.topic.as_str();
     let mut changes: BTreeMap<_, _> = args.reset.into_iter().map(|name| (name, None)).collect();
     changes.extend(args.set.into_iter().map(|(name, value)| (name, Some(value))));
-    let mut entries = match changes.is_empty() {
-        true => configs.describe(name).await?,
-        false => configs.alter(name, changes).await?,
-    };
+    let mut entries =
+        if changes.is_empty() { configs.describe(name).await? } else { configs.alter(name, changes).await? };
     entries.retain(|entry| args.all || !entry.is_default);
     args.common.output.print(&TopicConfigs::from(entries), |shown| {
         if shown.configs.is_empty() {

@@ -100,8 +100,9 @@ impl Search {
 
 /// Checks a number against the range that the OpenAPI document states.
 fn within<T: PartialOrd + std::fmt::Display>(name: &str, value: T, least: T, most: T) -> Result<T, Problem> {
-    match value >= least && value <= most {
-        true => Ok(value),
-        false => Err(Problem::invalid(format_args!("{name} is {value}: it must be from {least} to {most}"))),
+    if value >= least && value <= most {
+        Ok(value)
+    } else {
+        Err(Problem::invalid(format_args!("{name} is {value}: it must be from {least} to {most}")))
     }
 }

@@ -196,9 +196,10 @@ async fn change_topic(
         // First, so that nothing has changed if it is refused.
         admin.grow_topic(&topic, within("partitions", partitions, 1, PARTITIONS_PER_TOPIC_MAX)?).await?;
     }
-    let changed = match changes == TopicChanges::default() {
-        true => admin.describe_topic(&topic).await.map(Topic::from),
-        false => admin.alter_topic(&topic, changes).await.map(Topic::from),
+    let changed = if changes == TopicChanges::default() {
+        admin.describe_topic(&topic).await.map(Topic::from)
+    } else {
+        admin.alter_topic(&topic, changes).await.map(Topic::from)
     };
     changed.map(Json).map_err(Problem::from).map_err(|problem| match partitions {
         Some(partitions) if problem.reason() != Reason::UnknownTopic => {

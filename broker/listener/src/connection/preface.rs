@@ -163,9 +163,10 @@ pub(super) async fn open(
         }
         _ => {}
     }
-    match protocol == Protocol::Other && !matches!(port, Port::Http | Port::Kafka) {
-        true => Err(Rejection::UnknownProtocol),
-        false => Ok((connection, protocol)),
+    if protocol == Protocol::Other && !matches!(port, Port::Http | Port::Kafka) {
+        Err(Rejection::UnknownProtocol)
+    } else {
+        Ok((connection, protocol))
     }
 }
 

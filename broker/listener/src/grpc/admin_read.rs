@@ -20,9 +20,10 @@ impl AdminRead {
 
     /// Waits for the barrier, unless the request's metadata allows a stale response.
     pub(super) async fn begin(broker: &Broker, metadata: &MetadataMap) -> Self {
-        match metadata.get(headers::ALLOW_STALE).is_some_and(|value| value == "true") {
-            true => Self::SKIPPED,
-            false => Self(Some(broker.before_read(ReadWait::ThroughElection).await)),
+        if metadata.get(headers::ALLOW_STALE).is_some_and(|value| value == "true") {
+            Self::SKIPPED
+        } else {
+            Self(Some(broker.before_read(ReadWait::ThroughElection).await))
         }
     }
 

@@ -108,12 +108,11 @@ impl broker_server::Broker for DataService {
     ) -> Result<Response<AllocateProducerResponse>, Status> {
         let (context, request) = convert::split(request);
         let AllocateProducerRequest { producer_name: name, instance: number, renews_epoch } = request;
-        let (id, epoch) = match name.is_empty() {
-            true => (self.broker.producers.allocate(&context).await?, ProducerEpoch::new(0)),
-            false => {
-                let renews = renews_epoch.map(convert::producer_epoch).transpose()?;
-                self.broker.producers.claim(&context, ProducerInstance { name, number, renews }).await?
-            }
+        let (id, epoch) = if name.is_empty() {
+            (self.broker.producers.allocate(&context).await?, ProducerEpoch::new(0))
+        } else {
+            let renews = renews_epoch.map(convert::producer_epoch).transpose()?;
+            self.broker.producers.claim(&context, ProducerInstance { name, number, renews }).await?
         };
         Ok(Response::new(AllocateProducerResponse { producer_id: id.get(), producer_epoch: epoch.get().into() }))
     }

@@ -195,10 +195,7 @@ impl Server {
 
     /// Sends responses until the next frame has arrived.
     async fn next_frame(&mut self) -> Result<Bytes, Closed> {
-        let limit = match self.tracked.is_authenticated() {
-            true => self.request_bytes_max,
-            false => LOGIN_REQUEST_BYTES_MAX,
-        };
+        let limit = if self.tracked.is_authenticated() { self.request_bytes_max } else { LOGIN_REQUEST_BYTES_MAX };
         let reading = pin!(self.inbox.next(limit));
         let reading = pin!(self.outbox.send_until(reading));
         let reading = pin!(self.idle.limit(reading));
@@ -215,10 +212,8 @@ impl Server {
         self.tracked.record_request();
         let _permit = self.tracked.try_start_request();
         self.call.broker.metadata.admit(&Target::default(), None)?;
-        let response = match self.login.expects_raw_token {
-            true => Some(self.raw_token(frame).await?),
-            false => self.request(frame).await?,
-        };
+        let response =
+            if self.login.expects_raw_token { Some(self.raw_token(frame).await?) } else { self.request(frame).await? };
         let Some(response) = response else { return Ok(()) };
         self.outbox.push(response);
         self.idle.limit(pin!(self.outbox.flush())).await??;

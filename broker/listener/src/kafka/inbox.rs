@@ -65,9 +65,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) async fn next(&mut self, limit: usize) -> Result<Bytes, FrameError> {
         self.handling = None;
         self.fill(1).await?;
-        let length = match self.has_whole_frame() {
-            true => self.read_length(limit).await?,
-            false => in_time(self.read_length(limit)).await?,
+        let length = if self.has_whole_frame() {
+            self.read_length(limit).await?
+        } else {
+            in_time(self.read_length(limit)).await?
         };
         let frame = if length > MESSAGE_BYTES_MAX {
             let turn = self.tracked.take_turn(PoolKind::Unfinished, length).await;

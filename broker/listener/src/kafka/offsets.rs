@@ -126,9 +126,10 @@ pub(super) async fn offset_for_leader_epoch(
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     const AS_BROKER: Access<'_> = Access::OnCluster(Operation::ClusterAction);
-    let mut lookup = match call.broker.authorizer.is_kafka_only(&call.context) && call.allows(AS_BROKER) {
-        true => call.broker.metadata.lookup(&call.context, |_| AS_BROKER),
-        false => call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name)),
+    let mut lookup = if call.broker.authorizer.is_kafka_only(&call.context) && call.allows(AS_BROKER) {
+        call.broker.metadata.lookup(&call.context, |_| AS_BROKER)
+    } else {
+        call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name))
     };
     let mut found = Vec::new();
     let mut confirmations = Confirmations::default();

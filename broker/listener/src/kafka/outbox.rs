@@ -116,9 +116,10 @@ impl Outbox {
 
     fn append(&mut self, response: Chunks) {
         self.reservation.grow(response.len());
-        match self.unsent.is_empty() {
-            true => self.unsent = response,
-            false => self.unsent.extend(response),
+        if self.unsent.is_empty() {
+            self.unsent = response;
+        } else {
+            self.unsent.extend(response)
         }
     }
 

@@ -86,9 +86,10 @@ impl Nodes {
     /// The error for an unknown node.
     pub fn unknown(&self, node: NodeId) -> Refusal {
         let known = list(self.ids());
-        let message = match self.removed.contains(&node) {
-            true => format!("node {node} was removed, and its id is not used again; the nodes are {known}"),
-            false => format!("there is no node {node}; the nodes are {known}"),
+        let message = if self.removed.contains(&node) {
+            format!("node {node} was removed, and its id is not used again; the nodes are {known}")
+        } else {
+            format!("there is no node {node}; the nodes are {known}")
         };
         refusal(Reason::UnknownNode, message)
     }

@@ -179,8 +179,5 @@ impl Catalog {
 
 /// Checks an invariant of a snapshot.
 pub(super) fn ensure(holds: bool, field: &'static str, found: impl ToString) -> Result<(), DecodeError> {
-    match holds {
-        true => Ok(()),
-        false => Err(DecodeError::Invalid { what: WHAT, field, found: found.to_string() }),
-    }
+    if holds { Ok(()) } else { Err(DecodeError::Invalid { what: WHAT, field, found: found.to_string() }) }
 }

@@ -86,9 +86,10 @@ pub(super) fn divide<'a>(
     let mut canaries = Vec::new();
     let mut stable = Vec::new();
     for (member, version) in subscribers {
-        match canary.is_some_and(|canary| canary.rule.version == version) {
-            true => canaries.push(member),
-            false => stable.push(member),
+        if canary.is_some_and(|canary| canary.rule.version == version) {
+            canaries.push(member)
+        } else {
+            stable.push(member)
         }
     }
     let share = match canary.map_or(0, |canary| canary.share_of(partitions)) {

@@ -43,11 +43,9 @@ pub(super) fn check_committed(committed: &Committed, most: usize) -> Result<(), 
 }
 
 fn check_offset(offset: Offset) -> Result<(), Refusal> {
-    match offset.get() <= OFFSET_MAX {
-        true => Ok(()),
-        false => Err(refusal(
-            Reason::OffsetOutOfRange,
-            format!("{offset} is not a valid offset: the largest is {OFFSET_MAX}"),
-        )),
+    if offset.get() <= OFFSET_MAX {
+        Ok(())
+    } else {
+        Err(refusal(Reason::OffsetOutOfRange, format!("{offset} is not a valid offset: the largest is {OFFSET_MAX}")))
     }
 }

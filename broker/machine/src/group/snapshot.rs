@@ -122,12 +122,16 @@ fn lowest_version(shard: &GroupShard) -> u8 {
         return VERSION_WITH_RAISED_LIMITS;
     }
     let mut positions = shard.groups.values().flat_map(|group| group.partitions.values());
-    match positions.any(|position| position.committed_number.get() > 0) {
-        _ if kafka::has_state(shard) => VERSION_WITH_KAFKA,
-        _ if has_canary_state(shard) => VERSION_WITH_CANARIES,
-        _ if shard.claim_floor.get() > 0 => VERSION_WITH_FLOOR,
-        true => VERSION_WITH_NUMBERS,
-        false => VERSION,
+    if kafka::has_state(shard) {
+        VERSION_WITH_KAFKA
+    } else if has_canary_state(shard) {
+        VERSION_WITH_CANARIES
+    } else if shard.claim_floor.get() > 0 {
+        VERSION_WITH_FLOOR
+    } else if positions.any(|position| position.committed_number.get() > 0) {
+        VERSION_WITH_NUMBERS
+    } else {
+        VERSION
     }
 }
 
@@ -391,8 +395,5 @@ fn read_member(reader: &mut Reader<'_>, group: &Group, field: &'static str) -> R
 
 /// Checks that keys are strictly ascending.
 fn ascending<K: Ord>(reader: &Reader<'_>, field: &'static str, last: Option<&K>, next: &K) -> Result<(), DecodeError> {
-    match last.is_none_or(|last| last < next) {
-        true => Ok(()),
-        false => Err(reader.invalid(field, "out of order")),
-    }
+    if last.is_none_or(|last| last < next) { Ok(()) } else { Err(reader.invalid(field, "out of order")) }
 }

@@ -178,9 +178,10 @@ impl PartitionMachine {
 
 fn read_remote(reader: &mut Reader<'_>, local_start: Offset, next_offset: Offset) -> Result<RemoteState, DecodeError> {
     let remote = RemoteState::get(reader, "remote state")?;
-    match remote.start <= remote.end.min(local_start) && remote.end <= next_offset {
-        true => Ok(remote),
-        false => Err(reader.invalid("remote offsets", format_args!("{} to {}", remote.start, remote.end))),
+    if remote.start <= remote.end.min(local_start) && remote.end <= next_offset {
+        Ok(remote)
+    } else {
+        Err(reader.invalid("remote offsets", format_args!("{} to {}", remote.start, remote.end)))
     }
 }
 
@@ -282,10 +283,7 @@ fn read_id(reader: &mut Reader<'_>, before: i64) -> Result<i64, DecodeError> {
 
 fn read_epoch(reader: &mut Reader<'_>) -> Result<ProducerEpoch, DecodeError> {
     let epoch = ProducerEpoch::new(reader.narrow("producer epoch")?);
-    match epoch.get() >= 0 {
-        true => Ok(epoch),
-        false => Err(reader.invalid("producer epoch", epoch)),
-    }
+    if epoch.get() >= 0 { Ok(epoch) } else { Err(reader.invalid("producer epoch", epoch)) }
 }
 
 fn read_producers(reader: &mut Reader<'_>, next_offset: Offset) -> Result<ProducerTable, DecodeError> {

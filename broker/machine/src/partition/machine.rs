@@ -350,9 +350,10 @@ impl PartitionMachine {
     }
 
     fn fence(&mut self, producer: ProducerId, epoch: ProducerEpoch, stamped_ms: i64) -> Applied {
-        match self.producers.fence(producer, epoch, stamped_ms) {
-            true => Applied::Fenced { producer, epoch },
-            false => Applied::NoChange,
+        if self.producers.fence(producer, epoch, stamped_ms) {
+            Applied::Fenced { producer, epoch }
+        } else {
+            Applied::NoChange
         }
     }
 

@@ -171,9 +171,10 @@ impl Producer {
         }
         let oldest = self.recent().first().copied().unwrap_or_default();
         let oldest_behind = sequences_between(oldest.base_sequence, expected);
-        let error = match behind.saturating_sub(batch.record_count.into()) >= oldest_behind {
-            true => SequenceError::TooOld { oldest: oldest.base_sequence, below: oldest.base_offset },
-            false => SequenceError::BoundaryMismatch { expected },
+        let error = if behind.saturating_sub(batch.record_count.into()) >= oldest_behind {
+            SequenceError::TooOld { oldest: oldest.base_sequence, below: oldest.base_offset }
+        } else {
+            SequenceError::BoundaryMismatch { expected }
         };
         SequenceCheck::Error(error)
     }

@@ -136,9 +136,10 @@ impl Sequencer {
     }
 
     fn duplicate(&self, base_offset: Offset) -> Admission {
-        match base_offset < self.committed {
-            true => Admission::DuplicateStored { base_offset },
-            false => Admission::DuplicateInFlight { base_offset },
+        if base_offset < self.committed {
+            Admission::DuplicateStored { base_offset }
+        } else {
+            Admission::DuplicateInFlight { base_offset }
         }
     }
 

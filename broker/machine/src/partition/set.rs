@@ -70,16 +70,13 @@ impl SetMachine {
     /// # Panics
     /// If `at` is not after the last applied entry.
     pub fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<SetApplied, DecodeError> {
-        let sections = match SetHead::is_shared(head) {
-            true => {
-                let (set_size, sections) = SetHead::decode_located(head)?;
-                self.apply_sections(at, set_size, sections)
-            }
-            false => {
-                let head = EntryHead::decode(head)?;
-                self.applied_bytes = self.applied_bytes.wrapping_add(head.body_bytes());
-                vec![self.sole.apply(at, &head)]
-            }
+        let sections = if SetHead::is_shared(head) {
+            let (set_size, sections) = SetHead::decode_located(head)?;
+            self.apply_sections(at, set_size, sections)
+        } else {
+            let head = EntryHead::decode(head)?;
+            self.applied_bytes = self.applied_bytes.wrapping_add(head.body_bytes());
+            vec![self.sole.apply(at, &head)]
         };
         let has_trimmed = sections.iter().any(|section| matches!(section, Applied::Trimmed { .. }));
         let is_emptied = has_trimmed && self.partitions().all(|(_, it)| it.local_start() == it.next_offset());

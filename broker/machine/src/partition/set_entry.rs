@@ -110,9 +110,10 @@ impl SetHead {
         let mut kept = Vec::new();
         for (at, (section, range)) in self.ranges().enumerate().filter(|(_, (_, range))| !range.is_empty()) {
             let bytes = body.get(range)?;
-            match is_removed(section) {
-                true => head.sections[at] = section.removed(),
-                false => kept.push(bytes),
+            if is_removed(section) {
+                head.sections[at] = section.removed();
+            } else {
+                kept.push(bytes)
             }
         }
         if head == *self {

@@ -327,9 +327,10 @@ pub fn decode_list(bytes: &[u8]) -> Result<Vec<Part>, DecodeError> {
 
 /// [`Part::extent`] would not find an extent that is out of order, and its records would be passed over.
 fn check_extents(what: &'static str, parts: &[Part]) -> Result<(), DecodeError> {
-    match parts.iter().all(|part| part.extents.is_sorted_by(|a, b| a.partition < b.partition)) {
-        true => Ok(()),
-        false => Err(DecodeError::Invalid { what, field: "part", found: "its partitions are out of order".to_owned() }),
+    if parts.iter().all(|part| part.extents.is_sorted_by(|a, b| a.partition < b.partition)) {
+        Ok(())
+    } else {
+        Err(DecodeError::Invalid { what, field: "part", found: "its partitions are out of order".to_owned() })
     }
 }
 

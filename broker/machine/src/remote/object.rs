@@ -73,9 +73,12 @@ impl ObjectWriter {
             // The next block is probably like this one.
             self.buffer.reserve((copied_bytes + COPIED_BYTES_MAX).min(2 * copied_bytes).min(block_bytes));
         }
-        batch.put_frame_with(&mut self.buffer, |out| match is_copied {
-            true => out.extend_from_slice(&batch.batch),
-            false => self.open_chunks.extend([out.split().freeze(), batch.batch.clone()]),
+        batch.put_frame_with(&mut self.buffer, |out| {
+            if is_copied {
+                out.extend_from_slice(&batch.batch)
+            } else {
+                self.open_chunks.extend([out.split().freeze(), batch.batch.clone()])
+            }
         });
         open.extend(&Extent {
             end: batch.summary.next_offset(),

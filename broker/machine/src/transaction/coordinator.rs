@@ -200,13 +200,14 @@ impl Coordinator {
 
     fn create(&mut self, id: TransactionalId, init: InitProducer, context: Context) -> Result<Reply, Refusal> {
         let is_temporary = id.is_temporary();
-        let (most, before_ms, which) = match is_temporary {
-            true => (TEMPORARY_IDS_MAX, i64::MAX, "unnamed producers, all in a transaction"),
-            false => (
+        let (most, before_ms, which) = if is_temporary {
+            (TEMPORARY_IDS_MAX, i64::MAX, "unnamed producers, all in a transaction")
+        } else {
+            (
                 IDS_MAX,
                 context.now_ms.saturating_sub_unsigned(EVICTABLE_AFTER_MS),
                 "transactional ids, all used within the last hour: reuse ids",
-            ),
+            )
         };
         let is_full = self.index.kinds[usize::from(is_temporary)].size().entries >= most;
         if context.has_reserves && !is_temporary {
@@ -292,9 +293,10 @@ impl Coordinator {
     }
 
     fn check_begin(&self, id: &TransactionalId, context: Context) -> Result<(), Refusal> {
-        let has_room = match context.has_reserves {
-            true => self.index.in_transaction.admits(id.as_str(), UNFINISHED_LIMIT),
-            false => self.index.unfinished.len() < UNFINISHED_MAX,
+        let has_room = if context.has_reserves {
+            self.index.in_transaction.admits(id.as_str(), UNFINISHED_LIMIT)
+        } else {
+            self.index.unfinished.len() < UNFINISHED_MAX
         };
         if has_room {
             return Ok(());

@@ -76,9 +76,10 @@ fn topic_id(number: u8) -> TopicId {
 fn seen(catalog_version: u64, present: u8) -> TopicView {
     let mut seen = TopicView { catalog_version, ..TopicView::default() };
     for (at, (name, id, partitions)) in TOPICS.into_iter().enumerate() {
-        match present & (1 << at) != 0 {
-            true => seen.known.push(TopicInfo { id: topic_id(id), name: name.parse().unwrap(), partitions }),
-            false => seen.gone.push(topic_id(id)),
+        if present & (1 << at) == 0 {
+            seen.gone.push(topic_id(id))
+        } else {
+            seen.known.push(TopicInfo { id: topic_id(id), name: name.parse().unwrap(), partitions })
         }
     }
     seen

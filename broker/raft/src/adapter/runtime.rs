@@ -112,9 +112,10 @@ impl Mpsc for Channels {
 
 impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let sent = match wake_delay::is_allowed() {
-            true => self.try_send_without_waking(message).map(|core| core.map_or((), wake_delay::wake_when_idle)),
-            false => self.try_send(message),
+        let sent = if wake_delay::is_allowed() {
+            self.try_send_without_waking(message).map(|core| core.map_or((), wake_delay::wake_when_idle))
+        } else {
+            self.try_send(message)
         };
         let message = match sent {
             Ok(()) => return Ok(()),

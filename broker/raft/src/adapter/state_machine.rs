@@ -352,9 +352,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Some(CheckpointBuilder { checkpoints, row: self.checkpoint_now(at, beyond), stored: false });
         }
         let at = checkpoints.advance_start()?;
-        let row = match planted(Bug::TrimBeforeCheckpoint) {
-            true => self.checkpoint_now(at, false),
-            false => checkpoints.read(&at).ok().flatten()?,
+        let row = if planted(Bug::TrimBeforeCheckpoint) {
+            self.checkpoint_now(at, false)
+        } else {
+            checkpoints.read(&at).ok().flatten()?
         };
         Some(CheckpointBuilder { checkpoints, row, stored: true })
     }

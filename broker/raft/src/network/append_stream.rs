@@ -170,9 +170,10 @@ pub(super) async fn refuse_stream(
     output: Sender<Frame>,
 ) {
     if let Some((sequence, _)) = requests.recv().await {
-        let body = Some(match registry.conflicts().refuses(group) {
-            true => refuse_with(Status::Conflict),
-            false => failed("no such group on this node"),
+        let body = Some(if registry.conflicts().refuses(group) {
+            refuse_with(Status::Conflict)
+        } else {
+            failed("no such group on this node")
         });
         drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
     }

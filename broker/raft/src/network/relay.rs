@@ -52,9 +52,10 @@ impl Net for RelayedNet {
         let dialed = self.direct.dial(&self.relay_address);
         Box::pin(async move {
             let mut stream = dialed.await?;
-            match exchange_hellos(&mut stream, hello).await?.can_relay {
-                true => Ok(stream),
-                false => Err(io::Error::other("the node is too old to relay connections")),
+            if exchange_hellos(&mut stream, hello).await?.can_relay {
+                Ok(stream)
+            } else {
+                Err(io::Error::other("the node is too old to relay connections"))
             }
         })
     }

@@ -151,9 +151,10 @@ impl<H: PeerHooks> PeerServer<H> {
     /// Checks the hello of a call, which may be meant for a node that had this one's address before.
     pub(super) fn check_call(&self, hello: &wire::Hello) -> Result<(), String> {
         self.check_hello(hello).map_err(|failed| failed.message)?;
-        match self.identity.is_addressee(hello) {
-            true => Ok(()),
-            false => Err(format!("this is node {}, not node {}", self.identity.node, hello.to_node)),
+        if self.identity.is_addressee(hello) {
+            Ok(())
+        } else {
+            Err(format!("this is node {}, not node {}", self.identity.node, hello.to_node))
         }
     }
 

@@ -64,8 +64,9 @@ pub fn take_over(
     log.append(entries, Box::new(drop)).map_err(io::Error::other)?;
     log.save_committed(last);
     engine.drive();
-    match log.durable_index() >= last.map(|last| last.index) {
-        true => Ok(()),
-        false => Err(io::Error::other("the log can't be written: is the disk full?")),
+    if log.durable_index() >= last.map(|last| last.index) {
+        Ok(())
+    } else {
+        Err(io::Error::other("the log can't be written: is the disk full?"))
     }
 }

@@ -74,9 +74,10 @@ impl Regulator {
         self.balance = (self.balance + seconds - used).clamp(-DEFICIT_MAX, SURPLUS_MAX);
         self.recent = (self.recent + used / seconds) / 2.0;
         // A client sends more only when its requests complete, so waiting requests understate what it wants.
-        let demand = match usage.has_waited {
-            true => (self.recent * 2.0 + usage.backlog / self.limit / CORRECTION_TIME).max(WAITING_DEMAND_MIN),
-            false => self.recent * 1.25,
+        let demand = if usage.has_waited {
+            (self.recent * 2.0 + usage.backlog / self.limit / CORRECTION_TIME).max(WAITING_DEMAND_MIN)
+        } else {
+            self.recent * 1.25
         };
         (demand.min(2.0) * WHOLE as f64) as u64
     }

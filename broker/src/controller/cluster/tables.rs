@@ -105,9 +105,10 @@ fn writers(partition: &PartitionMachine, due: &BTreeMap<ProducerId, i64>) -> Vec
     let has_written =
         |id: &ProducerId| partition.producer(*id).zip(due.get(id)).is_some_and(|(it, used_ms)| it.last_ms() > *used_ms);
     // The partition can't apply meanwhile, so walk the smaller table.
-    match partition.producers().len() < due.len() {
-        true => partition.producers().map(|(id, _)| id).filter(has_written).collect(),
-        false => due.keys().copied().filter(has_written).collect(),
+    if partition.producers().len() < due.len() {
+        partition.producers().map(|(id, _)| id).filter(has_written).collect()
+    } else {
+        due.keys().copied().filter(has_written).collect()
     }
 }
 

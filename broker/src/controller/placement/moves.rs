@@ -137,11 +137,16 @@ impl MoveController {
         let now = self.node.clock.now();
         let has_begun = !joining.is_disjoint(&step.learners);
         let responding = if has_begun { self.responding(step.group()) } else { BTreeSet::new() };
-        let state = |node: &NodeId| match self.node.leaders.is_alive(*node, now) {
-            false => Targets::Down,
-            true if full.contains(node) => Targets::DiskFull,
-            true if responding.contains(node) => Targets::Responding,
-            true => Targets::Silent,
+        let state = |node: &NodeId| {
+            if !self.node.leaders.is_alive(*node, now) {
+                Targets::Down
+            } else if full.contains(node) {
+                Targets::DiskFull
+            } else if responding.contains(node) {
+                Targets::Responding
+            } else {
+                Targets::Silent
+            }
         };
         let is_urgent = step.voters.iter().any(|node| state(node) == Targets::Down);
         Some(WantedCopy { group: step.group().id(), targets: joining.iter().map(state).max()?, has_begun, is_urgent })

@@ -168,10 +168,11 @@ fn committed_part(set: &Arc<PartitionSet>, found: &Manifest) -> Manifest {
     for replica in set.replicas() {
         let OffsetRange { start, end } = found.offsets_of(replica.partition());
         let (local_start, upload_start) = replica.read_state(|it| (it.local_start(), it.upload_start()));
-        let offsets = match start <= local_start {
-            true => OffsetRange { start, end: end.min(upload_start) },
+        let offsets = if start <= local_start {
+            OffsetRange { start, end: end.min(upload_start) }
+        } else {
             // A history that was lost has deleted records which this one still has.
-            false => OffsetRange { start: local_start, end: local_start },
+            OffsetRange { start: local_start, end: local_start }
         };
         manifest.offsets.insert(replica.partition(), offsets);
     }

@@ -62,10 +62,10 @@ pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
             }
             Work::Shard(shard) => restore_offsets(node.clone(), shard).boxed(),
         });
-        match is_idle {
-            true if applied.changed().await.is_err() => return,
-            true => {}
-            false => tokio::time::sleep(CHECK_INTERVAL).await,
+        if !is_idle {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        } else if applied.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -101,11 +101,12 @@ impl RollbackController {
         if phase == Some(Phase::Current) && others.is_empty() {
             let name = self.node.display_name(group.id());
             // The mark of a shared group counts the records of all its partitions.
-            let end =
-                match self.node.catalog.read(|it| it.placement().set(group.id()).is_some_and(|set| set.is_shared())) {
-                    true => "each partition's current end".to_owned(),
-                    false => format!("offset {}", group.log().state().last_mark.unwrap_or(0)),
-                };
+            let end = if self.node.catalog.read(|it| it.placement().set(group.id()).is_some_and(|set| set.is_shared()))
+            {
+                "each partition's current end".to_owned()
+            } else {
+                format!("offset {}", group.log().state().last_mark.unwrap_or(0))
+            };
             tracing::error!(
                 group = %group.id(),
                 "{name}: this node has the only replica, and was restored from an older copy. Whatever it acknowledged \

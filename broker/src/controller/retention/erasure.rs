@@ -66,9 +66,10 @@ impl ErasureController {
             {
                 tracing::warn!(%error, "some deleted records stay on the disk until the next erasure");
             }
-            match is_full {
-                true => full_run_at = began + interval,
-                false => budget.ran(began.elapsed()),
+            if is_full {
+                full_run_at = began + interval;
+            } else {
+                budget.ran(began.elapsed())
             }
         }
     }

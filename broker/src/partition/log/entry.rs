@@ -68,9 +68,10 @@ pub(super) fn open(head: &[u8], body: &Bytes) -> Option<(u32, Vec<OpenSection>)>
     }
     let head = SetHead::decode(head).ok()?;
     let opened = head.ranges().map(|(section, range)| {
-        let body = match range.is_empty() {
-            true => Bytes::new(),
-            false => Section::open(body.slice_ref(body.get(range)?), section.crc)?.1,
+        let body = if range.is_empty() {
+            Bytes::new()
+        } else {
+            Section::open(body.slice_ref(body.get(range)?), section.crc)?.1
         };
         Some(OpenSection { slot: Some(section.partition), head: section.head.clone(), body })
     });

@@ -173,9 +173,10 @@ fn merged(mut runs: &[Run]) -> Vec<Run> {
             next_offset = run.next_offset;
             count += 1;
         }
-        let batches = match count == 1 {
-            true => first.batches.clone(),
-            false => runs[..count].iter().map(|run| &run.batches[..]).collect::<Vec<_>>().concat().into(),
+        let batches = if count == 1 {
+            first.batches.clone()
+        } else {
+            runs[..count].iter().map(|run| &run.batches[..]).collect::<Vec<_>>().concat().into()
         };
         result.push(Run { first_offset: first.first_offset, next_offset, batches });
         runs = &runs[count..];

@@ -109,8 +109,9 @@ async fn append(
     let proposal = Proposal { mark: group.mark().saturating_add(records), time_ms, head_len, payload };
     let proposed = async { group.propose_in(proposal, epoch).await?.outcome().await };
     let _ = proposed.await.map_err(|error| sequencer::refusal(&error, group.leadership()))?;
-    match Some(replica.bounds().1) == end {
-        true => Ok(()),
-        false => Err(Refusal::new(Reason::NotLeader, "restored batches did not continue the partition")),
+    if Some(replica.bounds().1) == end {
+        Ok(())
+    } else {
+        Err(Refusal::new(Reason::NotLeader, "restored batches did not continue the partition"))
     }
 }

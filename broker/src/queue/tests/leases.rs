@@ -48,9 +48,10 @@ fn kafka_leases_outlast_their_session_only_under_key_order() {
         for is_election in [false, true] {
             let mut queue = Fixture::new([Some(1)], by_key).with_kafka_workers();
             assert_eq!(queue.lease(1, 1), [0]);
-            match is_election {
-                true => queue.elect(),
-                false => queue.partition.end_session(1, false, &mut queue.workers, &queue.clock),
+            if is_election {
+                queue.elect();
+            } else {
+                queue.partition.end_session(1, false, &mut queue.workers, &queue.clock);
             }
             assert_eq!(queue.lease(2, 1).is_empty(), by_key);
         }

@@ -128,9 +128,10 @@ impl UserVerifier {
         if !self.catch_up.wait(CATCH_UP_LIMIT).await {
             return not_caught_up();
         }
-        match self.challenge(challenge.hash(), &challenge.user).has_same_password(challenge) {
-            true => wrong_password(),
-            false => Refusal::new(Reason::NoLeader, "this node was behind when the login began: connect again"),
+        if self.challenge(challenge.hash(), &challenge.user).has_same_password(challenge) {
+            wrong_password()
+        } else {
+            Refusal::new(Reason::NoLeader, "this node was behind when the login began: connect again")
         }
     }
 

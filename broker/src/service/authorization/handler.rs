@@ -104,9 +104,10 @@ impl AclHandler {
         permission: &Permission,
     ) -> Result<CheckedAccess, Refusal> {
         let principal = principal.unwrap_or(context.caller.principal());
-        let requester = match principal == context.caller.principal() {
-            true => self.authorizer.admit(context).await.map(|()| context.requester())?,
-            false => self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal))?,
+        let requester = if principal == context.caller.principal() {
+            self.authorizer.admit(context).await.map(|()| context.requester())?
+        } else {
+            self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal))?
         };
         let by = |rule: AnyRule| (Some(rule.clone()), format!("by {rule}"));
         let access = access_of(permission)?;

@@ -151,9 +151,10 @@ impl Cursor {
     }
 
     fn require_role(&self) -> Result<(), Refusal> {
-        match self.is_follower {
-            true => require_following(&self.node, &self.replica),
-            false => require_undisputed(&self.node, &self.replica),
+        if self.is_follower {
+            require_following(&self.node, &self.replica)
+        } else {
+            require_undisputed(&self.node, &self.replica)
         }
     }
 
@@ -262,9 +263,10 @@ impl Cursor {
         tokio::select! {
             biased;
             readable = readable => readable,
-            alive = leadership.changed() => match alive {
-                true => Ok(()),
-                false => Err(Refusal::new(Reason::NotLeader, "the partition left this node: look it up again")),
+            alive = leadership.changed() => if alive {
+                Ok(())
+            } else {
+                Err(Refusal::new(Reason::NotLeader, "the partition left this node: look it up again"))
             },
         }
     }

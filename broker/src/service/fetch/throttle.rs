@@ -56,9 +56,10 @@ impl ReadThrottle {
 
     /// Reads up to `bytes` for a queue slot.
     pub(super) async fn read<S>(&self, reader: &mut Reader, bytes: usize, slot: S) -> Result<ReadResult<S>, Refusal> {
-        let (reads, wait) = match may_be_large(reader.replica()) {
-            true => (&self.large_reads, LARGE_READ_WAIT),
-            false => (&self.reads, READ_WAIT),
+        let (reads, wait) = if may_be_large(reader.replica()) {
+            (&self.large_reads, LARGE_READ_WAIT)
+        } else {
+            (&self.reads, READ_WAIT)
         };
         let mut slot = Some(slot);
         if !reader.is_downloaded() {

@@ -153,9 +153,10 @@ impl GroupHandler {
         };
         let is_version_pending =
             !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
-        let command = match version.is_empty() || is_version_pending {
-            true => Command::Join(join),
-            false => Command::JoinAs { join, version: version.clone() },
+        let command = if version.is_empty() || is_version_pending {
+            Command::Join(join)
+        } else {
+            Command::JoinAs { join, version: version.clone() }
         };
         let (member, joins) = match shard.propose(&command).await? {
             Outcome::Joined { member, joins } => (member, joins),

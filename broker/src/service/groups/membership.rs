@@ -59,9 +59,10 @@ pub struct CoordinatorWatch(LeadershipWatch);
 impl CoordinatorWatch {
     /// Waits for a change. Fails when this node's replica of the shard has stopped. Cancel safe.
     pub async fn changed(&mut self) -> Result<(), Refusal> {
-        match self.0.changed().await {
-            true => Ok(()),
-            false => Err(Refusal::new(Reason::ShuttingDown, "the shard left this node: find it again")),
+        if self.0.changed().await {
+            Ok(())
+        } else {
+            Err(Refusal::new(Reason::ShuttingDown, "the shard left this node: find it again"))
         }
     }
 }

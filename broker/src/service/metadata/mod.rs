@@ -233,9 +233,10 @@ impl MetadataHandler {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
         let empty = self.empty_response();
         self.node.catalog.read(|catalog| {
-            let mut topics: Vec<&Topic> = match wanted.is_empty() {
-                true => catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records).collect(),
-                false => wanted.iter().filter_map(|name| catalog.topics().by_name(name)).collect(),
+            let mut topics: Vec<&Topic> = if wanted.is_empty() {
+                catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records).collect()
+            } else {
+                wanted.iter().filter_map(|name| catalog.topics().by_name(name)).collect()
             };
             topics.retain(|topic| is_visible(&self.authorizer, context, topic.name.as_str()));
             let topics = topics.into_iter().map(|topic| views::topic(&self.node, catalog, topic)).collect();

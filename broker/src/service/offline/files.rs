@@ -116,9 +116,10 @@ fn open_archive(dir: &Path) -> Option<Archive> {
 }
 
 fn require_node(dir: &Path) -> io::Result<()> {
-    match dir.join(IDENTITY).try_exists()? {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("it is not a node's data directory, which has the file {IDENTITY}"))),
+    if dir.join(IDENTITY).try_exists()? {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("it is not a node's data directory, which has the file {IDENTITY}")))
     }
 }
 

@@ -32,10 +32,10 @@ impl Finding {
         let after = peek(log, entries.end);
         // Without a catalog, only the entries show that a group is shared.
         let has_sections = |entry: &Entry| SetHead::decode(&entry.payload[..entry.head_len as usize]).is_ok();
-        let mut offsets = match owner.partitions.len() > 1 || before.iter().chain(&after).any(has_sections) {
-            true if entries.is_empty() => Vec::new(),
-            true => shared_offsets(&owner, log, &entries),
-            false => vec![(owner.sole_partition(), Offsets::between(before.as_ref(), after.as_ref()))],
+        let mut offsets = if owner.partitions.len() > 1 || before.iter().chain(&after).any(has_sections) {
+            if entries.is_empty() { Vec::new() } else { shared_offsets(&owner, log, &entries) }
+        } else {
+            vec![(owner.sole_partition(), Offsets::between(before.as_ref(), after.as_ref()))]
         };
         if offsets.is_empty() {
             offsets.push((None, Offsets::default()));

@@ -253,10 +253,12 @@ impl QueueHandler {
             let want = self.prepare(request, exchange, &mut results).await;
             let is_behind =
                 |key: &PartitionKey| request.queue.state.lock().get(*key).is_some_and(|slot| slot.is_behind);
-            let until = match results.is_empty() {
-                true if want.partitions.keys().any(is_behind) || !want.metered.is_empty() => last_deadline,
-                true => deadline,
-                false => clock(node).now,
+            let until = if !results.is_empty() {
+                clock(node).now
+            } else if want.partitions.keys().any(is_behind) || !want.metered.is_empty() {
+                last_deadline
+            } else {
+                deadline
             };
             let mut unsent = Unsent::new(node, &request.queue, &want, until);
             unsent.wait(request.context, until).await;

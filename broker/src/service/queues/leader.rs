@@ -225,9 +225,10 @@ impl Leader {
             let mut must_check = false;
             tokio::select! {
                 biased;
-                alive = leadership.changed() => match alive {
-                    true => must_check = true,
-                    false => return Refusal::new(Reason::NotLeader, "the partition left this node: look it up again"),
+                alive = leadership.changed() => if alive {
+                    must_check = true;
+                } else {
+                    return Refusal::new(Reason::NotLeader, "the partition left this node: look it up again");
                 },
                 Some(()) = OptionFuture::from(reading.as_mut().map(|(_, read)| read)) => reading = None,
                 Some(()) = OptionFuture::from(storing.as_mut()) => storing = None,

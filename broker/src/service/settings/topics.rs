@@ -310,9 +310,12 @@ fn loss(node: &Config, before: &TopicConfig, after: &TopicConfig) -> String {
 
 /// Stores planned settings, unless the topic has changed since: they were judged against the old ones.
 pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted: &Topic) -> Result<(), Refusal> {
-    let change = |topic: &Topic| match topic.id == wanted.id && topic.changes.count() == wanted.changes.count() {
-        true => Ok((wanted.config, wanted.properties.clone())),
-        false => Err(Refusal::new(Reason::FailedPrecondition, "someone else has changed it meanwhile")),
+    let change = |topic: &Topic| {
+        if topic.id == wanted.id && topic.changes.count() == wanted.changes.count() {
+            Ok((wanted.config, wanted.properties.clone()))
+        } else {
+            Err(Refusal::new(Reason::FailedPrecondition, "someone else has changed it meanwhile"))
+        }
     };
     broker.topics.reconfigure(context, wanted.name.as_str(), false, change).await.map(drop)
 }

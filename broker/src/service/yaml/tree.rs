@@ -178,9 +178,10 @@ impl<'a> Reader<'a> {
 
     fn grow(&mut self, size: usize, line: usize) -> Result<(), Problem> {
         self.size += size;
-        match self.size <= self.size_max {
-            true => Ok(()),
-            false => Err(Problem::new(format!("aliases expand the file beyond {} bytes", self.size_max)).at(line)),
+        if self.size <= self.size_max {
+            Ok(())
+        } else {
+            Err(Problem::new(format!("aliases expand the file beyond {} bytes", self.size_max)).at(line))
         }
     }
 

@@ -215,10 +215,12 @@ impl Retirer {
     /// covers many files anyway.
     fn step_bytes(&self, many_files: bool) -> u64 {
         let step = self.core.options.retire_step_bytes as u64;
-        match self.core.ring.is_urgent() {
-            true => 2 * step,
-            false if many_files => step,
-            false => (step / QUIET_STEP_PART).max(1),
+        if self.core.ring.is_urgent() {
+            2 * step
+        } else if many_files {
+            step
+        } else {
+            (step / QUIET_STEP_PART).max(1)
         }
     }
 

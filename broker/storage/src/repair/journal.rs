@@ -147,9 +147,12 @@ fn matching_prefix(inner: &GroupState, response: &RepairData, lost: Range<u64>, 
     let without_gap = (lost.start..).zip(&response.entries).take_while(|(index, e)| e.index == *index);
     // Log matching: a log that has this entry also has all earlier ones.
     let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == later);
-    let matches_entry = |e: &Entry| match inner.unknown_term.contains(&e.index) {
-        true => same_log || e.index <= response.committed,
-        false => inner.term_at(e.index) == Some(e.term),
+    let matches_entry = |e: &Entry| {
+        if inner.unknown_term.contains(&e.index) {
+            same_log || e.index <= response.committed
+        } else {
+            inner.term_at(e.index) == Some(e.term)
+        }
     };
     without_gap
         .take_while(|(index, e)| *index < lost.end && e.payload.len() <= PAYLOAD_BYTES_MAX && matches_entry(e))

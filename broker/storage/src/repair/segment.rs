@@ -65,9 +65,10 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
             continue;
         };
         // A filled range is verified again. If it is still damaged, the disk loses writes there.
-        let outcome = match filled == Some((damage.at, damage.missing_entries())) {
-            true => Outcome::Missing,
-            false => fill_from_copies(log, &segment, &damage).await?,
+        let outcome = if filled == Some((damage.at, damage.missing_entries())) {
+            Outcome::Missing
+        } else {
+            fill_from_copies(log, &segment, &damage).await?
         };
         let indexes = damage.missing_entries().map_or(0..0, |(indexes, _)| indexes);
         match outcome {
@@ -175,10 +176,12 @@ async fn fill_from_copies(
         bytes += response.entries.iter().take(count).map(Entry::cost).sum::<usize>();
         entries.extend(response.entries.into_iter().take(count));
     }
-    Ok(match fill(log, segment, damage, &entries).await? {
-        true => Outcome::Filled,
-        false if next == indexes.end => Outcome::Other(entries),
-        false => Outcome::Missing,
+    Ok(if fill(log, segment, damage, &entries).await? {
+        Outcome::Filled
+    } else if next == indexes.end {
+        Outcome::Other(entries)
+    } else {
+        Outcome::Missing
     })
 }
 

@@ -191,9 +191,10 @@ impl Segment {
         }
         let file = store.vfs.open(&self.path, Open::Existing)?;
         let len = file.len()?;
-        let footer = match self.is_written() {
-            true => self.footer(&*file, len)?,
-            false => read_end(&*store.vfs, &self.end_path(), &self.salt)?.filter(|end| end.first == self.first),
+        let footer = if self.is_written() {
+            self.footer(&*file, len)?
+        } else {
+            read_end(&*store.vfs, &self.end_path(), &self.salt)?.filter(|end| end.first == self.first)
         };
         // Without a footer, the segment ends after its last frame. The next segment shows whether entries are missing.
         let end = match footer {
@@ -217,9 +218,10 @@ impl Segment {
             .or_else(|| decode(&correct_header(bytes, &self.salt, at, None)?, &self.salt, at))
             .filter(|read| read.head.kind == Kind::Footer && read.head.size() == FOOTER)?;
         let payload = bytes.get(HEADER..HEADER + SEGMENT_END)?;
-        let end = match crc32fast::hash(payload) == read.head.payload_crc {
-            true => SegmentEnd::decode(payload),
-            false => SegmentEnd::decode(&correct_short(payload, read.head.payload_crc)?),
+        let end = if crc32fast::hash(payload) == read.head.payload_crc {
+            SegmentEnd::decode(payload)
+        } else {
+            SegmentEnd::decode(&correct_short(payload, read.head.payload_crc)?)
         };
         let fits = |end: &SegmentEnd| end.first == self.first && end.bytes == at && end.chain == read.prev;
         end.filter(|end| fits(end) && end.first <= end.last.index)

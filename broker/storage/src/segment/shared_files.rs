@@ -97,9 +97,10 @@ impl SharedFiles {
         let was = sharers.remove(&group);
         let is_last = sharers.is_empty();
         known.count -= usize::from(was.is_some_and(|was| is_small(self.file_bytes, was.bytes)));
-        match is_last {
-            true => drop(known.files.remove(&file)),
-            false => known.mark_changed(file, schedule),
+        if is_last {
+            known.files.remove(&file);
+        } else {
+            known.mark_changed(file, schedule);
         }
     }
 

@@ -40,9 +40,10 @@ impl UnsyncedWrites {
             return Ok(());
         }
         for (path, file) in self.files.drain(..) {
-            match core.file_systems.sync_all_covers(&*core.vfs, &path) {
-                true => self.needs_sync_all = true,
-                false => file.sync_data().inspect_err(|error| core.poison("sync segments", error))?,
+            if core.file_systems.sync_all_covers(&*core.vfs, &path) {
+                self.needs_sync_all = true;
+            } else {
+                file.sync_data().inspect_err(|error| core.poison("sync segments", error))?
             }
         }
         Ok(())

@@ -129,9 +129,10 @@ fn deleted_entries_leave_the_promoted_files_of_other_groups() {
         let holds_secret =
             |path: &&std::path::PathBuf| String::from_utf8_lossy(&vfs.content(path).unwrap()).contains("secret");
         assert_eq!(before.iter().filter(holds_secret).count(), 1, "a file of live entries stays");
-        match is_removed {
-            true => engine.remove_group(QUIET).unwrap(),
-            false => log.purge(Position { term: 1, index: 2 }),
+        if is_removed {
+            engine.remove_group(QUIET).unwrap();
+        } else {
+            log.purge(Position { term: 1, index: 2 });
         }
         engine.drive();
         erase(&engine, &mut eraser, Removal::Purges);

@@ -184,9 +184,10 @@ fn entries_of_an_unknown_term_need_proof() {
             engine.drive();
         }
         assert!(!log.oldest_segments().is_empty(), "{why}");
-        match proves {
-            true => assert!(read_all(&log) == entries, "{why}"),
-            false => assert!(log.damaged().len() == 5 && driven(&engine, log.term_of(10)).is_err(), "{why}"),
+        if proves {
+            assert!(read_all(&log) == entries, "{why}")
+        } else {
+            assert!(log.damaged().len() == 5 && driven(&engine, log.term_of(10)).is_err(), "{why}")
         }
     }
 }

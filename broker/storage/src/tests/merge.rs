@@ -281,9 +281,10 @@ fn damaged_and_missing_segments_are_merged_only_after_their_repair() {
     for is_missing in [false, true] {
         let vfs = filled();
         let path = segments(&vfs).remove(2);
-        match is_missing {
-            true => vfs.remove_file(&path).unwrap(),
-            false => vfs.flip_bit(&path, 300, 0),
+        if is_missing {
+            vfs.remove_file(&path).unwrap();
+        } else {
+            vfs.flip_bit(&path, 300, 0);
         }
         let (engine, log) = start(&vfs);
         let before = files(&vfs);

@@ -217,9 +217,12 @@ fn repair_with_compacted_copies(choose: fn(&[PathBuf]) -> &PathBuf, damaged: std
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let bad: Vec<u64> = read_driven(&engine, &log).into_iter().filter_map(Result::err).collect();
-    let compact = |entry: Entry| match bad.contains(&entry.index) {
-        true => Entry { head_len: 3, payload: Bytes::from_static(b"abc"), ..entry },
-        false => entry,
+    let compact = |entry: Entry| {
+        if bad.contains(&entry.index) {
+            Entry { head_len: 3, payload: Bytes::from_static(b"abc"), ..entry }
+        } else {
+            entry
+        }
     };
     let entries: Vec<Entry> = intact().into_iter().map(compact).collect();
     engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: COUNT }));

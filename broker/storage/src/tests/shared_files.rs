@@ -196,9 +196,10 @@ fn the_last_share_is_copied_out() {
         let last = logs.remove(2);
         vfs.record();
         for log in &logs {
-            match removes {
-                true => engine.remove_group(log.id()).unwrap(),
-                false => log.purge(Position { term: 1, index: 80 }),
+            if removes {
+                engine.remove_group(log.id()).unwrap();
+            } else {
+                log.purge(Position { term: 1, index: 80 });
             }
             engine.drive();
         }

@@ -114,9 +114,10 @@ impl DeliveryHistory {
 
     /// The dead-letter reason for a record whose inherited deliveries have reached the limit.
     pub(super) fn exhausted_reason(in_flight: bool) -> &'static str {
-        match in_flight {
-            true => "its last delivery was never settled: the consumer vanished",
-            false => "its deliveries were used up",
+        if in_flight {
+            "its last delivery was never settled: the consumer vanished"
+        } else {
+            "its deliveries were used up"
         }
     }
 }

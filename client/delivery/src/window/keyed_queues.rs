@@ -36,9 +36,10 @@ impl KeyedQueues {
     /// Removes a record from any position. Returns the first of the remaining records.
     pub(super) fn remove(&mut self, key: u64, offset: Offset) -> Option<Offset> {
         let records = self.0.get_mut(&key)?;
-        match records.front() == Some(&offset) {
-            true => drop(records.pop_front()),
-            false => records.retain(|other| *other != offset),
+        if records.front() == Some(&offset) {
+            records.pop_front();
+        } else {
+            records.retain(|other| *other != offset);
         }
         let first = records.front().copied();
         if first.is_none() {

@@ -527,9 +527,10 @@ impl<R> Window<R> {
         }
         let offset = loop {
             let offset = if may_isolate { self.poison_candidates.pop_first()? } else { return None };
-            match self.is_expired(offset, clock) {
-                true => self.discard_expired(offset, clock),
-                false => break offset,
+            if self.is_expired(offset, clock) {
+                self.discard_expired(offset, clock)
+            } else {
+                break offset;
             }
         };
         let at = self.change();
@@ -827,9 +828,10 @@ impl<R> Window<R> {
             entry.poison_candidate = false;
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::PendingDlq;
-            match self.is_canary && entry.deliveries.total > 0 {
-                true => self.withheld.push(offset),
-                false => self.pending_dlq.push(offset),
+            if self.is_canary && entry.deliveries.total > 0 {
+                self.withheld.push(offset)
+            } else {
+                self.pending_dlq.push(offset)
             }
         }
     }

@@ -57,12 +57,11 @@ impl SendSpan {
             error.type = Empty,
         );
         #[cfg(feature = "opentelemetry")]
-        let injected = match created {
-            true => {
-                propagation::link_to_own(&span, record);
-                Injected::default()
-            }
-            false => propagation::inject(&span, record),
+        let injected = if created {
+            propagation::link_to_own(&span, record);
+            Injected::default()
+        } else {
+            propagation::inject(&span, record)
         };
         #[cfg(not(feature = "opentelemetry"))]
         let injected = Injected::default();

@@ -122,9 +122,10 @@ impl<C> Dispatcher<C> {
                 Some(policy) => format!("{LEASE_EXPIRED} ({policy})").into(),
                 None => LEASE_EXPIRED.into(),
             };
-            let failed = match self.tell_breaker(window, offset, delivery, clock) && !self.settings.is_push {
-                true => window.nack(offset, delivery, None, reason, clock).map(drop),
-                false => window.nack_uncounted(offset, delivery, None, reason, clock),
+            let failed = if self.tell_breaker(window, offset, delivery, clock) && !self.settings.is_push {
+                window.nack(offset, delivery, None, reason, clock).map(drop)
+            } else {
+                window.nack_uncounted(offset, delivery, None, reason, clock)
             };
             expired.extend(failed.ok().map(|()| offset));
         }
@@ -278,9 +279,10 @@ impl<C> Dispatcher<C> {
                 }
             }
             Settlement::Nack { after, reason } => {
-                match self.tell_breaker(window, offset, delivery, clock) || self.settings.is_push {
-                    true => window.nack(offset, delivery, after, reason, clock).map(drop)?,
-                    false => window.nack_uncounted(offset, delivery, after, reason, clock)?,
+                if self.tell_breaker(window, offset, delivery, clock) || self.settings.is_push {
+                    window.nack(offset, delivery, after, reason, clock).map(drop)?
+                } else {
+                    window.nack_uncounted(offset, delivery, after, reason, clock)?
                 }
             }
             Settlement::NackUncounted { after, reason } => {
@@ -288,9 +290,10 @@ impl<C> Dispatcher<C> {
                 window.nack_uncounted(offset, delivery, after, reason, clock)?;
             }
             Settlement::NackPastBreaker { after, reason, counts } => {
-                match counts {
-                    true => window.nack(offset, delivery, after, reason, clock).map(drop)?,
-                    false => window.nack_uncounted(offset, delivery, after, reason, clock)?,
+                if counts {
+                    window.nack(offset, delivery, after, reason, clock).map(drop)?;
+                } else {
+                    window.nack_uncounted(offset, delivery, after, reason, clock)?;
                 }
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }

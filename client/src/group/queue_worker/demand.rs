@@ -64,10 +64,12 @@ impl Demand {
         let horizon = (self.round_trip * 3).clamp(HORIZON, HORIZON_MAX);
         let pace = self.taken * horizon.as_secs_f64() / (self.busy + current).as_secs_f64().max(1e-6);
         let ahead = if current < horizon { (pace as usize).min(self.limit) } else { 0 };
-        match self.is_waiting && buffered == 0 {
-            true => ahead.max(1),
-            false if buffered <= ahead / 2 => ahead - buffered,
-            false => 0,
+        if self.is_waiting && buffered == 0 {
+            ahead.max(1)
+        } else if buffered <= ahead / 2 {
+            ahead - buffered
+        } else {
+            0
         }
     }
 }

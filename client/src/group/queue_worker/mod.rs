@@ -241,9 +241,10 @@ impl Lease {
     fn require_open(&self, record: &ConsumedRecord) -> Result<(), SettleError> {
         let partition = record.partition();
         let offset = record.offset();
-        match self.worker.member.tasks.is_stopped() {
-            true => Err(SettleError::Revoked { topic: record.topic().to_owned(), partition, offset }),
-            false => Ok(()),
+        if self.worker.member.tasks.is_stopped() {
+            Err(SettleError::Revoked { topic: record.topic().to_owned(), partition, offset })
+        } else {
+            Ok(())
         }
     }
 

@@ -101,9 +101,10 @@ impl State {
                 self.release_buffered(|_| true, now);
                 self.is_isolating = true;
             }
-            let timeout = match std::mem::take(&mut is_asked_for) || leased.is_isolated {
-                true => leased.lease / 2,
-                false => AHEAD_TIMEOUT.min(leased.lease / 4),
+            let timeout = if std::mem::take(&mut is_asked_for) || leased.is_isolated {
+                leased.lease / 2
+            } else {
+                AHEAD_TIMEOUT.min(leased.lease / 4)
             };
             self.buffered.push_back(Buffered { leased, arrived_at: now, release_at: now + timeout });
         }

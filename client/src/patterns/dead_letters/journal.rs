@@ -77,10 +77,7 @@ impl fmt::Display for Offsets<'_> {
             let first = start.get();
             let last = end.get() - 1;
             f.write_str(if index == 0 { "" } else { "," })?;
-            match first == last {
-                true => write!(f, "{first}")?,
-                false => write!(f, "{first}-{last}")?,
-            }
+            if first == last { write!(f, "{first}")? } else { write!(f, "{first}-{last}")? }
         }
         Ok(())
     }

@@ -18,9 +18,10 @@ use crate::{
 /// Chooses one of `partitions` in the topic `to`: the original one, or by key in another topic.
 pub(super) fn partition_of(letter: &DeadLetterRecord, to: &str, partitions: u32) -> u32 {
     let metadata = letter.metadata();
-    match metadata.topic == to && metadata.partition < partitions {
-        true => metadata.partition,
-        false => partition_among(partitions, letter.original_key(), metadata.partition.into()),
+    if metadata.topic == to && metadata.partition < partitions {
+        metadata.partition
+    } else {
+        partition_among(partitions, letter.original_key(), metadata.partition.into())
     }
 }
 

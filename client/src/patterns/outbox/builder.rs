@@ -75,9 +75,8 @@ impl<S: OutboxStore> RelayBuilder<S> {
     /// An option is out of range.
     pub fn build(self) -> Result<Relay<S>, ClientError> {
         let Options { name, poll_interval, rows_max, .. } = &self.options;
-        let require = |ok: bool, option, found: String, rule| match ok {
-            true => Ok(()),
-            false => Err(ClientError::InvalidOption { option, found, rule }),
+        let require = |ok: bool, option, found: String, rule| {
+            if ok { Ok(()) } else { Err(ClientError::InvalidOption { option, found, rule }) }
         };
         // Relay "a" with topic "b.c" and relay "a.b" with topic "c" would share one producer name.
         require(!name.contains('.'), "name", name.clone(), "a relay's name without dots")?;

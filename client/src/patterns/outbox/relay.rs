@@ -207,9 +207,10 @@ impl<S: OutboxStore> Relay<S> {
         }
         // A relay that was just replaced may have marked the rows done. Then all of them are gone, because it marks a
         // whole prefix.
-        match self.row(check.last.sequence).await?.is_none() && self.row(check.first).await?.is_none() {
-            true => Ok(()),
-            false => Err(check.last.another_outbox(&self.options.name)),
+        if self.row(check.last.sequence).await?.is_none() && self.row(check.first).await?.is_none() {
+            Ok(())
+        } else {
+            Err(check.last.another_outbox(&self.options.name))
         }
     }
 

@@ -122,10 +122,12 @@ mod tests {
                         }
                     }
                     Step::Reply(requester, number) => {
-                        let want = match requester == 7 && number < started {
-                            false => Owner::Foreign,
-                            true if waiting.remove(&number) => Owner::Waiting(number),
-                            true => Owner::Late,
+                        let want = if requester != 7 || number >= started {
+                            Owner::Foreign
+                        } else if waiting.remove(&number) {
+                            Owner::Waiting(number)
+                        } else {
+                            Owner::Late
                         };
                         prop_assert_eq!(pending.resolve(Some(Correlation { requester, number })), want);
                     }

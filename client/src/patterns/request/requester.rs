@@ -222,9 +222,10 @@ impl Core {
         let too_late =
             matches!(&error, DeliveryError::Rejected { refusal, .. } if refusal.reason == Reason::DeadlineExceeded);
         let status = RequestStatus::Failed(error);
-        match too_late {
-            true => self.late(Some(correlation), started, status),
-            false => RequestError::Undelivered(self.report(Some(correlation), started, status)),
+        if too_late {
+            self.late(Some(correlation), started, status)
+        } else {
+            RequestError::Undelivered(self.report(Some(correlation), started, status))
         }
     }
 
@@ -340,10 +341,7 @@ impl Requester {
     pub async fn close(&self) -> Result<(), DeliveryError> {
         self.handle.core.end();
         self.handle.core.tasks.ended().await;
-        match self.handle.owned {
-            true => self.handle.producer.close().await,
-            false => Ok(()),
-        }
+        if self.handle.owned { self.handle.producer.close().await } else { Ok(()) }
     }
 }
 

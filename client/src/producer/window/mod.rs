@@ -452,9 +452,10 @@ impl<B: Sealed> Window<B> {
         let forgotten = self.front_gaps >= FRONT_GAPS_MAX && !self.entries[0].maybe_stored;
         // A response may be stale. It is proof only if no copy could be stored any more when the request was sent.
         let proven = self.hole.is_some_and(|hole| hole.copies_until <= Some(sent));
-        match proven || forgotten {
-            true => self.phase = Phase::Draining { then: AfterDrain::Renew },
-            false => self.retry(None, random),
+        if proven || forgotten {
+            self.phase = Phase::Draining { then: AfterDrain::Renew };
+        } else {
+            self.retry(None, random)
         }
     }
 

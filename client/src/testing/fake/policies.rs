@@ -72,9 +72,12 @@ async fn serve(
 ) {
     let mut sent = None;
     loop {
-        let next = |state: &mut State| match state.policies.cut_off == Some(service.node) {
-            true => Some(Err(Status::from(Refusal::new(Reason::NoLeader, "this node is cut off")))),
-            false => Some(state.policies.update()).filter(|update| sent.as_ref() != Some(update)).map(Ok),
+        let next = |state: &mut State| {
+            if state.policies.cut_off == Some(service.node) {
+                Some(Err(Status::from(Refusal::new(Reason::NoLeader, "this node is cut off"))))
+            } else {
+                Some(state.policies.update()).filter(|update| sent.as_ref() != Some(update)).map(Ok)
+            }
         };
         tokio::select! {
             update = service.shared.until(next) => {

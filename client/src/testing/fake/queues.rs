@@ -73,9 +73,10 @@ impl State {
     }
 
     fn refuse_group(&self, name: &str) -> Result<(), Refusal> {
-        match self.coordinator.groups.contains_key(name) {
-            true => Err(unsupported("a queue with the name of a group")),
-            false => Ok(()),
+        if self.coordinator.groups.contains_key(name) {
+            Err(unsupported("a queue with the name of a group"))
+        } else {
+            Ok(())
         }
     }
 
@@ -305,9 +306,10 @@ impl Queues for Service {
         let request = request.into_inner();
         self.shared.edit(|state| {
             let queue = state.queue(&request.group);
-            match request.default_dead_letters_for.is_empty() {
-                true => queue.settings.change(request.settings)?,
-                false => queue.settings.use_default_dead_letters(),
+            if request.default_dead_letters_for.is_empty() {
+                queue.settings.change(request.settings)?;
+            } else {
+                queue.settings.use_default_dead_letters();
             }
             let rules = queue.settings.rules();
             queue.partitions.values_mut().for_each(|leases| leases.rules = rules);

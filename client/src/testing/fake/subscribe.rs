@@ -123,9 +123,10 @@ impl Subscription {
 
     /// Returns the offset up to which this node may serve the partition.
     fn end(&self, partition: &Partition) -> Result<u64, Refusal> {
-        let reached = match partition.leader == self.node {
-            true => Some(partition.log.stable_end()),
-            false => partition.followers_end.filter(|_| self.open.any_replica),
+        let reached = if partition.leader == self.node {
+            Some(partition.log.stable_end())
+        } else {
+            partition.followers_end.filter(|_| self.open.any_replica)
         };
         reached.ok_or_else(|| {
             let leader = Some(NodeId::new(partition.leader)).filter(|leader| leader.get() > 0);

@@ -152,9 +152,10 @@ fn batches_of(block: &Bytes) -> anyhow::Result<Vec<Arc<Batch>>> {
         ensure!(header.next_offset() == end, "a batch ends at {}, and its summary at {end}", header.next_offset());
         let bytes = logged.body_bytes() as u64;
         let hash = XxHash3_128::oneshot(&logged.batch);
-        let records = match logged.summary.is_marker() {
-            true => Vec::new(),
-            false => batch::records(logged.batch)?.collect::<Result<_, _>>()?,
+        let records = if logged.summary.is_marker() {
+            Vec::new()
+        } else {
+            batch::records(logged.batch)?.collect::<Result<_, _>>()?
         };
         batches.push(Arc::new(Batch { end, records, stamped_ms: logged.stamped_ms, bytes, hash }));
     }

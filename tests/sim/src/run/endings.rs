@@ -34,11 +34,13 @@ impl Run {
     /// This comes last. The invariants know only the first cluster, and are no longer checked.
     pub(super) fn end_remote(&mut self, options: &Options, is_damaged: bool) -> Result<(), Failure> {
         let Some((load, bucket)) = self.workload.load.remote.zip(self.workload.bucket.clone()) else { return Ok(()) };
-        match self.rng.percent(RESTORE_PERCENT) {
-            true => self.restore_elsewhere(options, load, bucket),
+        if self.rng.percent(RESTORE_PERCENT) {
+            self.restore_elsewhere(options, load, bucket)
+        } else if is_damaged || options.is_on_kubernetes {
             // The last checks of those runs leave no working cluster.
-            false if is_damaged || options.is_on_kubernetes => Ok(()),
-            false => self.delete_topics(&bucket),
+            Ok(())
+        } else {
+            self.delete_topics(&bucket)
         }
     }
 

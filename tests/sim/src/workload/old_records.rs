@@ -43,13 +43,12 @@ pub(super) async fn read(workload: Workload, bucket: SimBucket) {
     while workload.pause().await {
         sleep(rng.ms(PAUSE_MS)).await;
         let Some(mut reader) = Reader::draw(&workload, &bucket, &mut rng) else { continue };
-        let result = match rng.percent(KAFKA_PERCENT) {
+        let result = if rng.percent(KAFKA_PERCENT) {
             // A cancelled call would leave its response on the connection.
-            true => reader.read_kafka(&mut kafka).await,
-            false => {
-                let read_from = *rng.pick(&[ReadFrom::Leader, ReadFrom::Any]);
-                timeout(READ_LIMIT, reader.read_native(&client, read_from)).await.unwrap_or(Ok(()))
-            }
+            reader.read_kafka(&mut kafka).await
+        } else {
+            let read_from = *rng.pick(&[ReadFrom::Leader, ReadFrom::Any]);
+            timeout(READ_LIMIT, reader.read_native(&client, read_from)).await.unwrap_or(Ok(()))
         };
         if let Err(error) = result {
             tracing::debug!("a reader of old records failed: {error:#}");

@@ -23,9 +23,10 @@ pub(super) async fn run(workload: Workload) {
     let changing = async {
         loop {
             drop(workload.open.subscribe().wait_for(|is_open| *is_open).await);
-            let (what, changed) = match rng.percent(DELETE_PERCENT) {
-                true => ("deleted", policies.delete(NAME).await),
-                false => ("applied", policies.apply(draw(&mut rng, workload.load.has_kafka).to_string()).await),
+            let (what, changed) = if rng.percent(DELETE_PERCENT) {
+                ("deleted", policies.delete(NAME).await)
+            } else {
+                ("applied", policies.apply(draw(&mut rng, workload.load.has_kafka).to_string()).await)
             };
             match changed {
                 Ok(_) => workload.progress.count_policy(what, 1),

@@ -58,10 +58,7 @@ impl OpenSend {
         }
         self.note_if_policies(Kind::Info, SHADOW.number, self.value);
         for &side in &self.sides {
-            match side == number {
-                true => self.end_on(side, kind, offset),
-                false => self.end_on(side, Kind::Fail, None),
-            }
+            if side == number { self.end_on(side, kind, offset) } else { self.end_on(side, Kind::Fail, None) }
         }
     }
 

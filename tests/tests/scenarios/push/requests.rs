@@ -121,10 +121,7 @@ async fn only_committed_records_are_posted() -> anyhow::Result<()> {
         let mut transaction = producer.begin().await?;
         transaction.send("orders", Record::new(value).key("k")).await?.await?;
         setup.publish([Record::new("plain").key("k")]).await?;
-        match commits {
-            true => assert!(transaction.commit().await.is_committed()),
-            false => transaction.abort().await,
-        }
+        if commits { assert!(transaction.commit().await.is_committed()) } else { transaction.abort().await }
     }
     let bodies: Vec<_> = setup.responded(204, 5).await?.iter().map(|request| request["body"].clone()).collect();
     assert_eq!(json!(bodies), json!(["a", "plain", "plain", "b", "plain"]));

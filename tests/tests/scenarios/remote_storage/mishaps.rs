@@ -197,9 +197,12 @@ async fn lose_objects(site: &Site) -> anyhow::Result<()> {
 
 /// The new node has no bucket. Only the settings for a source lead it to MinIO.
 async fn restore_elsewhere(minio: &Minio) -> anyhow::Result<()> {
-    let for_source = |(name, value): (String, String)| match name.starts_with("AWS_") {
-        true => (format!("SOURCE_{name}"), value),
-        false => (name.replace("REMOTE__", "REMOTE__SOURCE_"), value),
+    let for_source = |(name, value): (String, String)| {
+        if name.starts_with("AWS_") {
+            (format!("SOURCE_{name}"), value)
+        } else {
+            (name.replace("REMOTE__", "REMOTE__SOURCE_"), value)
+        }
     };
     let cluster = ProcessCluster::start_custom(1, SMALL_LOG, |node| {
         node.variables = minio.variables().into_iter().map(for_source).collect();

@@ -41,9 +41,10 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { ok, limit, shadow, breaker, canary, records } = self;
         writeln!(f, "limit    {limit}\nshadow   {shadow}\nbreaker  {breaker}\ncanary   {canary}\nrecords  {records}")?;
-        match ok {
-            true => write!(f, "OK: each policy took effect on the running clients, and no record was lost"),
-            false => write!(f, "FAILED: see above, and please report this"),
+        if *ok {
+            write!(f, "OK: each policy took effect on the running clients, and no record was lost")
+        } else {
+            write!(f, "FAILED: see above, and please report this")
         }
     }
 }

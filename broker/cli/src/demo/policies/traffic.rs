@@ -110,12 +110,11 @@ impl Traffic {
         self.readers.spawn(async move {
             while let Some(record) = member.next().await? {
                 // If it is settled too late, the record is delivered again.
-                let _ = match works {
-                    true => {
-                        seen.lock().handled.insert((record.partition(), record.offset()));
-                        record.ack()
-                    }
-                    false => record.nack_because(Duration::from_secs(1), "this version has a bug"),
+                let _ = if works {
+                    seen.lock().handled.insert((record.partition(), record.offset()));
+                    record.ack()
+                } else {
+                    record.nack_because(Duration::from_secs(1), "this version has a bug")
                 };
             }
             Ok(())

@@ -200,9 +200,10 @@ impl ConnectionTracker {
         let now = self.now_ms();
         let spare = (self.slots / 16).min(SPARE_SLOTS_MAX);
         let mut table = self.table.lock();
-        match self.requires_authentication {
-            true => table.free_slots_for_logins(self.slots, spare, now),
-            false => table.free_slots(self.slots, spare, now),
+        if self.requires_authentication {
+            table.free_slots_for_logins(self.slots, spare, now);
+        } else {
+            table.free_slots(self.slots, spare, now);
         }
         table.check_free(self.slots)?;
         Ok(table.insert(|id| TrackedConnection::new(self.clone(), id, peer, now)))

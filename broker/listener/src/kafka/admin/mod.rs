@@ -61,9 +61,10 @@ impl Failure {
 
     /// A catalog without a leader is not a partition that has moved, so most codes are those of the cluster.
     fn of_topic(refusal: Refusal) -> Self {
-        match refusal.denies_access() || refusal.reason == Reason::InvalidName {
-            true => Self::new(errors::code(&refusal, Resource::Topic), refusal.message),
-            false => Self::of_cluster(refusal),
+        if refusal.denies_access() || refusal.reason == Reason::InvalidName {
+            Self::new(errors::code(&refusal, Resource::Topic), refusal.message)
+        } else {
+            Self::of_cluster(refusal)
         }
     }
 
@@ -107,9 +108,10 @@ fn distinct<T, K: Ord>(items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(
 
 /// For a request whose results each list all configs: it may name only as many resources as there can be topics.
 fn check_described(count: usize) -> Result<(), Failure> {
-    match count <= TOPICS_MAX {
-        true => Ok(()),
-        false => Err(Failure::invalid_request(format!("name at most {TOPICS_MAX} at once"))),
+    if count <= TOPICS_MAX {
+        Ok(())
+    } else {
+        Err(Failure::invalid_request(format!("name at most {TOPICS_MAX} at once")))
     }
 }
 

@@ -291,10 +291,12 @@ async fn await_leaders(
             for partition in topic.partitions.iter().filter(|it| wanted.contains(&topic.name, it.partition as i32)) {
                 let code = codes.entry(topic.name.clone()).or_default().entry(partition.partition as i32);
                 let code = code.or_insert(ErrorCode::ELECTION_NOT_NEEDED);
-                *code = match is_led(partition) {
-                    false => missing,
-                    true if [missing, ErrorCode::NONE].contains(code) => ErrorCode::NONE,
-                    true => ErrorCode::ELECTION_NOT_NEEDED,
+                *code = if !is_led(partition) {
+                    missing
+                } else if [missing, ErrorCode::NONE].contains(code) {
+                    ErrorCode::NONE
+                } else {
+                    ErrorCode::ELECTION_NOT_NEEDED
                 };
             }
         }

@@ -61,14 +61,16 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     wanted.config = TopicConfig { replicas: wanted.config.replicas, ..config };
 
     // All else that could be invalid was checked above.
-    let invalid = match wanted.assignments.is_empty() {
-        true => ErrorCode::INVALID_REPLICATION_FACTOR,
-        false => ErrorCode::INVALID_REPLICA_ASSIGNMENT,
+    let invalid = if wanted.assignments.is_empty() {
+        ErrorCode::INVALID_REPLICATION_FACTOR
+    } else {
+        ErrorCode::INVALID_REPLICA_ASSIGNMENT
     };
     let partitions = wanted.partitions;
-    let created = match validate_only {
-        true => topics.check_creation(&call.context, &name, &wanted).await.map(|()| None),
-        false => topics.create_with(&call.context, name, wanted).await.map(Some),
+    let created = if validate_only {
+        topics.check_creation(&call.context, &name, &wanted).await.map(|()| None)
+    } else {
+        topics.create_with(&call.context, name, wanted).await.map(Some)
     };
     let created = created.map_err(|refusal| Failure::of_topic_or(invalid, refusal))?;
     let id = created.and_then(|created| TopicId::from_slice(&created.id));
@@ -159,9 +161,10 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
         (false, true) => ErrorCode::INVALID_REPLICATION_FACTOR,
         (false, false) => ErrorCode::INVALID_REPLICA_ASSIGNMENT,
     };
-    let grown = match validate_only {
-        true => topics.check_growth(&topic, growth).await,
-        false => topics.grow(&call.context, wanted.name.clone(), growth).await,
+    let grown = if validate_only {
+        topics.check_growth(&topic, growth).await
+    } else {
+        topics.grow(&call.context, wanted.name.clone(), growth).await
     };
     grown.map_err(|refusal| Failure::of_topic_or(invalid, refusal))
 }

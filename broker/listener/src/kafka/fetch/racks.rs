@@ -68,10 +68,13 @@ impl Redirects {
     fn admit(&mut self, partition: (TopicId, PartitionId), offset: Offset, now: Instant) -> bool {
         let next = match self.0.get(&partition).copied() {
             Some(State::Served { until }) if now < until => return false,
-            Some(State::Sent { offset: last, times }) if last == offset => match times < REDIRECTS_MAX {
-                true => State::Sent { offset, times: times + 1 },
-                false => State::Served { until: now + SERVE_TIME },
-            },
+            Some(State::Sent { offset: last, times }) if last == offset => {
+                if times < REDIRECTS_MAX {
+                    State::Sent { offset, times: times + 1 }
+                } else {
+                    State::Served { until: now + SERVE_TIME }
+                }
+            }
             known => {
                 if known.is_none() && self.0.len() >= PARTITIONS_MAX {
                     self.0.clear();

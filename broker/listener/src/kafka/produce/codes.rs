@@ -32,9 +32,10 @@ impl Failure {
 
     /// For a transactional id that the caller can't use.
     pub(super) fn of_transaction(refusal: Refusal) -> Self {
-        match refusal.denies_access() {
-            true => Self::new(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, refusal.message),
-            false => refusal.into(),
+        if refusal.denies_access() {
+            Self::new(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, refusal.message)
+        } else {
+            refusal.into()
         }
     }
 

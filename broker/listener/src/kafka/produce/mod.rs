@@ -164,9 +164,10 @@ impl Producer {
         }
         self.unchecked_orders += usize::from(!self.orders.contains_key(&(key.clone(), index)));
         let order = self.order(key, index);
-        match header.is_idempotent() {
-            true => pending.add_unsubmitted(order, header, code),
-            false => order.record_refusal(header.crc, arrived_ms, code),
+        if header.is_idempotent() {
+            pending.add_unsubmitted(order, header, code)
+        } else {
+            order.record_refusal(header.crc, arrived_ms, code)
         }
     }
 

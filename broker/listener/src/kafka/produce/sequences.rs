@@ -54,9 +54,10 @@ impl Missing {
     }
 
     fn gap_code(&self) -> ErrorCode {
-        match codes::is_retried(self.code) || self.code == ErrorCode::CORRUPT_MESSAGE {
-            true => ErrorCode::NOT_ENOUGH_REPLICAS,
-            false => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        if codes::is_retried(self.code) || self.code == ErrorCode::CORRUPT_MESSAGE {
+            ErrorCode::NOT_ENOUGH_REPLICAS
+        } else {
+            ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER
         }
     }
 }

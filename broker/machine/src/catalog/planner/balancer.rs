@@ -155,9 +155,10 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
             let there = Transfer { from, to, topics: topic.map_or(Topics::Any, Topics::Only) };
             let back = Transfer { from: to, to: from, topics: Topics::Surplus };
             // Unless the totals allow a transfer, the nodes swap items of two topics.
-            let is_done = match self.totals[from] > self.totals[to] {
-                true => self.transfer_all(&[there]),
-                false => self.transfer_all(&[there, back]),
+            let is_done = if self.totals[from] > self.totals[to] {
+                self.transfer_all(&[there])
+            } else {
+                self.transfer_all(&[there, back])
             };
             has_changed |= is_done;
             if !is_done {

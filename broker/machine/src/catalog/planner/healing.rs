@@ -106,9 +106,10 @@ impl HealingPlanner {
             let node = &self.layout.nodes[slot];
             let disk = node.disk.filter(|disk| disk.is_above(FILL_LIMIT + RELIEF_MARGIN))?;
             let percent = (disk.used_bytes.saturating_mul(100) / disk.capacity_bytes.max(1)).min(100);
-            let obstacle = match disk.is_above(limit + RELIEF_MARGIN) {
-                true => self.obstacle_to_relief(slot, limit),
-                false => "the cluster's disks are about as full on average: add a node, or lower a retention",
+            let obstacle = if disk.is_above(limit + RELIEF_MARGIN) {
+                self.obstacle_to_relief(slot, limit)
+            } else {
+                "the cluster's disks are about as full on average: add a node, or lower a retention"
             };
             Some(UnrelievedDisk { node: node.id, percent, obstacle })
         };

@@ -37,18 +37,20 @@ pub struct RemoteConfig {
 impl TopicConfig {
     /// What the replicas keep of the uploaded records. Compaction needs them all.
     pub fn local_retention(&self) -> Limits {
-        match self.remote.is_enabled && !self.cleanup.compacts() {
-            true => Limits { bytes: self.remote.local_retention_bytes, ms: self.remote.local_retention_ms },
-            false => Limits::default(),
+        if self.remote.is_enabled && !self.cleanup.compacts() {
+            Limits { bytes: self.remote.local_retention_bytes, ms: self.remote.local_retention_ms }
+        } else {
+            Limits::default()
         }
     }
 
     /// The retention limits that are in force at `now_ms`.
     pub fn retention_at(&self, now_ms: i64) -> Limits {
         let expires = self.remote.expires_from_ms.is_none_or(|from_ms| now_ms >= from_ms);
-        match self.remote.is_restoring {
-            true => Limits::default(),
-            false => Limits { bytes: self.retention_bytes, ms: self.retention_ms.filter(|_| expires) },
+        if self.remote.is_restoring {
+            Limits::default()
+        } else {
+            Limits { bytes: self.retention_bytes, ms: self.retention_ms.filter(|_| expires) }
         }
     }
 

@@ -76,9 +76,10 @@ impl ClassicJoin {
     }
 
     pub(super) fn check_protocol_names(&self) -> Result<(), KafkaError> {
-        match self.protocols.iter().all(|protocol| protocol.name.len() <= PROTOCOL_NAME_BYTES_MAX) {
-            true => Ok(()),
-            false => Err(KafkaError::LimitReached("the name of a protocol has at most 255 bytes")),
+        if self.protocols.iter().all(|protocol| protocol.name.len() <= PROTOCOL_NAME_BYTES_MAX) {
+            Ok(())
+        } else {
+            Err(KafkaError::LimitReached("the name of a protocol has at most 255 bytes"))
         }
     }
 
@@ -162,9 +163,10 @@ impl ClassicGroup {
     pub fn check_protocols(&self, protocol_type: &str, join: &ClassicJoin) -> Result<(), KafkaError> {
         let has_type =
             if self.members.is_empty() { !protocol_type.is_empty() } else { protocol_type == self.protocol_type };
-        match has_type && join.protocols.iter().any(|protocol| self.is_shared(&protocol.name)) {
-            true => Ok(()),
-            false => Err(KafkaError::InconsistentGroupProtocol),
+        if has_type && join.protocols.iter().any(|protocol| self.is_shared(&protocol.name)) {
+            Ok(())
+        } else {
+            Err(KafkaError::InconsistentGroupProtocol)
         }
     }
 
@@ -188,10 +190,12 @@ impl ClassicGroup {
     /// It has been removed or replaced since.
     pub fn join_progress(&self, identity: &Identity) -> Result<JoinProgress, KafkaError> {
         let number = identity.find(self.identities())?;
-        Ok(match self.is_joining() {
-            true if self.members[&number].is_waiting => JoinProgress::Waiting,
-            true => JoinProgress::Outdated,
-            false => JoinProgress::Joined(number),
+        Ok(if !self.is_joining() {
+            JoinProgress::Joined(number)
+        } else if self.members[&number].is_waiting {
+            JoinProgress::Waiting
+        } else {
+            JoinProgress::Outdated
         })
     }
 

@@ -147,9 +147,10 @@ impl ConsumerGroup {
         }
         let number = self.check_epoch(heartbeat)?;
         let member = &self.members[&number];
-        let is_idle = match self.is_revoking(number) {
-            true => !heartbeat.disowns(self.revoking(number)),
-            false => !self.has_step_due(number),
+        let is_idle = if self.is_revoking(number) {
+            !heartbeat.disowns(self.revoking(number))
+        } else {
+            !self.has_step_due(number)
         };
         let is_same = is_idle && member.has_details_of(heartbeat) && !member.resubscribes(heartbeat);
         Ok(is_same.then(|| self.reply(number)))
@@ -251,9 +252,10 @@ impl ConsumerGroup {
                 && member.epoch != Heartbeat::PAUSE
                 && heartbeat.owned.as_ref().is_some_and(|owned| owned.iter().all(is_assigned))
         };
-        match member.classic.is_none() && (heartbeat.epoch == member.epoch || has_missed_a_response()) {
-            true => Ok(number),
-            false => Err(KafkaError::FencedMemberEpoch),
+        if member.classic.is_none() && (heartbeat.epoch == member.epoch || has_missed_a_response()) {
+            Ok(number)
+        } else {
+            Err(KafkaError::FencedMemberEpoch)
         }
     }
 
@@ -394,10 +396,12 @@ impl ConsumerGroup {
         let sent = committer.generation;
         let epoch = self.members[&number].epoch;
         let has_kept = |key| self.slots.get(&key).is_some_and(|it| it.owner == Some(number) && it.since_epoch <= sent);
-        match sent > 0 && (sent == epoch || (sent < epoch && keys.all(has_kept))) {
-            true => Ok(()),
-            false if is_classic => Err(KafkaError::IllegalGeneration),
-            false => Err(KafkaError::StaleMemberEpoch),
+        if sent > 0 && (sent == epoch || (sent < epoch && keys.all(has_kept))) {
+            Ok(())
+        } else if is_classic {
+            Err(KafkaError::IllegalGeneration)
+        } else {
+            Err(KafkaError::StaleMemberEpoch)
         }
     }
 

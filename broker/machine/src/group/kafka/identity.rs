@@ -39,9 +39,10 @@ impl Identity {
 
     /// Like [`Self::find`], but an instance id alone is enough.
     pub(super) fn find_leaving(&self, members: &Identities) -> Result<MemberId, KafkaError> {
-        match self.member_id.is_empty() {
-            true => self.find_instance(members).ok_or(KafkaError::UnknownMemberId),
-            false => self.find(members),
+        if self.member_id.is_empty() {
+            self.find_instance(members).ok_or(KafkaError::UnknownMemberId)
+        } else {
+            self.find(members)
         }
     }
 

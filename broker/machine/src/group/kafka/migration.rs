@@ -123,9 +123,10 @@ impl ConsumerGroup {
     pub fn check_protocols(&self, protocol_type: &str, join: &ClassicJoin) -> Result<(), KafkaError> {
         let index = self.members.index();
         let is_shared = |name: &String| index.protocols.get(name).copied().unwrap_or(0) == index.classic_members;
-        match protocol_type == embedded::CONSUMER && join.protocols.iter().any(|protocol| is_shared(&protocol.name)) {
-            true => Ok(()),
-            false => Err(KafkaError::InconsistentGroupProtocol),
+        if protocol_type == embedded::CONSUMER && join.protocols.iter().any(|protocol| is_shared(&protocol.name)) {
+            Ok(())
+        } else {
+            Err(KafkaError::InconsistentGroupProtocol)
         }
     }
 

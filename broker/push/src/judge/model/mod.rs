@@ -125,9 +125,10 @@ impl Model {
         if is_probe {
             self.breaker.start_probe(id(offset), false);
         }
-        match self.judge.plan((0, offset as u64)).is_alone {
-            true => self.alone = Some(Alone::Waiting { offset, is_probe }),
-            false => self.post(offset, is_probe),
+        if self.judge.plan((0, offset as u64)).is_alone {
+            self.alone = Some(Alone::Waiting { offset, is_probe });
+        } else {
+            self.post(offset, is_probe);
         }
         true
     }

@@ -65,9 +65,10 @@ impl Description {
     /// The records of each partition of the group.
     pub fn partitions(&self) -> Vec<OwnRecords> {
         let Self { partition, first_offset, end_offset, .. } = *self;
-        match self.shared.is_empty() {
-            true => vec![OwnRecords { partition, first_offset, end_offset }],
-            false => self.shared.clone(),
+        if self.shared.is_empty() {
+            vec![OwnRecords { partition, first_offset, end_offset }]
+        } else {
+            self.shared.clone()
         }
     }
 }
@@ -122,9 +123,10 @@ impl Archive {
 
     /// Records that the conflict is over.
     pub fn mark_resolved(&self) -> io::Result<()> {
-        match self.may_resolve() {
-            true => self.files.rename(&self.resolve_file(), &self.dir.join(RESOLVED))?,
-            false => drop(self.files.open(&self.dir.join(RESOLVED), Open::Fresh)?),
+        if self.may_resolve() {
+            self.files.rename(&self.resolve_file(), &self.dir.join(RESOLVED))?;
+        } else {
+            self.files.open(&self.dir.join(RESOLVED), Open::Fresh)?;
         }
         self.files.sync_dir(&self.dir)
     }
@@ -172,9 +174,10 @@ fn append(engine: &LogEngine, copy: &GroupLog, entries: Vec<Entry>) -> io::Resul
     copy.append(entries, Box::new(drop)).map_err(other)?;
     copy.save_committed(last);
     engine.drive();
-    match copy.durable_index() >= last.map(|last| last.index) {
-        true => Ok(()),
-        false => Err(io::Error::other("the copy could not be written: is the disk full?")),
+    if copy.durable_index() >= last.map(|last| last.index) {
+        Ok(())
+    } else {
+        Err(io::Error::other("the copy could not be written: is the disk full?"))
     }
 }
 

@@ -68,9 +68,10 @@ impl LeaderReporter {
             // The gap merges a burst of changes, such as a failover or a new topic with a thousand partitions.
             let replicas = u32::try_from(self.node.replicas.count()).unwrap_or(u32::MAX);
             tokio::time::sleep((REPORT_GAP_PER_REPLICA * replicas).clamp(REPORT_GAP_MIN, REPORT_INTERVAL / 2)).await;
-            let interval = match self.node.followers.joining().is_empty() {
-                true => self.due.saturating_duration_since(self.node.clock.now()),
-                false => JOINING_INTERVAL,
+            let interval = if self.node.followers.joining().is_empty() {
+                self.due.saturating_duration_since(self.node.clock.now())
+            } else {
+                JOINING_INTERVAL
             };
             tokio::select! {
                 () = self.node.leaders.report_requested() => {}
@@ -110,9 +111,10 @@ impl LeaderReporter {
             self.due = now + REPORT_INTERVAL;
         }
         for (node, report) in self.outbox.flush(&round, &recipients, &self.node.leaders) {
-            match node == own {
-                true => self.node.leaders.receive(own, self.node.clock.now(), report),
-                false => self.node.links.get(node, Lane::Control).notify(GroupId::CATALOG, 0, Body::Leaders(report)),
+            if node == own {
+                self.node.leaders.receive(own, self.node.clock.now(), report)
+            } else {
+                self.node.links.get(node, Lane::Control).notify(GroupId::CATALOG, 0, Body::Leaders(report))
             }
         }
         missed

@@ -109,9 +109,12 @@ impl Scanner {
         let lags = replica.group().lags();
         let in_sync = in_sync::replicas(node, replica.group(), &lags);
         let is_reachable = |follower: NodeId| self.inputs.reachable.iter().any(|it| it.node == follower);
-        let is_settled = lags.iter().all(|lag| match is_reachable(lag.node) {
-            true => in_sync.contains(&lag.node.get()) && lag.entries == 0,
-            false => !in_sync.contains(&lag.node.get()),
+        let is_settled = lags.iter().all(|lag| {
+            if is_reachable(lag.node) {
+                in_sync.contains(&lag.node.get()) && lag.entries == 0
+            } else {
+                !in_sync.contains(&lag.node.get())
+            }
         });
         let mut led = Led { group: replica.group_id().get(), term: term.get(), in_sync, ..Led::default() };
         let is_exact = match replica {

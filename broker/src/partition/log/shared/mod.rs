@@ -243,9 +243,10 @@ impl SharedLog {
             if (found.base_offset, found.record_count) != (location.base_offset, location.record_count) {
                 return None;
             }
-            let (head, body) = match range.is_empty() {
-                true => (section.head.encode(), Bytes::new()),
-                false => Section::open(entry.body.slice_ref(entry.body.get(range)?), section.crc)?,
+            let (head, body) = if range.is_empty() {
+                (section.head.encode(), Bytes::new())
+            } else {
+                Section::open(entry.body.slice_ref(entry.body.get(range)?), section.crc)?
             };
             Some((StoredEntry { index, head, body }, entry.body.len()))
         });

@@ -207,9 +207,10 @@ impl Reclaimer {
             Some(usage) if usage.last_index() == segment.last_index => usage,
             _ => self.scan(segment).await?,
         };
-        let (usage, freed) = match segment.sealed && usage.deleted_bytes(&state.safe.starts) >= least_bytes {
-            true => self.rewrite(segment, state.safe.starts.clone()).await?,
-            false => (usage, 0),
+        let (usage, freed) = if segment.sealed && usage.deleted_bytes(&state.safe.starts) >= least_bytes {
+            self.rewrite(segment, state.safe.starts.clone()).await?
+        } else {
+            (usage, 0)
         };
         state.usages.insert(segment.first_index, usage);
         Ok(freed)

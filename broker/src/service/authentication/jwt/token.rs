@@ -96,9 +96,10 @@ fn check_audience(claims: &Map<String, Value>, config: &Jwt) -> Result<(), JwtEr
     let missing = || bad(format!("the JWT has no audience (`{claim}`): jwt.audience_claim can name another claim"));
     let found = claims.get(claim).ok_or_else(missing)?;
     let audiences = found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice);
-    match config.audience.as_ref().is_some_and(|wanted| audiences.iter().any(|audience| audience == wanted)) {
-        true => Ok(()),
-        false => Err(bad(format!("the JWT's audience (`{claim}`) lacks the one in jwt.audience"))),
+    if config.audience.as_ref().is_some_and(|wanted| audiences.iter().any(|audience| audience == wanted)) {
+        Ok(())
+    } else {
+        Err(bad(format!("the JWT's audience (`{claim}`) lacks the one in jwt.audience")))
     }
 }
 

@@ -76,9 +76,10 @@ async fn authorize<T>(
     let mut denied = BTreeSet::new();
     for (topic, _) in &topics {
         // Confirming a denial takes time, and one confirmation brings all rules up to date.
-        let checked = match denied.is_empty() {
-            true => authorizer.require(led.context, access(topic)).await,
-            false => authorizer.authorize(led.context, access(topic)),
+        let checked = if denied.is_empty() {
+            authorizer.require(led.context, access(topic)).await
+        } else {
+            authorizer.authorize(led.context, access(topic))
         };
         match checked {
             Err(refusal) if refusal.denies_access() => drop(denied.insert(topic.clone())),
@@ -102,14 +103,15 @@ fn require_restored<T>(led: &LedGroup<'_>, topics: &Results<T>) -> Result<(), Re
         progress.is_some_and(|progress| progress.shards_left.contains(&led.shard.partition()))
     };
     let mut allowed = topics.iter().filter(|(_, partitions)| partitions.iter().any(|(_, it)| it.is_ok()));
-    match led
+    if led
         .groups
         .node
         .catalog
         .read(|it| !it.restores().running().is_empty() && allowed.any(|(name, _)| is_pending(it, name)))
     {
-        true => Err(Refusal::new(Reason::Overloaded, "the group's offsets are being restored: retry")),
-        false => Ok(()),
+        Err(Refusal::new(Reason::Overloaded, "the group's offsets are being restored: retry"))
+    } else {
+        Ok(())
     }
 }
 
@@ -190,18 +192,18 @@ async fn commit_to(
     let prepare = || {
         let is_new = |entry: &OffsetEntry| !led.shard.read().topics().contains_key(&entry.key.topic);
         let new: BTreeSet<TopicId> = valid.iter().filter(|entry| is_new(entry)).map(|entry| entry.key.topic).collect();
-        let seen = match new.is_empty() {
-            true => None,
-            false => {
-                let seen = groups.node.catalog.read(|catalog| topic_updates(catalog, &led.shard.read(), [], new));
-                Some(seen.ok_or_else(no_leader)?)
-            }
+        let seen = if new.is_empty() {
+            None
+        } else {
+            let seen = groups.node.catalog.read(|catalog| topic_updates(catalog, &led.shard.read(), [], new));
+            Some(seen.ok_or_else(no_leader)?)
         };
         let committer = committer.clone();
         let entries = valid.clone();
-        let change = match negative.is_empty() {
-            true => Change::Commit { committer, entries },
-            false => Change::CommitWithNegative { committer, entries, negative: negative.clone() },
+        let change = if negative.is_empty() {
+            Change::Commit { committer, entries }
+        } else {
+            Change::CommitWithNegative { committer, entries, negative: negative.clone() }
         };
         Ok((change, seen))
     };
@@ -264,9 +266,10 @@ fn topic_ids<'a>(catalog: &Catalog, shard: &'a GroupShard, group: Option<&Group>
 }
 
 fn offset_of(group: &Group, key: PartitionKey, unstable: &BTreeSet<PartitionKey>) -> Result<KafkaOffset, GroupError> {
-    match unstable.contains(&key) {
-        true => Err(GroupError::UnstableOffset),
-        false => Ok(KafkaOffset::of(group.partitions().get(&key))),
+    if unstable.contains(&key) {
+        Err(GroupError::UnstableOffset)
+    } else {
+        Ok(KafkaOffset::of(group.partitions().get(&key)))
     }
 }
 

@@ -104,9 +104,10 @@ impl TrafficHandler {
         request: &ops::GetTrafficRequest,
         readiness: impl FnOnce() -> Readiness,
     ) -> Result<ops::GetTrafficResponse, Refusal> {
-        match request.status {
-            true => self.authorizer.require(context, Access::Monitor).await?,
-            false => self.authorizer.admit(context).await?,
+        if request.status {
+            self.authorizer.require(context, Access::Monitor).await?;
+        } else {
+            self.authorizer.admit(context).await?;
         }
         let mut response = ops::GetTrafficResponse::default();
         response.node = self.node.id().get();

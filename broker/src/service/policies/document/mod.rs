@@ -38,10 +38,7 @@ fn read_all(file: &[u8]) -> Result<Vec<PolicyDocument>, Problem> {
         }
         documents.push(document);
     }
-    match documents.is_empty() {
-        true => Err(Problem::new("the file has no policy document")),
-        false => Ok(documents),
-    }
+    if documents.is_empty() { Err(Problem::new("the file has no policy document")) } else { Ok(documents) }
 }
 
 pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Problem> {

@@ -142,18 +142,15 @@ impl Replay {
         if payload.is_none() && !can_miss && !self.is_lost() {
             return Err(format!("a {:?} frame of group {} has a damaged payload", head.kind, head.group));
         }
-        let hard = match self.is_lost() {
-            true => None,
-            false => {
-                let state = self.state.get_or_insert_default();
-                let fits = state.apply(head, payload.unwrap_or_default());
-                let hard = state.groups.get(&head.group).copied().unwrap_or_default();
-                let fits = fits.filter(|()| hard.is_valid());
-                fits.ok_or_else(|| {
-                    format!("{:?} {} of group {} contradicts the log", head.kind, head.index, head.group)
-                })?;
-                Some(hard)
-            }
+        let hard = if self.is_lost() {
+            None
+        } else {
+            let state = self.state.get_or_insert_default();
+            let fits = state.apply(head, payload.unwrap_or_default());
+            let hard = state.groups.get(&head.group).copied().unwrap_or_default();
+            let fits = fits.filter(|()| hard.is_valid());
+            fits.ok_or_else(|| format!("{:?} {} of group {} contradicts the log", head.kind, head.index, head.group))?;
+            Some(hard)
         };
         self.frames += 1;
         match head.kind {

@@ -112,9 +112,12 @@ impl State {
     pub(super) fn take(&mut self, may_be_last: bool) -> Option<Spare> {
         let stays = |spare: &Spare| !may_be_last && self.is_kept(spare);
         // Zero-filled files are saved for quiet periods, when sync latency matters.
-        let worth = |spare: &Spare| match self.fill_rate.is_quiet() {
-            true => (u64::from(spare.is_filled()), true),
-            false => (spare.bytes, !spare.is_filled()),
+        let worth = |spare: &Spare| {
+            if self.fill_rate.is_quiet() {
+                (u64::from(spare.is_filled()), true)
+            } else {
+                (spare.bytes, !spare.is_filled())
+            }
         };
         let spares = self.spares.iter().enumerate().filter(|(_, spare)| !stays(spare));
         let (taken, _) = spares.max_by_key(|(at, spare)| (worth(spare), Reverse(*at)))?;

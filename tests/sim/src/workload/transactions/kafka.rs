@@ -103,9 +103,10 @@ impl Processor {
                 }
                 Action::Crash { keeps_id } => {
                     recorded.note(format!("{action:?}"));
-                    self.producer = match keeps_id {
-                        true => self.producer.successor(),
-                        false => with_new_id(&self.workload, self.protocol, self.timeout),
+                    self.producer = if keeps_id {
+                        self.producer.successor()
+                    } else {
+                        with_new_id(&self.workload, self.protocol, self.timeout)
                     };
                     bail!("crashed");
                 }

@@ -40,9 +40,10 @@ impl Plan {
     pub(super) fn draw(rng: &mut SimRng, partitions: u32, timeout: Duration) -> Self {
         let mut actions = Vec::from_iter(rng.percent(CONSUME_PERCENT).then_some(Action::Consume));
         for _ in 0..rng.within(SENDS) {
-            actions.push(match rng.percent(RESULTS_PERCENT) {
-                true => Action::Send(RESULTS.name, 0),
-                false => Action::Send(TOPIC, rng.within(0..partitions.into()) as u32),
+            actions.push(if rng.percent(RESULTS_PERCENT) {
+                Action::Send(RESULTS.name, 0)
+            } else {
+                Action::Send(TOPIC, rng.within(0..partitions.into()) as u32)
             });
             actions.extend(rng.percent(50).then(|| Action::Wait(rng.ms(WAIT_MS))));
         }

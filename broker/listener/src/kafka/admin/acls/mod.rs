@@ -120,9 +120,12 @@ async fn remove(call: &Call, filters: &[Filter]) -> Result<Vec<DeleteAclsFilterR
         return Err(Failure::invalid_request(format!("use at most {FILTERS_MAX} filters")));
     }
     let rules = editor.current().await.map_err(Failure::of_cluster)?.all();
-    let empty = |filter: &Filter| match filter.is_known() {
-        true => DeleteAclsFilterResult { error_code: ErrorCode::NONE, error_message: None, matching_acls: Vec::new() },
-        false => failed(Failure::invalid_request("the filter has an unknown code")),
+    let empty = |filter: &Filter| {
+        if filter.is_known() {
+            DeleteAclsFilterResult { error_code: ErrorCode::NONE, error_message: None, matching_acls: Vec::new() }
+        } else {
+            failed(Failure::invalid_request("the filter has an unknown code"))
+        }
     };
     let mut results: Vec<DeleteAclsFilterResult> = filters.iter().map(empty).collect();
     let mut selected = select(&rules, filters, &mut results).await?;

@@ -224,9 +224,10 @@ async fn add(
     operations.sort_unstable();
     operations.dedup();
     let permissions = subject.permissions(&operations);
-    let added = match permissions.is_empty() {
-        true => Ok(Vec::new()),
-        false => call.broker.acls.add(&call.context, subject.effect(), subject.principal.clone(), permissions).await,
+    let added = if permissions.is_empty() {
+        Ok(Vec::new())
+    } else {
+        call.broker.acls.add(&call.context, subject.effect(), subject.principal.clone(), permissions).await
     };
     let added = added.map(drop).map_err(Failure::of_cluster);
     operations.extend(existing);

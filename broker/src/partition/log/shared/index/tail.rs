@@ -141,9 +141,11 @@ impl Tail {
     /// The section that has `offset` and some after it; `None` if it is not here.
     pub(super) fn locations(&self, partition: PartitionId, offset: Offset) -> Option<Vec<Location>> {
         let all = &self.partitions.get(partition)?.locations;
-        let rest = match all.last()?.base_offset <= offset {
-            true => &all[all.len() - 1..], // most readers follow the end
-            false => &all[all.partition_point(|location| location.next_offset() <= offset)..],
+        let rest = if all.last()?.base_offset <= offset {
+            // most readers follow the end
+            &all[all.len() - 1..]
+        } else {
+            &all[all.partition_point(|location| location.next_offset() <= offset)..]
         };
         (rest[0].base_offset..rest[0].next_offset())
             .contains(&offset)
