@@ -190,7 +190,8 @@ mod tests {
         for new in [false, true] {
             let result = DiskBaseline::measure(&both, new, Duration::from_millis(20)).expect("measured");
             assert_eq!(result.writers, 2);
-            assert!(result.megabytes_per_second > 0.0 && result.each() * 2.0 <= result.megabytes_per_second * 1.001);
+            assert!(result.megabytes_per_second > 0.0);
+            assert!(result.each() * 2.0 <= result.megabytes_per_second * 1.001);
             assert_eq!(fs::read_dir(dir.path()).expect("still there").count(), 0);
         }
         let missing = dir.path().join("missing");

@@ -320,7 +320,8 @@ mod tests {
         let ticket = DataDir::open(Arc::new(files.clone()), path).unwrap().ticket().unwrap();
         let found = files.crashed_at(files.trace_len(), Loss::All);
         let dir = DataDir::open(Arc::new(found.clone()), path).unwrap();
-        assert!(ticket > 0 && dir.ticket().unwrap() == ticket, "the ticket survives a crash");
+        assert!(ticket > 0, "the ticket survives a crash");
+        assert!(dir.ticket().unwrap() == ticket, "the ticket survives a crash");
         found.fail_reads(Some(TICKET));
         assert!(dir.ticket().is_err(), "a new ticket would register the node twice");
         found.fail_reads(None);

@@ -187,7 +187,8 @@ mod tests {
         let sticky = Sticky::new(PartitionId::new(2));
         assert!(sticky.may_begin(PartitionId::new(2), 1));
         assert!(!sticky.may_begin(PartitionId::new(2), 1));
-        assert!(sticky.may_begin(PartitionId::new(2), 3) && sticky.may_begin(PartitionId::new(2), 3));
+        assert!(sticky.may_begin(PartitionId::new(2), 3));
+        assert!(sticky.may_begin(PartitionId::new(2), 3));
         assert!(!sticky.may_begin(PartitionId::new(2), 3));
         let only_third = |partition: PartitionId| (partition.get() == 3).then_some(1);
         for random in 0..8 {
@@ -212,7 +213,9 @@ mod tests {
         assert!(even.iter().all(|&share| (850..1150).contains(&share)), "{even:?}");
         // The costliest never wins. The cheapest wins whenever it is picked, which is twice its even share.
         let steps = shares(|partition| Some(u64::from(partition.get())));
-        assert!(steps.is_sorted_by(|a, b| a > b) && steps[7] == 0 && (1800..2200).contains(&steps[0]), "{steps:?}");
+        assert!(steps.is_sorted_by(|a, b| a > b), "{steps:?}");
+        assert!(steps[7] == 0, "{steps:?}");
+        assert!((1800..2200).contains(&steps[0]), "{steps:?}");
         let one_out = shares(|partition| (partition.get() != 2).then_some(1));
         assert_eq!(one_out[2], 0);
     }

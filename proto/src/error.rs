@@ -260,7 +260,8 @@ mod tests {
         assert_eq!(Refusal::new(Reason::DiskFull, "why").labeled(), "DISK_FULL: why");
         let denied = ErrorCode::PermissionDenied.refusal("why");
         assert_eq!((denied.label(), denied.labeled().as_str()), ("PERMISSION_DENIED", "PERMISSION_DENIED: why"));
-        assert!(denied.denies_access() && !ErrorCode::NotFound.refusal("why").denies_access());
+        assert!(denied.denies_access());
+        assert!(!ErrorCode::NotFound.refusal("why").denies_access());
     }
 
     #[test]

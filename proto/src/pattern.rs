@@ -11,7 +11,8 @@ pub const PATTERN_BYTES_MAX: usize = 512;
 ///
 /// ```
 /// let pattern: busbar_proto::NamePattern = "orders*".parse()?;
-/// assert!(pattern.matches("orders.eu") && !pattern.matches("payments"));
+/// assert!(pattern.matches("orders.eu"));
+/// assert!(!pattern.matches("payments"));
 /// # Ok::<(), busbar_proto::pattern::InvalidPattern>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -139,7 +139,8 @@ impl Reply {
     /// # Errors
     /// The request failed.
     pub fn lines(&self) -> anyhow::Result<Vec<Value>> {
-        ensure!((200..300).contains(&self.status) && self.code == Some(0), "{self:?}");
+        ensure!((200..300).contains(&self.status), "the status is not 2xx: {self:?}");
+        ensure!(self.code == Some(0), "exit code is not 0: {self:?}");
         Ok(serde_json::Deserializer::from_str(&self.body).into_iter().collect::<Result<_, _>>()?)
     }
 

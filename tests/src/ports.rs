@@ -113,7 +113,8 @@ mod tests {
         for _ in 0..2 * BLOCK_PORTS {
             for allocator in &mut allocators {
                 let port = allocator.next_port()?;
-                assert!(PORTS.contains(&port) && seen.insert(port), "port {port}");
+                assert!(PORTS.contains(&port), "port {port}");
+                assert!(seen.insert(port), "port {port}");
             }
         }
         Ok(())

@@ -380,7 +380,9 @@ impl ProcessCluster {
             for state in client.admin().describe_topic(topic).await?.partitions {
                 let has_all = !whole_log || state.lag.iter().all(|lag| lag.entries == 0);
                 let complete = state.leader != 0 && state.in_sync.len() == state.replicas.len();
-                ensure!(has_all && complete && state.moving_to.is_empty(), "{state:?}");
+                ensure!(has_all, "a node is missing: {state:?}");
+                ensure!(complete, "it is not complete: {state:?}");
+                ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
             }
             Ok(())
         })

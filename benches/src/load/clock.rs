@@ -172,6 +172,7 @@ mod tests {
             std::hint::black_box(n);
         });
         let spent = process_cpu_time() - before;
-        assert!(spent > Duration::ZERO && spent < Duration::from_secs(60), "{spent:?}");
+        assert!(spent > Duration::ZERO, "{spent:?}");
+        assert!(spent < Duration::from_secs(60), "{spent:?}");
     }
 }

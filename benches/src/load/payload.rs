@@ -213,7 +213,8 @@ mod tests {
         #[test]
         fn reading_never_fails_on_noise(noise in proptest::collection::vec(any::<u8>(), 0..80)) {
             if let Some(found) = Header::read(&noise) {
-                prop_assert!(noise.len() >= HEADER_BYTES && noise.starts_with(b"BBLD"));
+                prop_assert!(noise.len() >= HEADER_BYTES);
+                prop_assert!(noise.starts_with(b"BBLD"));
                 let mut again = BytesMut::new();
                 found.write(&mut again);
                 prop_assert_eq!(&again[..], &noise[..HEADER_BYTES]);

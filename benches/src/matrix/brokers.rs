@@ -146,6 +146,7 @@ mod tests {
             assert!(Brokers::from_cluster_file(text).is_err(), "{text}");
         }
         let none = Brokers::from_cluster_file(r#"{"nodes":[]}"#).expect("valid");
-        assert!(none.pids.is_empty() && none.servers.is_none());
+        assert!(none.pids.is_empty());
+        assert!(none.servers.is_none());
     }
 }

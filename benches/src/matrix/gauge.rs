@@ -149,8 +149,10 @@ mod tests {
             std::hint::black_box(n);
         });
         let usage = Reading::take(&brokers, &clock).expect("it runs").since(&before);
-        assert!(usage.seconds > 0.0 && usage.cpu_seconds < 60.0, "{usage:?}");
-        assert!(usage.context_switches.is_some() && usage.peak_bytes.expect("a peak")[0] > 1 << 16);
+        assert!(usage.seconds > 0.0, "{usage:?}");
+        assert!(usage.cpu_seconds < 60.0, "{usage:?}");
+        assert!(usage.context_switches.is_some());
+        assert!(usage.peak_bytes.expect("a peak")[0] > 1 << 16);
         assert_eq!((usage.disk_flushes, usage.disk_writes), (None, None), "no disk was named");
     }
 

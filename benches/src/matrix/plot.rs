@@ -164,10 +164,14 @@ mod tests {
         let want = ["throughput-fsync.svg", "p99-fsync.svg", "throughput-replicated.svg", "p99-replicated.svg"];
         assert_eq!(files, want);
         for Plot { svg, file } in &plots {
-            assert!(svg.starts_with("<svg") && svg.trim_end().ends_with("</svg>"), "{file}");
+            assert!(svg.starts_with("<svg"), "{file}");
+            assert!(svg.trim_end().ends_with("</svg>"), "{file}");
             assert_eq!(svg.matches("<circle").count(), 6, "{file}: one point per cell");
-            assert!(svg.contains("100 B") && svg.contains("1 KiB") && svg.contains("partitions"), "{file}");
-            assert!(!svg.contains("NaN") && !svg.contains("inf"), "{file}");
+            assert!(svg.contains("100 B"), "{file}");
+            assert!(svg.contains("1 KiB"), "{file}");
+            assert!(svg.contains("partitions"), "{file}");
+            assert!(!svg.contains("NaN"), "{file}");
+            assert!(!svg.contains("inf"), "{file}");
         }
     }
 

@@ -275,7 +275,8 @@ mod tests {
         File::create(&new).unwrap();
         bucket.put("a", vec![]).await.unwrap();
         assert_eq!(bucket.list("", None).await.unwrap(), [Listed { name: "a".to_owned(), bytes: 0 }]);
-        assert!(!old.exists() && new.exists());
+        assert!(!old.exists());
+        assert!(new.exists());
     }
 
     #[tokio::test]

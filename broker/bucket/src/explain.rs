@@ -221,7 +221,8 @@ mod tests {
             let failure = response(status, body);
             let message = target().explain(&failure);
             let has_secret = message.replace("AWS_SECRET_ACCESS_KEY", "").contains("SECRET");
-            assert!(message.contains(expected) && !has_secret, "{message}");
+            assert!(message.contains(expected), "{message}");
+            assert!(!has_secret, "{message}");
             assert!(!failure.is_missing_object(), "{body}");
         }
         assert!(response("404 Not Found", "<Code>NoSuchKey</Code>").is_missing_object());

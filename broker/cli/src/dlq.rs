@@ -305,7 +305,8 @@ mod tests {
             "3 letters would be replayed: 2 to t, 1 to u"
         );
         let text = done(vec![target("t", 2)], 1, 3, false);
-        assert!(text.contains("\n1 of them were resumed from") && text.contains("\n3 can't be replayed"), "{text}");
+        assert!(text.contains("\n1 of them were resumed from"), "{text}");
+        assert!(text.contains("\n3 can't be replayed"), "{text}");
     }
 
     #[test]

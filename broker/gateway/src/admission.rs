@@ -77,7 +77,8 @@ mod tests {
         let respond = |bytes, may_refuse| count(&budget, vec![0_u8; bytes].into_response(), may_refuse);
         let unread = respond(SMALL_BYTES + 1, true).await.unwrap();
         assert_eq!(respond(SMALL_BYTES + 1, true).await.unwrap_err().reason(), Reason::Overloaded);
-        assert!(respond(SMALL_BYTES, true).await.is_ok() && respond(SMALL_BYTES + 1, false).await.is_ok());
+        assert!(respond(SMALL_BYTES, true).await.is_ok());
+        assert!(respond(SMALL_BYTES + 1, false).await.is_ok());
         drop(unread);
         assert!(respond(SMALL_BYTES + 1, true).await.is_ok());
     }

@@ -85,7 +85,8 @@ mod tests {
             document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values())
         {
             assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{}", operation["operationId"]);
-            assert!(operation["responses"]["4XX"].is_object() && operation["summary"].is_string(), "{operation}");
+            assert!(operation["responses"]["4XX"].is_object(), "{operation}");
+            assert!(operation["summary"].is_string(), "{operation}");
             assert!(operation["responses"]["431"].is_object(), "{operation}");
         }
     }

@@ -308,7 +308,8 @@ mod tests {
         let response = Problem::from(throttled).into_response();
         assert_eq!((response.status().as_u16(), &response.headers()[RETRY_AFTER]), (429, &HeaderValue::from(3)));
         let response = Problem::from(ErrorCode::ExpiredCredentials.refusal("old")).into_response();
-        assert!(response.status() == 401 && response.headers().contains_key(WWW_AUTHENTICATE));
+        assert_eq!(response.status(), 401);
+        assert!(response.headers().contains_key(WWW_AUTHENTICATE));
     }
 
     #[test]

@@ -143,7 +143,8 @@ mod tests {
         assert_eq!(budget.reserve(1, patience).await.err().map(|it| it.reason), Some(Reason::Overloaded));
         let (first, second, ()) =
             tokio::join!(biased; budget.reserve(10, patience), budget.reserve(1, patience), async { drop(unwritten) });
-        assert!(first.is_ok() && second.is_err());
+        assert!(first.is_ok());
+        assert!(second.is_err());
         drop(first);
         assert!(budget.has_room());
     }

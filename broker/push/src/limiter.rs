@@ -219,7 +219,8 @@ mod tests {
             let mut now = Instant::now();
             for workers in [workers, workers / 2, workers] {
                 let (percent, longest) = run(&mut limiter, &mut now, workers, sheds);
-                assert!(percent >= 90 && longest < MS * 1000, "{workers} workers, {sheds}: {percent} %, {longest:?}");
+                assert!(percent >= 90, "{workers} workers, {sheds}: {percent} %, {longest:?}");
+                assert!(longest < MS * 1000, "{workers} workers, {sheds}: {percent} %, {longest:?}");
             }
         }
     }

@@ -109,7 +109,8 @@ mod tests {
         secrets.keys = signing_keys(&format!(" whsec_{secret}\r\n\r\nwhsec_{secret}")).unwrap();
         assert_eq!(secrets.sign("id", 1, b"a"), Some(format!("{one} {one}")));
         for text in [String::new(), "BwcH BwcH".to_owned(), format!("whsec_{secret}\n{secret}")] {
-            assert!(!signing_keys(&text).unwrap_err().contains("BwcH") && !bearer(&text).unwrap_err().contains("BwcH"));
+            assert!(!signing_keys(&text).unwrap_err().contains("BwcH"));
+            assert!(!bearer(&text).unwrap_err().contains("BwcH"));
         }
     }
 }

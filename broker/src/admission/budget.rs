@@ -204,7 +204,9 @@ mod tests {
             }
         }
         assert!(waits.iter().sum::<Duration>() <= (end - started) / 3 + WAIT_MAX);
-        assert!(waits.is_sorted() && waits[0] == WAIT_MIN && waits.last() == Some(&WAIT_MAX), "{waits:?}");
+        assert!(waits.is_sorted(), "{waits:?}");
+        assert!(waits[0] == WAIT_MIN, "{waits:?}");
+        assert!(waits.last() == Some(&WAIT_MAX), "{waits:?}");
         assert_eq!(next_wait.at(now + WAIT_MAX * 4).map(WaitBackoff::wait), Some(WAIT_MIN), "the backoff starts over");
     }
 
@@ -233,7 +235,8 @@ mod tests {
             tokio::pin!(patient);
             assert!(tokio::time::timeout(WAIT_MIN * 2, &mut patient).await.is_err(), "it blocks no other partition");
             drop(held);
-            assert!(patient.await.is_ok() && budget.take(10, true, || applied.subscribe()).await.is_ok());
+            assert!(patient.await.is_ok());
+            assert!(budget.take(10, true, || applied.subscribe()).await.is_ok());
         };
         tokio::select! {
             biased;

@@ -145,7 +145,8 @@ mod tests {
         let admission = admission();
         let busy = |bytes| admission.admit(bytes, 1 << 20);
         let first = busy(600_000).now_or_never().expect("the budget is free");
-        assert!(first.is_some() && busy(600_000).now_or_never().is_none());
+        assert!(first.is_some());
+        assert!(busy(600_000).now_or_never().is_none());
         assert_eq!(admission.admit(1_000, 2_000).now_or_never().map(|permit| permit.is_none()), Some(true));
         // A publish that is larger than the budget takes all of it.
         let waiting = busy(9 << 20);
@@ -159,7 +160,8 @@ mod tests {
         let admission = admission();
         let stuck = admission.admit(1 << 20, 1 << 20).await;
         let next = admission.admit(1 << 20, 1 << 20).await;
-        assert!(stuck.is_some() && next.is_some());
+        assert!(stuck.is_some());
+        assert!(next.is_some());
         drop(stuck);
         assert_eq!(admission.0.budget.available_permits(), 0, "its bytes were already returned on expiry");
         drop(next);

@@ -82,9 +82,11 @@ mod tests {
     #[test]
     fn a_busy_node_allows_fewer_entries_in_flight() {
         let inflight = InflightLimiter::default();
-        assert!(inflight.has_capacity(ENTRIES - 1) && !inflight.has_capacity(ENTRIES));
+        assert!(inflight.has_capacity(ENTRIES - 1));
+        assert!(!inflight.has_capacity(ENTRIES));
         let mut others: Vec<_> = (0..BUSY).map(|_| inflight.acquire()).collect();
-        assert!(inflight.has_capacity(ENTRIES_BUSY - 1) && !inflight.has_capacity(ENTRIES_BUSY));
+        assert!(inflight.has_capacity(ENTRIES_BUSY - 1));
+        assert!(!inflight.has_capacity(ENTRIES_BUSY));
         others.pop();
         assert!(inflight.has_capacity(ENTRIES_BUSY));
     }

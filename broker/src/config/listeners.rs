@@ -228,7 +228,8 @@ mod tests {
             (one("address = 'b:1' }, { name = 'c', address = 'b:1'"), "listen.named.c.address: is b:1"),
         ] {
             let error = load(&named).unwrap_err();
-            assert!(error.contains(want) && !error.contains("errors:"), "want {want:?}, got {error:?}");
+            assert!(error.contains(want), "want {want:?}, got {error:?}");
+            assert!(!error.contains("errors:"), "want {want:?}, got {error:?}");
         }
     }
 }

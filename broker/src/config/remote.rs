@@ -64,7 +64,8 @@ mod tests {
             ("object_bytes", "257MiB", "the maximum is 256"),
         ] {
             let errors = errors(&[(key, value)]);
-            assert!(errors.contains(rule) && !errors.contains("SECRET"), "{value}: {errors}");
+            assert!(errors.contains(rule), "{value}: {errors}");
+            assert!(!errors.contains("SECRET"), "{value}: {errors}");
         }
     }
 

@@ -70,7 +70,8 @@ fn aliases_work_in_every_source_and_the_canonical_name_is_printed() {
             assert_eq!(load("", &[], &[(name, value)]).unwrap(), want);
         }
         let is_printed = |path: &str| want.to_toml().contains(&format!("\n{} = ", path.split_once('.').unwrap().1));
-        assert!(is_printed(canonical) && !is_printed(alias));
+        assert!(is_printed(canonical));
+        assert!(!is_printed(alias));
     }
 }
 
@@ -83,7 +84,8 @@ fn both_names_of_a_key_in_one_source_are_an_error() {
     ] {
         let errors = errors.unwrap_err();
         let want = "scrub.interval_ms and scrub.every_ms are two names for the same key: set only one of them";
-        assert!(errors.len() == 1 && errors[0].ends_with(want), "{errors:?}");
+        assert!(errors.len() == 1, "{errors:?}");
+        assert!(errors[0].ends_with(want), "{errors:?}");
     }
 }
 
@@ -145,7 +147,8 @@ fn each_provider_is_checked_like_the_first() {
         (format!("{PROVIDER}providers = []"), "unknown key \"providers\""),
     ] {
         let errors = load(&file, &[], &[]).unwrap_err();
-        assert!(errors.len() == 1 && errors[0].contains(want), "want {want:?}, got {errors:?}");
+        assert!(errors.len() == 1, "want {want:?}, got {errors:?}");
+        assert!(errors[0].contains(want), "want {want:?}, got {errors:?}");
     }
 }
 
@@ -276,7 +279,8 @@ const ERROR_CASES: &[Case] = &[
 fn each_error_names_its_origin_and_the_fix() {
     for (file, env, flags, want) in ERROR_CASES {
         let errors = load(file, env.as_slice(), flags.as_slice()).unwrap_err();
-        assert!(errors.len() == 1 && errors[0].starts_with(want), "want {want:?}, got {errors:?}");
+        assert!(errors.len() == 1, "want {want:?}, got {errors:?}");
+        assert!(errors[0].starts_with(want), "want {want:?}, got {errors:?}");
     }
 }
 

@@ -71,9 +71,11 @@ mod tests {
             let rule = CanaryRule { policy: "p".into(), policy_version, version: "v2".into(), percent: limit };
             rate.record(&rule, Outcomes { deliveries, failures }).exceed(limit)
         };
-        assert!(!record(1, 9, 9) && record(1, 1, 0), "too few deliveries");
+        assert!(!record(1, 9, 9), "too few deliveries");
+        assert!(record(1, 1, 0), "too few deliveries");
         assert!(!record(2, 20, 4), "too few failures, in a new sample");
-        assert!(!record(2, 80, 1) && record(2, 1, 1), "exactly 5 % is allowed");
+        assert!(!record(2, 80, 1), "exactly 5 % is allowed");
+        assert!(record(2, 1, 1), "exactly 5 % is allowed");
         assert!((0..1_000).all(|_| !record(3, 100, 0)));
         assert!(record(3, 30, 30), "a long good run hides nothing");
     }

@@ -333,7 +333,8 @@ async fn waiting_publishes_fail_when_the_partition_stalls() {
     let first = tokio::time::timeout(Duration::from_secs(60), first).await.expect("a response");
     assert_eq!(first.unwrap().unwrap_err().reason, Reason::OutcomeUnknown, "it may yet be stored");
     let second = world.publish(b"y").await.await.unwrap().unwrap_err();
-    assert!(second.reason.is_retryable() && second.reason.has_no_side_effects(), "{second}");
+    assert!(second.reason.is_retryable(), "{second}");
+    assert!(second.reason.has_no_side_effects(), "{second}");
 
     let stored = async {
         loop {

@@ -129,7 +129,8 @@ mod tests {
     fn a_name_has_one_spelling_and_the_term_outranks_the_index() {
         let name = |generation, term, index| BackupName { generation, applied: (term, index), catalog_version: 7 };
         let names = [name(0, 2, 900), name(0, 2, 1_000), name(0, 100_002, 5), name(1, 1, 1)];
-        assert!(names.is_sorted() && names.map(|name| name.to_string()).is_sorted());
+        assert!(names.is_sorted());
+        assert!(names.map(|name| name.to_string()).is_sorted());
         assert_eq!(names.map(|name| name.to_string().parse()), names.map(Ok));
         for text in ["", "0-2-900-7", "0000-0000000002-000000000900", "0000-0000000002-000000000900-000000000007-1"] {
             assert_eq!(text.parse::<BackupName>(), Err(()), "{text}");

@@ -219,7 +219,8 @@ mod tests {
         };
         assert_eq!(cache.get(key(0), MIB, load).now_or_never(), None);
         let (first, second) = tokio::join!(cache.get(key(0), MIB, load), cache.get(key(0), MIB, load));
-        assert!(first.is_err() && second.is_err());
+        assert!(first.is_err());
+        assert!(second.is_err());
         assert_eq!(cache.get(key(0), MIB, load).await, Ok(7));
         assert_eq!(loads.load(Relaxed), 2);
     }

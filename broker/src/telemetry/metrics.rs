@@ -203,7 +203,9 @@ mod tests {
         drop(replicas.remove(0));
         let _new = metrics.partition(id(5_000));
         let labelled: Vec<TopicId> = metrics.topics().into_iter().map(|(id, _)| id).collect();
-        assert!(labelled.contains(&id(5_000)) && !labelled.contains(&id(0)) && labelled.len() == TOPICS_MAX);
+        assert!(labelled.contains(&id(5_000)));
+        assert!(!labelled.contains(&id(0)));
+        assert_eq!(labelled.len(), TOPICS_MAX);
     }
 
     #[test]

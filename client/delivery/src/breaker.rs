@@ -187,7 +187,8 @@ mod tests {
         let now = Instant::now();
         let later = now + SETTINGS.open_for;
         let mut breaker = opened(now);
-        assert!(!breaker.succeeded(record(4)) && !breaker.failed(record(5), SETTINGS, now).counts);
+        assert!(!breaker.succeeded(record(4)));
+        assert!(!breaker.failed(record(5), SETTINGS, now).counts);
         assert_eq!(breaker.admission(SETTINGS, now), Admission::Nothing(Some(later)));
         assert_eq!(breaker.admission(SETTINGS, later), Admission::Probe);
         breaker.start_probe(record(6), false);

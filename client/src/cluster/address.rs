@@ -117,7 +117,9 @@ mod tests {
         assert!(parse_list(" , ").is_err());
         assert!(parse_list("a:1,b:c").is_err());
         assert_eq!(parse_list("https://a:1/, HTTPS://b"), parse_list("a:1,b"));
-        assert!(has_https("a:1, https://b:2") && !has_https("https:1"));
-        assert!(parse_list("https://a:1/path").is_err() && parse_list("https://").is_err());
+        assert!(has_https("a:1, https://b:2"));
+        assert!(!has_https("https:1"));
+        assert!(parse_list("https://a:1/path").is_err());
+        assert!(parse_list("https://").is_err());
     }
 }

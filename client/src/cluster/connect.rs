@@ -191,8 +191,10 @@ mod tests {
     #[test]
     fn only_a_used_cluster_that_accounts_for_most_servers_is_taken_unchecked() {
         assert!(view("a", 1, 2, 1).is_conclusive(3, None));
-        assert!(!view("a", 1, 1, 1).is_conclusive(3, None) && !view("a", 1, 3, 0).is_conclusive(3, None));
-        assert!(view("a", 1, 1, 0).is_conclusive(3, Some("a")) && !view("b", 1, 3, 1).is_conclusive(3, Some("a")));
+        assert!(!view("a", 1, 1, 1).is_conclusive(3, None));
+        assert!(!view("a", 1, 3, 0).is_conclusive(3, None));
+        assert!(view("a", 1, 1, 0).is_conclusive(3, Some("a")));
+        assert!(!view("b", 1, 3, 1).is_conclusive(3, Some("a")));
     }
 
     #[test]

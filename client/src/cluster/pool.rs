@@ -224,7 +224,8 @@ mod tests {
         let mut first: Vec<StreamPermit> = (0..STREAMS_MAX).map(|_| open()).collect();
         assert!(first.iter().all(|permit| Arc::ptr_eq(permit, &first[0])));
         let more = [open(), open()];
-        assert!(Arc::ptr_eq(&more[0], &more[1]) && !Arc::ptr_eq(&more[0], &first[0]));
+        assert!(Arc::ptr_eq(&more[0], &more[1]));
+        assert!(!Arc::ptr_eq(&more[0], &first[0]));
         let second = Arc::downgrade(&more[0]);
         drop(more);
         assert!(second.upgrade().is_none(), "it closes with its last stream");

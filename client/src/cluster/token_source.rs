@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn a_token_is_trimmed_checked_and_never_shown() {
         let value = header("\u{feff} secret\r\n").unwrap();
-        assert!(value == "Bearer secret" && value.is_sensitive());
+        assert_eq!(value, "Bearer secret");
+        assert!(value.is_sensitive());
         for token in ["", " \n", "Bearer secret", "secret\nsecret", "secretä", &"secret".repeat(TOKEN_BYTES_MAX)] {
             assert!(!header(token).unwrap_err().contains("secret"));
         }

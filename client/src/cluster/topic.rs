@@ -181,7 +181,8 @@ mod tests {
         let mut grown = topic(1, 5);
         grown.partitions.push(v1::Partition { partition: 1, leader: 2, epoch: 1, replicas: vec![2] });
         let mut view = TopicView::new(&topic(1, 5)).expect("a view");
-        assert!(view.merge(&grown) && !view.merge(&topic(1, 5)));
+        assert!(view.merge(&grown));
+        assert!(!view.merge(&topic(1, 5)));
         assert_eq!((view.partitions(), view.leader(PartitionId::new(1))), (2, node(2)));
     }
 
@@ -215,7 +216,8 @@ mod tests {
         let mut view = TopicView::new(&topic(1, 5)).expect("a view");
         assert!(!view.merge(&v1::Topic { id: vec![8; 16].into(), ..topic(2, 9) }));
         assert_eq!(view.leader(P0), node(1));
-        assert!(view.mark_deleted() && !view.mark_deleted());
+        assert!(view.mark_deleted());
+        assert!(!view.mark_deleted());
         assert_eq!(view.leader(P0), None);
     }
 

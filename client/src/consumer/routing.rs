@@ -202,7 +202,9 @@ mod tests {
             let chosen = choice.choose(&[A, B], None, now, 0).expect("the pause is over");
             assert_ne!(last.replace(chosen), Some(chosen), "the other replica is tried");
             now += Duration::from_secs(served);
-            assert!(!choice.fail(NodeId::new(3), now) && choice.fail(chosen, now) && !choice.fail(chosen, now));
+            assert!(!choice.fail(NodeId::new(3), now));
+            assert!(choice.fail(chosen, now));
+            assert!(!choice.fail(chosen, now));
             now += Duration::from_secs(pause);
             assert_eq!(choice.choose(&[A, B], None, now - Duration::from_millis(1), 0), None);
         }

@@ -45,7 +45,8 @@ impl Record {
     /// ```
     /// # use std::time::SystemTime;
     /// let record = busbar_client::Record::new("audit").deadline(SystemTime::now()).without_deadline();
-    /// assert!(record.headers.is_empty() && record.send_before_ms.is_none());
+    /// assert!(record.headers.is_empty());
+    /// assert!(record.send_before_ms.is_none());
     /// ```
     #[must_use]
     pub fn without_deadline(mut self) -> Self {

@@ -267,8 +267,10 @@ mod tests {
         let report = DeliveryReport::new(ReportInner::default());
         let refusal = Refusal::new(Reason::CorruptBatch, "x");
         let rejected = DeliveryError::Rejected { refusal, report: report.clone() };
-        assert!(rejected.has_no_side_effects() && !rejected.is_retryable());
+        assert!(rejected.has_no_side_effects());
+        assert!(!rejected.is_retryable());
         let unknown = DeliveryError::Unknown { last: Refusal::new(Reason::OutcomeUnknown, "x"), report };
-        assert!(!unknown.has_no_side_effects() && unknown.is_retryable());
+        assert!(!unknown.has_no_side_effects());
+        assert!(unknown.is_retryable());
     }
 }

@@ -208,23 +208,30 @@ mod tests {
         let mut first = 0;
         let mut second = 0;
         buffer.recount(P0, &mut first, Some(300));
-        assert!(buffer.may_have_capacity(Some(P0), 200) && !buffer.may_have_capacity(Some(P0), 201));
-        assert!(buffer.may_have_capacity(Some(P1), 900) && buffer.may_have_capacity(None, 900));
+        assert!(buffer.may_have_capacity(Some(P0), 200));
+        assert!(!buffer.may_have_capacity(Some(P0), 201));
+        assert!(buffer.may_have_capacity(Some(P1), 900));
+        assert!(buffer.may_have_capacity(None, 900));
         buffer.recount(P1, &mut second, Some(0));
         assert!(!buffer.may_have_capacity(Some(P1), 201), "together");
-        assert!(buffer.reserve(200) && !buffer.reserve(1));
+        assert!(buffer.reserve(200));
+        assert!(!buffer.reserve(1));
         second += 200;
         assert_eq!(buffer.parked(), 500);
         buffer.recount(P1, &mut second, None);
-        assert!(buffer.may_have_capacity(Some(P1), 900) && buffer.reserve(200) && buffer.parked() == 500);
+        assert!(buffer.may_have_capacity(Some(P1), 900));
+        assert!(buffer.reserve(200));
+        assert_eq!(buffer.parked(), 500);
     }
 
     #[test]
     fn a_record_above_the_share_passes_alone_and_one_partition_has_it_all() {
         let buffer = BufferPool::new(2, 1000, 100);
-        assert!(buffer.reserve(700) && !buffer.reserve(1));
+        assert!(buffer.reserve(700));
+        assert!(!buffer.reserve(1));
         let single = BufferPool::new(1, 1000, 100);
-        assert!(single.reserve(700) && single.reserve(300));
+        assert!(single.reserve(700));
+        assert!(single.reserve(300));
     }
 
     #[test]
@@ -247,11 +254,13 @@ mod tests {
         let front = first.wait_for_front().await;
         let mut dropped = Box::pin(second.wait_for_front());
         let mut waits = Box::pin(third.wait_for_front());
-        assert!(futures::poll!(&mut dropped).is_pending() && futures::poll!(&mut waits).is_pending());
+        assert!(futures::poll!(&mut dropped).is_pending());
+        assert!(futures::poll!(&mut waits).is_pending());
         drop(front);
         assert!(futures::poll!(&mut waits).is_pending(), "the second is before it");
         drop(dropped);
-        assert!(futures::poll!(&mut waits).is_ready() && wait_queue.has_waiters());
+        assert!(futures::poll!(&mut waits).is_ready());
+        assert!(wait_queue.has_waiters());
         drop(waits);
         drop((first, second, third));
         assert!(!wait_queue.has_waiters());

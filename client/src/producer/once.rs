@@ -204,7 +204,8 @@ mod tests {
         assert_eq!(producer_id(b"a", &[record().header("h", "1").timestamp_ms(5)]), id);
         let others = [Record::new("").key("kv"), Record::new("v"), Record::tombstone("k"), record().partition(0)];
         assert!(others.into_iter().all(|other| producer_id(b"a", &[other]) != id));
-        assert!(producer_id(b"b", &[record()]) != id && producer_id(b"a", &[record(), record()]) != id);
+        assert_ne!(producer_id(b"b", &[record()]), id);
+        assert_ne!(producer_id(b"a", &[record(), record()]), id);
         assert_eq!(id.get(), 5_435_493_123_606_013_536, "a retry across an upgrade needs the same id");
     }
 }

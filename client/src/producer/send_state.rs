@@ -44,7 +44,11 @@ mod tests {
     fn a_request_is_either_sent_or_cancelled() {
         let cancelled = SendState::default();
         let sent = SendState::default();
-        assert!(!cancelled.cancel() && !cancelled.mark_sent() && !cancelled.was_sent());
-        assert!(sent.mark_sent() && sent.cancel() && sent.was_sent());
+        assert!(!cancelled.cancel());
+        assert!(!cancelled.mark_sent());
+        assert!(!cancelled.was_sent());
+        assert!(sent.mark_sent());
+        assert!(sent.cancel());
+        assert!(sent.was_sent());
     }
 }

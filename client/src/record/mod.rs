@@ -68,7 +68,8 @@ impl Record {
     /// use busbar_client::Record;
     ///
     /// let gone = Record::tombstone("order-17");
-    /// assert!(gone.tombstone && gone.value.is_empty());
+    /// assert!(gone.tombstone);
+    /// assert!(gone.value.is_empty());
     /// ```
     pub fn tombstone(key: impl Into<Bytes>) -> Self {
         Self { key: Some(key.into()), tombstone: true, ..Self::default() }
@@ -147,7 +148,8 @@ impl Record {
     /// use busbar_client::Record;
     ///
     /// let reminder = Record::new("pay").deliver_after(Duration::from_secs(3600)).ttl(Duration::from_secs(7200));
-    /// # assert!(reminder.deliver_at.is_some() && reminder.expires_at.is_some());
+    /// # assert!(reminder.deliver_at.is_some());
+    /// # assert!(reminder.expires_at.is_some());
     /// ```
     #[must_use]
     pub fn deliver_after(mut self, delay: Duration) -> Self {

@@ -123,7 +123,8 @@ mod tests {
         assert_eq!(budget.check(now), Ok(()));
         budget.withdraw(now);
         let later = budget.check(now).expect_err("spent");
-        assert!(later > now && later <= after(now, 500));
+        assert!(later > now);
+        assert!(later <= after(now, 500));
         assert_eq!(budget.left(after(now, 10_500)), 10);
     }
 

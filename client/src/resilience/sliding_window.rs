@@ -71,8 +71,10 @@ mod tests {
                 counted.push(now);
                 let sum = sliding.slots().iter().sum::<u32>() as usize;
                 let younger_than = |age| counted.iter().filter(|&&at| at + age > now).count();
-                prop_assert!(sum <= younger_than(span) && sum >= younger_than(span - span / SLOTS as u32));
-                prop_assert!(sliding.next_slot() > now && sliding.next_slot() <= now + span / SLOTS as u32);
+                prop_assert!(sum <= younger_than(span));
+                prop_assert!(sum >= younger_than(span - span / SLOTS as u32));
+                prop_assert!(sliding.next_slot() > now);
+                prop_assert!(sliding.next_slot() <= now + span / SLOTS as u32);
             }
         }
     }

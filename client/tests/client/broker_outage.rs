@@ -122,7 +122,8 @@ async fn ten_seconds_of(reason: Reason, opens: bool) {
         "{attempts_in_nine} attempts, {allowed} allowed"
     );
     if opens {
-        assert!(seen.opened_after.is_some_and(|after| after < Duration::from_secs(5)) && opened > 0, "{seen:?}");
+        assert!(seen.opened_after.is_some_and(|after| after < Duration::from_secs(5)), "{seen:?}");
+        assert!(opened > 0, "{seen:?}");
         assert!(attempts < 60, "{attempts} attempts in {OUTAGE:?}");
     }
     assert!(parked > 3000, "{parked}");

@@ -27,7 +27,8 @@ async fn an_unreachable_broker_gives_an_error_with_address_and_advice() {
     let text = error.to_string();
     assert!(text.starts_with(&format!("no broker responded at {free}: connection refused")), "{text}");
     assert!(text.contains("busbar dev up"), "{text}");
-    assert!(error.is_retryable() && error.has_no_side_effects());
+    assert!(error.is_retryable());
+    assert!(error.has_no_side_effects());
 }
 
 #[tokio::test]
@@ -173,7 +174,8 @@ async fn a_change_whose_connection_breaks_is_not_repeated() {
     let admin = cluster.client().await.admin();
     cluster.edit_all(|state| state.disconnects_after_create = true);
     let error = soon("create", admin.create_topic("new", TopicOptions::default())).await.expect_err("no response");
-    assert!(matches!(error, ClientError::Interrupted { .. }) && !error.has_no_side_effects(), "{error:?}");
+    assert!(matches!(error, ClientError::Interrupted { .. }), "{error:?}");
+    assert!(!error.has_no_side_effects(), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,5 +205,6 @@ async fn a_deadline_that_a_skewed_broker_calls_expired_is_not_sent_again() {
     let producer = client.producer("t").delivery_timeout(Duration::from_secs(15)).build().await.expect("a producer");
     soon("send", producer.send(record(0)).await.expect("accepted")).await.expect("stored despite the clock");
     let deadlines = cluster.edit(0, |partition| partition.deadlines.clone());
-    assert!(deadlines[0] > 0 && deadlines.last() == Some(&0), "{deadlines:?}");
+    assert!(deadlines[0] > 0, "{deadlines:?}");
+    assert!(deadlines.last() == Some(&0), "{deadlines:?}");
 }

@@ -101,12 +101,12 @@ async fn without_a_source_everything_fails_with_the_code() {
     accept(&cluster, 1);
 
     let unknown = soon("the outcome", in_flight).await.expect_err("the token has expired");
-    assert!(unknown.error_code() == EXPIRED && !unknown.has_no_side_effects(), "it is stored: {unknown}");
+    assert!(unknown.error_code() == EXPIRED, "it is stored: {unknown}");
+    assert!(!unknown.has_no_side_effects(), "it is stored: {unknown}");
     let rejected = publish(&producer, 2).await.expect_err("the token has expired");
-    assert!(
-        rejected.error_code() == EXPIRED && rejected.has_no_side_effects() && !rejected.is_retryable(),
-        "{rejected}"
-    );
+    assert!(rejected.error_code() == EXPIRED, "{rejected}");
+    assert!(rejected.has_no_side_effects(), "{rejected}");
+    assert!(!rejected.is_retryable(), "{rejected}");
     assert_eq!(soon("an error", consumer.next()).await.expect_err("the token has expired").error_code(), EXPIRED);
     assert_eq!(soon("an error", group.next()).await.expect_err("the token has expired").error_code(), EXPIRED);
     let refused = client.admin().list_topics().await.expect_err("the token has expired");

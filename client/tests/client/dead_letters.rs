@@ -86,7 +86,8 @@ async fn an_oversized_dead_letter_is_stored_with_parts_omitted() {
     };
     assert_eq!((letter.key(), letter.header("h"), &*letter.metadata().reason), (None, None, "no use"));
     assert_eq!((header("value"), header("key")), (0, 5000));
-    assert!(header("headers") > 5000 && letter.metadata().left_out_bytes.is_some(), "it can't be replayed");
+    assert!(header("headers") > 5000, "it can't be replayed");
+    assert!(letter.metadata().left_out_bytes.is_some(), "it can't be replayed");
 }
 
 /// A compacted topic refuses keyless records, so without a generated key the dead letter would be retried forever.

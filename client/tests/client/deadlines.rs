@@ -22,7 +22,8 @@ async fn an_expired_record_is_refused_before_it_is_sent() {
     let publishes = cluster.edit_all(|state| state.publishes);
     for late in [record(1).deadline(cluster.now()), record(1).send_before(SystemTime::UNIX_EPOCH)] {
         let error = soon("the outcome", producer.send(late).await.expect("accepted")).await.expect_err("too late");
-        assert!(is_too_late(&error) && error.has_no_side_effects(), "{error}");
+        assert!(is_too_late(&error), "{error}");
+        assert!(error.has_no_side_effects(), "{error}");
         assert_eq!(error.report().attempt_count(), 0, "{}", error.report());
     }
     assert_eq!(cluster.edit_all(|state| state.publishes), publishes);
@@ -67,7 +68,8 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
     let mut consumer = client.consumer("orders").from(StartAt::Earliest).build().await.expect("a consumer");
     let first = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     let left = first.remaining(asked).expect("the request's deadline");
-    assert!(left > Duration::from_secs(14) && left < Duration::from_secs(17), "{left:?}");
+    assert!(left > Duration::from_secs(14), "{left:?}");
+    assert!(left < Duration::from_secs(17), "{left:?}");
     let second = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     assert_eq!((&second.value()[..], second.deadline()), (&b"audit"[..], None));
 }

@@ -82,9 +82,12 @@ async fn a_delivery_reports_every_attempt_and_retry_decision() {
     assert!(matches!(&unanswered.verdict, Verdict::Unanswered { why } if why.contains("broke")), "{report}");
     assert!(matches!((&stored.verdict, stored.next), (Verdict::Duplicate, RetryDecision::Delivered)), "{report}");
     for again in [refused, unanswered] {
-        assert!(matches!(again.next, RetryDecision::SentAgain { .. }) && again.node == 1, "{report}");
+        assert!(matches!(again.next, RetryDecision::SentAgain { .. }), "{report}");
+        assert!(again.node == 1, "{report}");
     }
-    assert!(delivered.duplicate && refused.at <= unanswered.at && unanswered.at <= stored.at);
+    assert!(delivered.duplicate);
+    assert!(refused.at <= unanswered.at);
+    assert!(unanswered.at <= stored.at);
 
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::CorruptBatch)));
     let failed =
@@ -139,7 +142,8 @@ async fn a_record_that_was_never_sent_is_certainly_not_stored() {
     let producer = client.producer("leaderless").delivery_timeout(timeout).build().await.expect("a producer");
     let delivery = producer.send(record(0)).await.expect("accepted");
     let error = soon("expiry", delivery).await.expect_err("there is no leader");
-    assert!(error.has_no_side_effects() && error.is_retryable());
+    assert!(error.has_no_side_effects());
+    assert!(error.is_retryable());
     match error {
         DeliveryError::Rejected { refusal, .. } => {
             assert_eq!(refusal.reason, Reason::DeadlineExceeded);
@@ -182,7 +186,8 @@ async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
         let error = soon("expiry", lost).await.expect_err("there was no response");
         match &error {
             DeliveryError::Unknown { report, .. } => {
-                assert!(!error.has_no_side_effects() && report.attempt_count() == 1);
+                assert!(!error.has_no_side_effects());
+                assert_eq!(report.attempt_count(), 1);
             }
             other => panic!("{other:?}"),
         }
@@ -301,7 +306,9 @@ async fn a_permanent_refusal_fails_only_one_batch() {
         let producer = client.producer("t").batch_bytes(1024).build().await.expect("a producer");
         let outcomes = publish(&producer, 1000).await;
         let failed: Vec<_> = (0..1000).filter(|&number| outcomes[number].is_err()).collect();
-        assert!(!failed.is_empty() && failed.is_sorted() && failed[failed.len() - 1] - failed[0] == failed.len() - 1);
+        assert!(!failed.is_empty());
+        assert!(failed.is_sorted());
+        assert_eq!(failed[failed.len() - 1] - failed[0], failed.len() - 1);
         for &number in &failed {
             assert!(
                 matches!(&outcomes[number], Err(DeliveryError::Rejected { refusal, .. }) if refusal.reason == reason)
@@ -345,8 +352,10 @@ async fn a_producer_of_a_deleted_topic_fails_at_once() {
         for (delivery, was_sent) in [(under_way, Some(true)), (queued, None)] {
             let error = soon("pending", delivery).await.expect_err("the topic is gone");
             let DeliveryError::TopicGone { perhaps_read, report } = &error else { panic!("{error:?}") };
-            assert!(report.topic() == "t" && was_sent.is_none_or(|sent| sent == *perhaps_read), "{error:?}");
-            assert!(error.has_no_side_effects() != *perhaps_read && !error.is_retryable());
+            assert!(report.topic() == "t", "{error:?}");
+            assert!(was_sent.is_none_or(|sent| sent == *perhaps_read), "{error:?}");
+            assert_ne!(error.has_no_side_effects(), *perhaps_read);
+            assert!(!error.is_retryable());
         }
         let refused = producer.send(record(3)).await.expect_err("the topic is gone");
         assert_eq!(refused, SendError::TopicGone { topic: "t".to_owned() });

@@ -98,7 +98,8 @@ async fn a_timeout_at_a_silent_leader_names_the_quorum() {
     let producer = client.producer("t").delivery_timeout(SECOND).build().await.unwrap();
     cluster.edit_all(|state| state.held = true);
     let error = producer.send("held").await.unwrap().await.unwrap_err().to_string();
-    assert!(error.contains("node 1, has not responded") && error.contains("quorum"), "{error}");
+    assert!(error.contains("node 1, has not responded"), "{error}");
+    assert!(error.contains("quorum"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +173,8 @@ async fn a_node_that_runs_and_does_not_answer_is_not_said_to_need_a_start() {
     let client = cluster.builder().request_timeout(SECOND).build().await.unwrap();
     cluster.freeze(1, true);
     let error = client.admin().list_topics().await.unwrap_err().to_string();
-    assert!(error.contains("quorum") && !error.contains("dev up"), "{error}");
+    assert!(error.contains("quorum"), "{error}");
+    assert!(!error.contains("dev up"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,7 +279,8 @@ async fn a_test_record_is_decoded_as_a_delivered_one() {
     let record = Record::json(&[1, 2]).unwrap().key_from(&key).header_from("h", &key).partition(3);
     let check = async |(job, Json(numbers)): (Job, Json<Vec<u8>>)| {
         assert_eq!((numbers, job.partition(), job.offset(), job.attempt()), (vec![1, 2], 3, 7, 2));
-        assert!(job.key().is_some() && job.key() == job.header("h"));
+        assert!(job.key().is_some());
+        assert_eq!(job.key(), job.header("h"));
         Ok(())
     };
     TestRecord::new(record).offset(7).attempt(2).handle(check).await.unwrap();
@@ -285,7 +288,8 @@ async fn a_test_record_is_decoded_as_a_delivered_one() {
     TestRecord::new(Record::tombstone("k")).handle(accept).await.unwrap();
     TestRecord::new("\u{feff}1\r\n").handle(accept).await.unwrap();
     let error = TestRecord::new("300").handle(accept).await.unwrap_err();
-    assert!(error.is_reject() && error.reason().contains("300"), "{error}");
+    assert!(error.is_reject(), "{error}");
+    assert!(error.reason().contains("300"), "{error}");
 }
 
 #[cfg(feature = "testing")]

@@ -194,7 +194,9 @@ async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
         }
         let stats = consumer.stats();
         assert_eq!((stats.acked, stats.nacked, stats.dropped), (200, 0, 0), "{stats:?}");
-        assert!(stats.fault_delays > 20 && stats.fault_aborts > 20 && stats.fault_duplicates > 20, "{stats:?}");
+        assert!(stats.fault_delays > 20, "{stats:?}");
+        assert!(stats.fault_aborts > 20, "{stats:?}");
+        assert!(stats.fault_duplicates > 20, "{stats:?}");
         assert!(by_key.lock().expect("no panic").values().all(|offsets| offsets.is_sorted()), "{by_key:?}");
     }
 }

@@ -83,7 +83,8 @@ async fn acknowledged_records_are_done_and_the_next_member_gets_the_rest() {
     let rest = work(&mut second, 150).await;
     let rest_set: BTreeSet<_> = rest.iter().copied().collect();
     assert_eq!(rest_set.len(), 150, "each of them once");
-    assert!(rest_set.is_disjoint(&done) && rest_set.is_superset(&not_done));
+    assert!(rest_set.is_disjoint(&done));
+    assert!(rest_set.is_superset(&not_done));
     let stats = second.stats();
     assert_eq!((stats.delivered, stats.redelivered, stats.tried), (150, 10, 0), "{stats:?}");
     soon("commit", second.commit()).await.expect("committed");
@@ -375,7 +376,8 @@ async fn the_later_of_two_members_with_one_name_fences_the_earlier() {
         }
     })
     .await;
-    assert!(matches!(error, GroupError::Fenced { .. }) && error.to_string().contains("worker-1"), "{error}");
+    assert!(matches!(error, GroupError::Fenced { .. }), "{error}");
+    assert!(error.to_string().contains("worker-1"), "{error}");
     assert!(held.ack().is_err());
     assert_eq!(members(&cluster).len(), 1);
     work(&mut younger, 5).await;

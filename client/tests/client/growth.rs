@@ -93,7 +93,8 @@ async fn a_broker_that_cannot_grow_topics_says_so() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.access.too_new = Some("GrowTopic"));
     let error = client.admin().grow_topic("t", 2).await.expect_err("it lacks the call");
-    assert!(error.reason() == Some(Reason::FailedPrecondition) && error.to_string().contains("upgrade"), "{error}");
+    assert!(error.reason() == Some(Reason::FailedPrecondition), "{error}");
+    assert!(error.to_string().contains("upgrade"), "{error}");
 }
 
 fn outbox_of(rows: usize) -> MemoryOutbox {
@@ -110,7 +111,8 @@ async fn a_relay_resumes_with_the_count_that_its_predecessor_sent_with() {
         // One partition's batch is refused, the others are stored, and nothing is marked done.
         cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::BatchTooLarge)));
         let error = soon("the failure", relay(&client, outbox.clone()).run()).await.expect_err("refused");
-        assert!(matches!(error, RelayError::Row { .. }) && outbox.len() == 100, "{error}");
+        assert!(matches!(error, RelayError::Row { .. }), "{error}");
+        assert!(outbox.len() == 100, "{error}");
         cluster.grow("t", after);
         assert!(finish(&client, outbox.clone(), &outbox).await.stored_before > 0);
         assert_each_once(&cluster, 100);

@@ -49,7 +49,8 @@ async fn the_older_instance_is_fenced_also_where_the_newer_has_not_written() {
     for delivery in deliveries {
         let error = soon("the outcome", delivery).await.expect_err("another instance has the name");
         assert!(matches!(error, DeliveryError::Fenced { .. }), "{error}");
-        assert!(error.has_no_side_effects() && !error.is_retryable());
+        assert!(error.has_no_side_effects());
+        assert!(!error.is_retryable());
         assert!(error.to_string().contains("this producer is fenced"), "{error}");
     }
     assert_fenced(&older).await;

@@ -163,7 +163,8 @@ async fn stored_but_unmarked_rows_are_marked_and_not_resent() {
     // The rows are read, but cannot be marked done.
     let mut first = relay(&client, Faulty { outbox: outbox.clone(), calls_left: 1 });
     let error = soon("the failure", first.run()).await.expect_err("the database is gone");
-    assert!(matches!(error, RelayError::Store { what: "be marked as relayed", .. }) && error.is_retryable(), "{error}");
+    assert!(matches!(error, RelayError::Store { what: "be marked as relayed", .. }), "{error}");
+    assert!(error.is_retryable(), "{error}");
     assert_eq!((outbox.len(), first.handle().stats()), (10, RelayStats::default()));
     let stats = finish(&client, outbox.clone(), &outbox).await;
     assert_eq!((stats.sent, stats.stored_before, stats.done_up_to), (0, 10, 10));
@@ -208,7 +209,8 @@ async fn an_undeliverable_row_is_reported_and_blocks_later_rows() {
         outbox.push("t", "2").expect("room");
         let error = soon("the failure", relay(&client, outbox.clone()).run()).await.expect_err("it can't be stored");
         assert!(matches!(&error, RelayError::Row { sequence: 2, topic, .. } if topic == "t"), "{error}");
-        assert!(error.to_string().contains(want) && !error.is_retryable(), "{error}");
+        assert!(error.to_string().contains(want), "{error}");
+        assert!(!error.is_retryable(), "{error}");
     }
     // The second outbox's first row is the same as the stored one.
     assert_eq!(cluster.values(0), ["0"]);
@@ -244,7 +246,8 @@ async fn rows_of_another_outbox_with_the_same_name_do_not_count_as_stored() {
     // It is still recognized as another outbox once it has that many rows.
     (23..40).for_each(|number| push(&second, number));
     let error = soon("the failure", relay(&client, second.clone()).run()).await.expect_err("another outbox");
-    assert!(matches!(error, RelayError::AnotherOutbox { sequence: 10, .. }) && !error.is_retryable(), "{error}");
+    assert!(matches!(error, RelayError::AnotherOutbox { sequence: 10, .. }), "{error}");
+    assert!(!error.is_retryable(), "{error}");
     assert_eq!((second.len(), cluster.values(0)), (20, numbers(10)));
 }
 

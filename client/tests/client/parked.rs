@@ -63,10 +63,12 @@ async fn a_stuck_partition_leaves_buffer_space_for_others_and_keeps_its_order() 
         let record = if number % 5 == 4 { Record::new("any") } else { large(number, 1) };
         soon("healthy", producer.send(record).await.expect("accepted")).await.expect("stored");
         let stats = producer.stats();
-        assert!(stats.parked_bytes <= SHARE && stats.buffered_bytes <= BUFFER as u64, "{stats:?}");
+        assert!(stats.parked_bytes <= SHARE, "{stats:?}");
+        assert!(stats.buffered_bytes <= BUFFER as u64, "{stats:?}");
     }
     let stats = producer.stats();
-    assert!(stats.parked_bytes > SHARE * 3 / 4 && !stuck_sends.is_finished(), "{stats:?}");
+    assert!(stats.parked_bytes > SHARE * 3 / 4, "{stats:?}");
+    assert!(!stuck_sends.is_finished(), "{stats:?}");
     assert_eq!(cluster.values(0), ["first"]);
     cluster.restart(1);
     for delivery in soon("all are taken", stuck_sends).await.expect("joined") {

@@ -64,7 +64,9 @@ async fn a_consumer_leaves_a_failing_follower_says_why_and_returns() {
         let mut consumer = client.consumer("t").build().await.expect("a consumer");
         assert_eq!(offsets(&mut consumer).await, Vec::from_iter(0..10), "{fault:?}");
         let left = event(&mut events).await;
-        assert!(!left.is_in_rack && left.reason.starts_with("node 2: ") && left.reason.contains(why), "{left}");
+        assert!(!left.is_in_rack, "{left}");
+        assert!(left.reason.starts_with("node 2: "), "{left}");
+        assert!(left.reason.contains(why), "{left}");
 
         // The attempts fail while the follower is behind, and that is not reported again.
         assert!(timeout(Duration::from_secs(30), events.next()).await.is_err());

@@ -116,7 +116,8 @@ async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     let error = requester.request("too slow", SHORT).await.expect_err("no responder replies");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
     assert!(matches!(report.status(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
-    assert!(error.is_retryable() && !error.has_no_side_effects(), "{error}");
+    assert!(error.is_retryable(), "{error}");
+    assert!(!error.has_no_side_effects(), "{error}");
     let late = next(&mut responder).await;
     let known = report.correlation_id().expect("it was sent");
     assert_eq!(late.header("busbar-correlation-id").map(|id| id.to_vec()), Some(known.clone().into_bytes()));
@@ -156,7 +157,8 @@ async fn a_dropped_call_releases_its_permit() {
     let error = requester.request("two", SHORT).await.expect_err("the only permit is taken");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
     assert_eq!((report.status(), report.correlation_id()), (&RequestStatus::TooManyPending, None));
-    assert!(error.has_no_side_effects() && error.is_retryable());
+    assert!(error.has_no_side_effects());
+    assert!(error.is_retryable());
     first.set(requester.request("three", SHORT));
     let error = first.await.expect_err("no responder replies");
     assert!(matches!(&error, RequestError::Deadline(report) if report.correlation_id().is_some()), "{error}");
@@ -176,7 +178,8 @@ async fn a_failure_reply_reaches_the_caller_as_an_error() {
     let (reply, ()) = tokio::join!(requester.request("?", LONG), respond);
     match reply {
         Err(RequestError::Failed { message, reply }) => {
-            assert!(message.starts_with("no no ") && message.len() == 1024, "{message}");
+            assert!(message.starts_with("no no "), "{message}");
+            assert!(message.len() == 1024, "{message}");
             assert_eq!(reply.topic(), "t.replies");
         }
         other => panic!("{other:?}"),
@@ -211,7 +214,8 @@ async fn a_request_that_is_certainly_not_stored_fails_at_once() {
     let RequestError::Undelivered(report) = &error else { panic!("{error:?}") };
     let RequestStatus::Failed(delivery) = report.status() else { panic!("{report}") };
     assert_eq!(delivery.report().attempt_count(), 1, "{report}");
-    assert!(error.has_no_side_effects() && !error.is_retryable());
+    assert!(error.has_no_side_effects());
+    assert!(!error.is_retryable());
     let error = requester.request(vec![0; 2 << 20], LONG).await.expect_err("too large");
     assert!(matches!(error, RequestError::Send(_)), "{error:?}");
     // The request is stored but not acknowledged. Its reply still counts.

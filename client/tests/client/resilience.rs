@@ -69,7 +69,8 @@ async fn a_parked_record_uses_no_attempts_and_its_report_says_so() {
     assert!(error.to_string().contains("the circuit breaker of node 1 is open"), "{error}");
     let report = error.report();
     assert!(report.attempt_count() <= 1, "{report}");
-    assert!(report.parked() > Duration::from_millis(300) && report.to_string().contains("parked for"), "{report}");
+    assert!(report.parked() > Duration::from_millis(300), "{report}");
+    assert!(report.to_string().contains("parked for"), "{report}");
     assert!(producer.stats().breakers_opened >= 1);
     assert_eq!(producer.brokers()[0].breaker, BreakerState::Open);
     cluster.restart(1);
@@ -129,7 +130,8 @@ async fn a_brokers_breaker_and_budget_are_shared_by_the_whole_client() {
     until("the third is held back", || third.stats().parked > 0).await;
     let retries = [&first, &second, &third].map(|producer| producer.stats().retries).iter().sum::<u64>();
     let left = first.brokers()[0].retries_left.expect("a budget");
-    assert!(retries + left <= 101 && left < 100, "{retries} retries of all, {left} left to each");
+    assert!(retries + left <= 101, "{retries} retries of all, {left} left to each");
+    assert!(left < 100, "{retries} retries of all, {left} left to each");
     cluster.edit_all(|state| state.refuse_with = None);
     // A successful probe by any producer closes the breaker for all of them.
     soon("recovery", opens).await.expect("stored");

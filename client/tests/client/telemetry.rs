@@ -292,7 +292,8 @@ fn ran_in_child_process(test: &str) -> bool {
     let program = env::current_exe().expect("the test program's path");
     let output = Command::new(program).args(["--exact", test]).output().expect("the test program runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
+    assert!(output.status.success(), "{stdout}");
+    assert!(stdout.contains("1 passed"), "{stdout}");
     true
 }
 

@@ -43,7 +43,8 @@ async fn what_it_lacks_is_refused_by_name() {
         let error = error.expect(what);
         assert_eq!(error.reason(), Some(Reason::FailedPrecondition), "{error}");
         let text = error.to_string();
-        assert!(text.contains("in-memory broker does not support") && text.contains(what), "{text}");
+        assert!(text.contains("in-memory broker does not support"), "{text}");
+        assert!(text.contains(what), "{text}");
     }
 }
 

@@ -170,7 +170,8 @@ impl BatchHeader {
 
     /// The length field for a batch of that size. The caller has already checked the size against a limit.
     pub(super) const fn length_of(total_bytes: usize) -> u32 {
-        assert!(total_bytes >= HEADER_BYTES && total_bytes <= limits::LARGE_BATCH_BYTES_MAX as usize);
+        assert!(total_bytes >= HEADER_BYTES);
+        assert!(total_bytes <= limits::LARGE_BATCH_BYTES_MAX as usize);
         (total_bytes - LENGTH_END) as u32
     }
 

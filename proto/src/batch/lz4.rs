@@ -267,7 +267,8 @@ mod tests {
         for content in [text, vec![7; 600_000]] {
             let frame = frame_of(&content, FrameInfo::new().block_size(BlockSize::Max4MB));
             let read = decompress_frame(&frame, 64 << 20).unwrap();
-            assert!(read == content && read.capacity() <= BUFFER_GROWTH * content.len(), "{}", read.capacity());
+            assert!(read == content, "{}", read.capacity());
+            assert!(read.capacity() <= BUFFER_GROWTH * content.len(), "{}", read.capacity());
             assert_eq!(decompress_frame(&frame, content.len() - 1), Err(Lz4Error::Limit));
         }
     }

@@ -305,7 +305,8 @@ fn a_batch_has_a_limit_on_records() {
         pushed += 1;
     }
     // Seven to nine bytes a record: whichever of the two limits comes first.
-    assert!(pushed <= limits::BATCH_RECORDS_MAX && builder.estimated_bytes() <= LIMIT);
+    assert!(pushed <= limits::BATCH_RECORDS_MAX);
+    assert!(builder.estimated_bytes() <= LIMIT);
     assert!(pushed == limits::BATCH_RECORDS_MAX || builder.estimated_bytes() + 9 > LIMIT, "{pushed} records");
     assert_eq!(verify(&builder.build(ProducerState::NONE), LIMIT).map(|header| header.record_count), Ok(pushed));
 }

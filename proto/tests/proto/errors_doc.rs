@@ -34,7 +34,8 @@ fn check_table<const N: usize>(heading: &str, expected: &[[String; N]]) {
         let cells: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
         let (advice, documented) = cells.split_last().expect("a row has cells");
         assert_eq!(documented, expected);
-        assert!(advice.len() > 20 && advice.ends_with('.'), "{} says too little: {advice:?}", expected[0]);
+        assert!(advice.len() > 20, "{} says too little: {advice:?}", expected[0]);
+        assert!(advice.ends_with('.'), "{} says too little: {advice:?}", expected[0]);
     }
     assert_eq!(rows.len(), expected.len(), "docs/reference/ERRORS.md lists each of the {heading} once");
 }

@@ -55,7 +55,8 @@ pub(crate) async fn run(
 async fn ensure_caught_up(client: &Client) -> anyhow::Result<()> {
     for state in client.admin().describe_topic(TOPIC).await?.partitions {
         let is_whole = state.in_sync.len() == REPLICAS as usize && state.moving_to.is_empty();
-        ensure!(is_whole && state.lag.iter().all(|lag| lag.entries == 0), "{state:?}");
+        ensure!(is_whole, "it is not whole: {state:?}");
+        ensure!(state.lag.iter().all(|lag| lag.entries == 0), "a replica lags: {state:?}");
     }
     Ok(())
 }

@@ -51,9 +51,10 @@ impl Upgrade {
     /// A binary is missing, both are the same file, or the options allow no mixed cluster.
     pub(crate) fn new(old: &Path, options: &Options) -> anyhow::Result<Self> {
         ensure!(options.target == Target::Busbar, "--upgrade-from works only with --target busbar");
+        ensure!(options.nodes >= 2, "--upgrade-from needs at least two nodes, so that both versions lead");
         ensure!(
-            options.nodes >= 2 && u64::from(options.partitions) >= options.nodes,
-            "--upgrade-from needs at least two nodes and one partition per node, so that both versions lead"
+            u64::from(options.partitions) >= options.nodes,
+            "--upgrade-from needs at least one partition per node, so that both versions lead"
         );
         let resolve = |path: &Path| path.canonicalize().with_context(|| format!("find {}", path.display()));
         let old = resolve(old)?;

@@ -34,5 +34,6 @@ fuzz_target!(|bytes: &[u8]| {
         futures::executor::block_on(frames::write_frame(&mut written, frame)).expect("writing to memory succeeds");
     }
     let (again, end) = read(&written);
-    assert!(end.is_ok() && again == frames);
+    assert!(end.is_ok());
+    assert!(again == frames);
 });

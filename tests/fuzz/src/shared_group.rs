@@ -78,7 +78,8 @@ fn checkpoint(bytes: &[u8]) -> Option<()> {
     let mut machine = SetMachine::decode(&sealed(bytes)).ok()?;
     assert_bounded(machine.partitions().map(|(_, it)| 1 + it.producers().count()).sum(), bytes);
     for (_, partition) in machine.partitions() {
-        assert!(partition.log_start() <= partition.local_start() && partition.local_start() <= partition.next_offset());
+        assert!(partition.log_start() <= partition.local_start());
+        assert!(partition.local_start() <= partition.next_offset());
     }
     let again = SetMachine::decode(&machine.encode()).expect("an encoded value decodes");
     assert!(again.partitions().eq(machine.partitions()));

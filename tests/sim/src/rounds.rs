@@ -103,7 +103,9 @@ mod tests {
         let rounds = Length::Long(hours).rounds(&mut rng, &profile);
         let fault_phase: Duration = rounds.iter().map(|round| round.fault_phase).sum();
         let idle: Duration = rounds.iter().map(|round| round.idle).sum();
-        assert!(idle + fault_phase >= hours && idle > fault_phase * 10, "{idle:?} idle, {fault_phase:?} of faults");
-        assert!(rounds.iter().any(|round| round.skipped_days > 0) && rounds.iter().any(|round| !round.is_busy));
+        assert!(idle + fault_phase >= hours, "{idle:?} idle, {fault_phase:?} of faults");
+        assert!(idle > fault_phase * 10, "{idle:?} idle, {fault_phase:?} of faults");
+        assert!(rounds.iter().any(|round| round.skipped_days > 0));
+        assert!(rounds.iter().any(|round| !round.is_busy));
     }
 }

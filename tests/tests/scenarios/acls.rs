@@ -117,9 +117,11 @@ async fn a_principal_learns_no_name_that_it_may_not_see() -> anyhow::Result<()> 
     admin.ok("sub secret --group hidden --from earliest -n 1").await?;
     for line in ["topic list", "group list", "group describe shop-1", "dlq list"] {
         let shown = shop.json(line).await?.to_string();
-        assert!(!shown.contains("secret") && !shown.contains("hidden"), "{line}: {shown}");
+        assert!(!shown.contains("secret"), "{line}: {shown}");
+        assert!(!shown.contains("hidden"), "{line}: {shown}");
     }
-    assert!(shop.ok("topic list").await?.contains("orders") && shop.ok("group list").await?.contains("shop-1"));
+    assert!(shop.ok("topic list").await?.contains("orders"));
+    assert!(shop.ok("group list").await?.contains("shop-1"));
     for line in ["topic describe NAME", "pub NAME x", "sub NAME", "topic delete NAME", "group describe NAME"] {
         let (existing, missing) = if line.starts_with("group") { ("hidden", "hiddem") } else { ("secret", "secrex") };
         let refusal = shop.denied(&line.replace("NAME", existing)).await?;

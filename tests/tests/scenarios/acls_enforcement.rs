@@ -55,7 +55,8 @@ async fn a_publish_stream_is_denied_by_topic_and_by_producer() -> anyhow::Result
     for _ in 0..2 {
         assert_eq!((publish("a", plain()).await?, publish("b", plain()).await?), (None, None));
         let refusal = publish("secret", plain()).await?;
-        assert!(is_denied(refusal.as_ref()) && !format!("{refusal:?}").contains("secret"), "{refusal:?}");
+        assert!(is_denied(refusal.as_ref()), "{refusal:?}");
+        assert!(!format!("{refusal:?}").contains("secret"), "{refusal:?}");
     }
     admin.ok("acl deny app --publish b").await?;
     admin.ok("acl allow app --publish secret").await?;
@@ -66,7 +67,8 @@ async fn a_publish_stream_is_denied_by_topic_and_by_producer() -> anyhow::Result
     let forged = wire::batch_from(theirs, 0, &["x"]);
     for batch in [forged.clone(), [&[0xff], &forged[1..]].concat().into()] {
         let refusal = publish("a", batch).await?;
-        assert!(is_denied(refusal.as_ref()) && !format!("{refusal:?}").contains("theirs"), "{refusal:?}");
+        assert!(is_denied(refusal.as_ref()), "{refusal:?}");
+        assert!(!format!("{refusal:?}").contains("theirs"), "{refusal:?}");
     }
     // Batches without a named producer belong to nobody, so they can't be read back.
     let mut read = ReadProducerBatchesRequest::default();
@@ -140,7 +142,8 @@ async fn changes_and_denials_are_audited() -> anyhow::Result<()> {
         assert_eq!(records(&[r#"action="topic.delete" resource="x\nforged" result="failed""#]), 1, "{log}");
         // The requests may fall into two periods of the rate limit.
         let denials = records(&[r#"principal="app""#, &format!("result=\"{result}\""), "describe topic 't'"]);
-        assert!((3..=6).contains(&denials) && !log.contains("\nforged"), "{log}");
+        assert!((3..=6).contains(&denials), "{log}");
+        assert!(!log.contains("\nforged"), "{log}");
         cluster.finish().await?;
     }
     Ok(())

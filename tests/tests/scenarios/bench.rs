@@ -34,7 +34,8 @@ fn an_unreachable_broker_exits_with_1_and_names_the_address() {
     let output = bench(&format!("--server {address} --duration 1 -o json"));
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.starts_with("busbar-bench: ") && text.contains(&address), "{text}");
+    assert!(text.starts_with("busbar-bench: "), "{text}");
+    assert!(text.contains(&address), "{text}");
     assert_eq!(text.matches("refused").count(), 1, "a cause is printed once: {text}");
     assert!(output.stdout.is_empty(), "a failed run prints no results");
 }
@@ -48,7 +49,8 @@ fn a_matrix_continues_after_a_failed_cell_and_exits_with_1() {
     let output = bench(&format!("matrix --server {address} --partitions 1,4 --sizes 100 --pause 0 --out {dir}"));
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("[1/4] fsync, 100 B, 1 partition: failed: ") && text.contains("[4/4] replicated"), "{text}");
+    assert!(text.contains("[1/4] fsync, 100 B, 1 partition: failed: "), "{text}");
+    assert!(text.contains("[4/4] replicated"), "{text}");
     let failure = String::from_utf8_lossy(&output.stderr);
     assert!(failure.starts_with("busbar-bench: 4 of 4 cells failed, first fsync, 100 B, 1 partition"), "{failure}");
     let table = std::fs::read_to_string(out.path().join("matrix.md")).expect("the table is written");
@@ -63,7 +65,8 @@ fn a_matrix_reports_a_missing_local_cluster() {
     let output = bench(&format!("matrix --dir {0} --out {0}/out", dir.path().display()));
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("cluster.json") && text.contains("busbar dev up"), "{text}");
+    assert!(text.contains("cluster.json"), "{text}");
+    assert!(text.contains("busbar dev up"), "{text}");
 }
 
 #[test]
@@ -102,5 +105,6 @@ fn chaos_reports_its_checks_and_pauses_as_json() {
          producers records_per_second redelivered rejected rejected_yet_stored reordered rounds stored_twice stuck \
          trouble unknown"
     );
-    assert!(report["acknowledged"].as_u64() > Some(0) && report["stuck"] == false, "{report}");
+    assert!(report["acknowledged"].as_u64() > Some(0), "{report}");
+    assert!(report["stuck"] == false, "{report}");
 }

@@ -37,7 +37,8 @@ async fn wait_for(busbar: &Busbar, state: &str, held: [u64; 2]) -> anyhow::Resul
                 .sum()
         };
         let found: [u64; 2] = ["v1", "v2"].map(held_by);
-        ensure!(group["canary"]["state"] == state && found == held, "{group}");
+        ensure!(group["canary"]["state"] == state, "wrong state: {group}");
+        ensure!(found == held, "wrong partitions held: {group}");
         Ok(group["canary"].clone())
     })
     .await
@@ -212,7 +213,9 @@ async fn a_stable_member_tries_the_record_that_a_canary_has_rejected() -> anyhow
     let record = next(&mut rollout.stable).await?;
     assert_eq!((record.offset(), record.attempt()), (0, 1));
     let status = rollout.client.admin().describe_canary("billing").await?.canary.context("no canary")?;
-    ensure!(status.rollback.is_none() && status.percent == 50.0 && status.failures == 1, "{status:?}");
+    ensure!(status.rollback.is_none(), "unexpected rollback: {status:?}");
+    ensure!(status.percent == 50.0, "percent is not 50.0: {status:?}");
+    ensure!(status.failures == 1, "failures is not 1: {status:?}");
     assert_eq!(topic::stored(&rollout.client, "orders.dlq").await?, 0);
     rollout.cluster.finish().await
 }

@@ -28,7 +28,8 @@ async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::
     let arguments = ["--seed", "1", "--minutes", "0", "--kills", &kills_min.to_string(), "--faults", FAULTS];
     let output = Command::new(program("busbar-chaos")).args(arguments).args(flags).output().await?;
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success() && report.contains("verdict      clean"), "{report}");
+    ensure!(output.status.success(), "it failed: {report}");
+    ensure!(report.contains("verdict      clean"), "no \"verdict clean\" in: {report}");
 
     let kills = report.lines().find_map(|line| line.strip_prefix("killed ")?.split_whitespace().next());
     let kills: u64 = kills.with_context(|| format!("no count of kills in:\n{report}"))?.parse()?;
@@ -40,6 +41,7 @@ async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::
 async fn an_upgrade_from_the_current_binary_is_rejected() -> anyhow::Result<()> {
     let output = Command::new(program("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
     let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(2) && error.contains("no node would be upgraded"), "{error}");
+    ensure!(output.status.code() == Some(2), "exit code is not 2: {error}");
+    ensure!(error.contains("no node would be upgraded"), "no \"no node would be upgraded\" in: {error}");
     Ok(())
 }

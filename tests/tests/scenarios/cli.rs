@@ -87,7 +87,8 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     assert_eq!(busbar.json(&["topic", "delete", "passing"]).await?, json!({ "deleted": "passing" }));
     let again = busbar.ran(&create).await?;
     assert_eq!(again.code, Some(1));
-    assert!(again.stderr.contains("TOPIC_EXISTS") && again.stderr.contains("orders"), "{again:?}");
+    assert!(again.stderr.contains("TOPIC_EXISTS"), "{again:?}");
+    assert!(again.stderr.contains("orders"), "{again:?}");
     let misspelt = busbar.ran(&["topic", "describe", "ordres"]).await?;
     assert_eq!(misspelt.code, Some(1));
     assert!(misspelt.stderr.contains("did you mean 'orders'?"), "{misspelt:?}");
@@ -104,12 +105,14 @@ async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()
     assert_eq!(busbar.json(&["topic", "set", "orders", "--retention-ms", "0"]).await?, topic);
     assert_eq!(busbar.json(&["topic", "list"]).await?, json!({ "topics": [topic] }));
     let text = busbar.text(&["topic", "set", "orders", "--max-batch-bytes", "0"]).await?;
-    assert!(text.contains("1000000 bytes a partition") && text.contains("1048576 bytes"), "{text}");
+    assert!(text.contains("1000000 bytes a partition"), "{text}");
+    assert!(text.contains("1048576 bytes"), "{text}");
     for (topic, batch_bytes, why) in
         [("ordres", "2000000", "did you mean 'orders'?"), ("orders", "9", "1024 to 67108864")]
     {
         let refused = busbar.ran(&["topic", "set", topic, "--max-batch-bytes", batch_bytes]).await?;
-        assert!(refused.code == Some(1) && refused.stderr.contains(why), "{refused:?}");
+        assert!(refused.code == Some(1), "{refused:?}");
+        assert!(refused.stderr.contains(why), "{refused:?}");
     }
     Ok(())
 }
@@ -118,7 +121,8 @@ async fn records(busbar: &Busbar) -> anyhow::Result<()> {
     // Values as arguments, with a key and headers. The human-readable summary goes to stderr.
     let published = ["pub", "orders", "--key", "k", "-H", "a=1", "-H", "b=x=y", "first", "second"];
     let ran = busbar.ran(&published).await?.success()?;
-    assert!(ran.stdout.is_empty() && ran.stderr.contains("2 records: 2 acks"), "{ran:?}");
+    assert!(ran.stdout.is_empty(), "{ran:?}");
+    assert!(ran.stderr.contains("2 records: 2 acks"), "{ran:?}");
     let read = busbar.ran(&["sub", "orders", "--count", "2", "-o", "json"]).await?.success()?.json_lines()?;
     for (record, value) in read.iter().zip(["first", "second"]) {
         assert_keys(record, &["topic", "partition", "offset", "timestamp", "key", "headers", "value"]);
@@ -222,14 +226,16 @@ async fn usage_errors_exit_with_2_and_an_unreachable_cluster_with_1() -> anyhow:
     ] {
         let ran = run(arguments).await?;
         assert_eq!(ran.code, Some(2), "{arguments:?}: {ran:?}");
-        assert!(!ran.stderr.is_empty() && ran.stdout.is_empty(), "{arguments:?}: {ran:?}");
+        assert!(!ran.stderr.is_empty(), "{arguments:?}: {ran:?}");
+        assert!(ran.stdout.is_empty(), "{arguments:?}: {ran:?}");
     }
     // Nothing listens on this address.
     let address = free_address()?;
     for arguments in [&["topic", "list"][..], &["pub", "t", "x"], &["sub", "t"], &["cluster", "status"], &["health"]] {
         let ran = run(&[arguments, &["--server", &address]].concat()).await?;
         assert_eq!(ran.code, Some(1), "{arguments:?}: {ran:?}");
-        assert!(ran.stderr.contains(&address) && ran.stderr.contains("busbar dev up"), "{arguments:?}: {ran:?}");
+        assert!(ran.stderr.contains(&address), "{arguments:?}: {ran:?}");
+        assert!(ran.stderr.contains("busbar dev up"), "{arguments:?}: {ran:?}");
     }
     Ok(())
 }
@@ -276,9 +282,11 @@ async fn use_local_cluster(dir: &str, nodes: &[Value]) -> anyhow::Result<()> {
     }
     assert_eq!(busbar.text(&["sub", "t", "--count", "1"]).await?, "kept\n");
     let second = run(&["dev", "up", "--dir", dir]).await?;
-    ensure!(second.code == Some(1) && second.stderr.contains("already"), "a second dev up: {second:?}");
+    ensure!(second.code == Some(1), "exit code is not 1: a second dev up: {second:?}");
+    ensure!(second.stderr.contains("already"), "no \"already\": a second dev up: {second:?}");
     let unknown = run(&["dev", "stop", "9", "--dir", dir]).await?;
-    ensure!(unknown.code == Some(1) && unknown.stderr.contains("no node 9"), "{unknown:?}");
+    ensure!(unknown.code == Some(1), "exit code is not 1: {unknown:?}");
+    ensure!(unknown.stderr.contains("no node 9"), "no \"no node 9\" in: {unknown:?}");
     Ok(())
 }
 
@@ -304,7 +312,8 @@ async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()
     cluster.up(&[]).await?.success()?;
     ensure!(state().await?["nodes"][0]["state"] == "running");
     let again = cluster.dev(&["start", "2"]).await?;
-    ensure!(again.code == Some(1) && again.stderr.contains("was removed"), "{again:?}");
+    ensure!(again.code == Some(1), "exit code is not 1: {again:?}");
+    ensure!(again.stderr.contains("was removed"), "no \"was removed\" in: {again:?}");
     Ok(())
 }
 

@@ -102,7 +102,8 @@ async fn check_retention(client: &Client) -> anyhow::Result<()> {
     store_in_each_partition(client, "short").await?;
     eventually(LIMIT, "the new records expire", || async {
         for state in client.admin().describe_topic("short").await?.partitions {
-            ensure!(state.log_start > 0 && state.log_start == state.high_watermark, "{state:?}");
+            ensure!(state.log_start > 0, "log_start is not above 0: {state:?}");
+            ensure!(state.log_start == state.high_watermark, "log_start is not the high watermark: {state:?}");
         }
         Ok(())
     })

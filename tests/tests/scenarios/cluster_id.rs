@@ -53,7 +53,8 @@ async fn client_of(cluster: &ProcessCluster, node: u64) -> anyhow::Result<Client
 async fn exits_for_lost_data(cluster: &mut ProcessCluster, node: u64) -> anyhow::Result<()> {
     let (status, log) = cluster.wait_for_exit(node).await?;
     let says_what_to_do = log.contains("its data directory is new") && log.contains(&format!("drain {node} --wait"));
-    ensure!(status.code() == Some(1) && says_what_to_do, "{status}: {log}");
+    ensure!(status.code() == Some(1), "exit code is not 1: {status}: {log}");
+    ensure!(says_what_to_do, "no advice: {status}: {log}");
     Ok(())
 }
 
@@ -67,7 +68,8 @@ async fn a_wiped_first_node_stops_and_stays_stopped() -> anyhow::Result<()> {
     let clients = async {
         loop {
             let fresh = Client::connect(&servers).await?;
-            ensure!(has_topic(&fresh).await? && has_topic(&client).await?, "a client is in the empty cluster");
+            ensure!(has_topic(&fresh).await?, "the fresh client is in the empty cluster");
+            ensure!(has_topic(&client).await?, "the first client is in the empty cluster");
         }
     };
     tokio::select! {
@@ -99,7 +101,8 @@ async fn a_first_node_that_bootstrapped_while_its_peers_were_down_stops_when_the
     ensure!(has_topic(&client).await?);
     for node in [2, 3] {
         let log = cluster.node(node)?.log();
-        ensure!(!log.contains("empty data") && !log.contains(&format!("drain {node}")), "{log}");
+        ensure!(!log.contains("empty data"), "unexpected \"empty data\" in: {log}");
+        ensure!(!log.contains(&format!("drain {node}")), "unexpected \"drain {node}\" in: {log}");
     }
     cluster.finish().await
 }
@@ -120,7 +123,8 @@ async fn clients_avoid_a_second_cluster_among_their_servers() -> anyhow::Result<
         }
         for _ in 0..10 {
             let fresh = cluster.client().await?;
-            ensure!(fresh.cluster_id() == Some(id) && has_topic(&fresh).await?, "used: {is_used}");
+            ensure!(fresh.cluster_id() == Some(id), "wrong cluster_id: used: {is_used}");
+            ensure!(has_topic(&fresh).await?, "the topic is missing: used: {is_used}");
         }
     }
     let first = &cluster.node(1)?.address;

@@ -71,7 +71,8 @@ fn failures_say_what_where_and_what_to_do() {
         for word in words {
             assert!(stderr.contains(word), "{args:?}: {word:?} is missing in: {stderr}");
         }
-        assert!(!stderr.contains("backtrace") && !stderr.contains("panicked"), "{args:?}: {stderr}");
+        assert!(!stderr.contains("backtrace"), "{args:?}: {stderr}");
+        assert!(!stderr.contains("panicked"), "{args:?}: {stderr}");
     }
 }
 
@@ -83,7 +84,8 @@ fn the_effective_configuration_is_a_configuration() {
     for line in ["node_in_flight_bytes = \"64MiB\"", "# Memory: 1GiB (set in", "HTTP/2 windows 96MiB"] {
         assert!(printed.contains(line), "{printed}");
     }
-    assert!(printed.contains("[log]\n") && printed.contains("segment_bytes = \"32MiB\""), "{printed}");
+    assert!(printed.contains("[log]\n"), "{printed}");
+    assert!(printed.contains("segment_bytes = \"32MiB\""), "{printed}");
     std::fs::write(&path, &printed).unwrap();
     assert_eq!(done(&["check-config", "--config", path.to_str().unwrap()]), printed);
 }
@@ -121,7 +123,8 @@ async fn a_local_cluster_from_up_to_down() {
     publish.stdin.take().unwrap().write_all(b"one\ntwo\n\nfour").unwrap();
     let output = publish.wait_with_output().unwrap();
     let summary = text(&output.stderr);
-    assert!(output.status.success() && summary.starts_with("4 records: 4 acks, 0 duplicates, "), "{summary}");
+    assert!(output.status.success(), "{summary}");
+    assert!(summary.starts_with("4 records: 4 acks, 0 duplicates, "), "{summary}");
 
     assert_eq!(on_server(&["sub", "t", "--count", "4"]), "one\ntwo\n\nfour\n");
     let record: Value =
@@ -140,7 +143,8 @@ async fn a_local_cluster_from_up_to_down() {
     assert_ne!(pid(), before);
     assert_eq!(on_server(&["sub", "t", "--count", "4"]), "one\ntwo\n\nfour\n", "all is there after a kill");
     let again = run(&["dev", "up", "--dir", &dir]);
-    assert!(!again.status.success() && text(&again.stderr).contains("runs in"), "{}", text(&again.stderr));
+    assert!(!again.status.success(), "{}", text(&again.stderr));
+    assert!(text(&again.stderr).contains("runs in"), "{}", text(&again.stderr));
 
     assert_eq!(done(&["dev", "down", "--dir", &dir]), "stopped\n");
     assert_eq!(

@@ -274,7 +274,8 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
         match wire::publish(&cluster.node(1)?.address, request).await? {
             Outcome::Acknowledged(_) => ensure!(expected.is_empty(), "stored, but expected the error {expected:?}"),
             Outcome::Error(error) => {
-                ensure!(error.reason == "INVALID_ARGUMENT" && !expected.is_empty(), "{error:?}");
+                ensure!(error.reason == "INVALID_ARGUMENT", "reason is not \"INVALID_ARGUMENT\": {error:?}");
+                ensure!(!expected.is_empty(), "nothing is expected: {error:?}");
                 ensure!(error.message.contains(expected), "{error:?}");
             }
         }
@@ -367,7 +368,9 @@ async fn compaction_keeps_the_newest_value_of_every_key() -> anyhow::Result<()> 
     client.admin().move_partition(TOPIC, 0, vec![fourth, others[0], others[1]]).await?;
     eventually(LIMIT, "the partition has moved", || async {
         let state = partition_state(&client, TOPIC, 0).await?;
-        ensure!(state.replicas.contains(&fourth) && state.moving_to.is_empty() && state.leader != 0, "{state:?}");
+        ensure!(state.replicas.contains(&fourth), "the fourth node is no replica: {state:?}");
+        ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
+        ensure!(state.leader != 0, "no leader: {state:?}");
         Ok(())
     })
     .await?;
@@ -417,7 +420,9 @@ async fn a_stale_replica_does_not_resurrect_deleted_keys() -> anyhow::Result<()>
 async fn moved(client: &Client, nodes: &[u64]) -> anyhow::Result<()> {
     eventually(LIMIT, "the partition has moved", || async {
         let state = partition_state(client, TOPIC, 0).await?;
-        ensure!(state.replicas == nodes && state.moving_to.is_empty() && state.leader != 0, "{state:?}");
+        ensure!(state.replicas == nodes, "wrong replicas: {state:?}");
+        ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
+        ensure!(state.leader != 0, "no leader: {state:?}");
         Ok(())
     })
     .await

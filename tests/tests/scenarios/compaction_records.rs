@@ -211,7 +211,8 @@ async fn a_kafka_client_writes_and_reads_a_compacted_topic_in_every_codec() -> a
     // Each record has the timestamp 1,000 plus its offset. The first and the last record are removed.
     let first = want.first().context("no record")?.0;
     let last = want.last().context("no record")?.0;
-    assert!(first > 0 && last + 1 < written.len() as u64);
+    assert!(first > 0);
+    assert!(last + 1 < written.len() as u64);
     assert_eq!(read["at_time_zero"], json!([first, 1_000 + first]));
     assert_eq!(read["max_timestamp"], json!([last, 1_000 + last]));
     cluster.finish().await

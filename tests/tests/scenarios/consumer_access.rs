@@ -46,7 +46,8 @@ async fn denials_end_consumers_and_lose_no_record() -> anyhow::Result<()> {
     );
     let busbar = Busbar::new(cluster.servers()).with(credentials);
     let ran = busbar.run(&["sub", "orders", "--group", "other"]).await?;
-    ensure!(ran.code == Some(1) && ran.stderr.matches("PERMISSION_DENIED").count() == 1, "{ran:?}");
+    ensure!(ran.code == Some(1), "exit code is not 1: {ran:?}");
+    ensure!(ran.stderr.matches("PERMISSION_DENIED").count() == 1, "not exactly one \"PERMISSION_DENIED\": {ran:?}");
 
     let builder = billing.group("billing").topics(["orders"]).dead_letter(DeadLetterPolicy::Topic("lost".to_owned()));
     let mut member = builder.build().await?;
@@ -65,12 +66,14 @@ async fn denials_end_consumers_and_lose_no_record() -> anyhow::Result<()> {
     admin.admin().acls().remove("billing", [lost], None).await?;
     record.reject("not json")?;
     let error = within(LIMIT, "the member fails", async { member.next().await.err().context("no error") }).await?;
-    ensure!(error.error_code() == denied && error.to_string().contains("orders/0/0"), "{error}");
+    ensure!(error.error_code() == denied, "wrong error_code: {error}");
+    ensure!(error.to_string().contains("orders/0/0"), "no \"orders/0/0\" in: {error}");
     let mut sub = busbar.start(&["sub", "orders", "--group", "billing", "--exec", "echo got $BUSBAR_OFFSET >&2"])?;
     sub.wait_for_stderr("got 0").await?;
 
     admin.admin().acls().remove("billing", [group], None).await?;
     let ran = sub.wait().await?;
-    ensure!(ran.code == Some(1) && ran.stderr.contains("PERMISSION_DENIED"), "{ran:?}");
+    ensure!(ran.code == Some(1), "exit code is not 1: {ran:?}");
+    ensure!(ran.stderr.contains("PERMISSION_DENIED"), "no \"PERMISSION_DENIED\" in: {ran:?}");
     cluster.finish().await
 }

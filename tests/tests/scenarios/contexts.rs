@@ -30,7 +30,8 @@ async fn contexts_are_added_chosen_and_removed() -> anyhow::Result<()> {
         (&["remove", "c"], 2, "no context \"c\""),
     ] {
         let refused = context(arguments).await?;
-        ensure!(refused.code == Some(code) && refused.stderr.contains(words), "{arguments:?}: {refused:?}");
+        ensure!(refused.code == Some(code), "wrong exit code: {arguments:?}: {refused:?}");
+        ensure!(refused.stderr.contains(words), "no {words:?}: {arguments:?}: {refused:?}");
     }
     context(&["add", "b", "--server", "127.0.0.1:4", "--force"]).await?.success()?;
     let shown = context(&["show", "-o", "json"]).await?.json()?;
@@ -63,10 +64,8 @@ async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Re
         (&[("BUSBAR_CONTEXT", "misspelt")], &[], 2),
     ] {
         let ran = run(config, variables, &[&["topic", "list"], flags].concat()).await?;
-        ensure!(
-            ran.code == Some(code) && (code != 1 || ran.stderr.contains(&dead)),
-            "{variables:?} {flags:?}: {ran:?}"
-        );
+        ensure!(ran.code == Some(code), "wrong exit code: {variables:?} {flags:?}: {ran:?}");
+        ensure!(code != 1 || ran.stderr.contains(&dead), "no {dead:?}: {variables:?} {flags:?}: {ran:?}");
     }
 
     // A misspelt current context does not fall back to another cluster.
@@ -74,7 +73,8 @@ async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Re
     fs::write(&path, fs::read_to_string(&path)?.replace("current = \"live\"", "current = \"Live\""))?;
     for (arguments, code) in [(["topic", "list"], 2), (["context", "list"], 0)] {
         let ran = run(config, &[], &arguments).await?;
-        ensure!(ran.code == Some(code) && ran.stderr.contains("no context \"Live\""), "{arguments:?}: {ran:?}");
+        ensure!(ran.code == Some(code), "wrong exit code: {arguments:?}: {ran:?}");
+        ensure!(ran.stderr.contains("no context \"Live\""), "no \"no context \"Live\"\": {arguments:?}: {ran:?}");
     }
 
     // A broken file stops only the commands that need it, and is never overwritten.
@@ -83,7 +83,8 @@ async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Re
     for arguments in [&["context", "list"][..], &["context", "use", "--none"], &["topic", "list", "--context", "live"]]
     {
         let ran = run(config, &[], arguments).await?;
-        ensure!(ran.code == Some(2) && ran.stderr.contains("contexts.toml: line 1"), "{arguments:?}: {ran:?}");
+        ensure!(ran.code == Some(2), "exit code is not 2: {arguments:?}: {ran:?}");
+        ensure!(ran.stderr.contains("contexts.toml: line 1"), "no \"contexts.toml: line 1\": {arguments:?}: {ran:?}");
     }
     assert_eq!(fs::read_to_string(&path)?, "current = live");
     cluster.finish().await

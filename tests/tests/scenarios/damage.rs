@@ -132,18 +132,21 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     let verify = ["verify".as_ref(), data.as_os_str()];
     let dump = ["dump".as_ref(), data.as_os_str()];
     let (intact, text) = run(&verify)?;
-    ensure!(intact && text.contains("nothing is damaged"), "{text}");
+    ensure!(intact, "not intact: {text}");
+    ensure!(text.contains("nothing is damaged"), "no \"nothing is damaged\" in: {text}");
     let hits = rot(cluster.node(node)?, |number| number % 50 == 7)?;
     ensure!(hits as u64 >= RECORDS / 50, "only {hits} copies were found");
     let (intact, text) = run(&verify)?;
     for number in (7..RECORDS).step_by(50) {
         let expected = format!("{TOPIC}/0: offsets {number} to {} (exclusive)", number + 1);
-        ensure!(!intact && text.contains(&expected), "{expected} is missing: {text}");
+        ensure!(!intact, "reported as intact: {expected} is missing: {text}");
+        ensure!(text.contains(&expected), "{expected} is missing: {text}");
     }
     let of_topic = ["--topic".as_ref(), TOPIC.as_ref(), "-o".as_ref(), "json".as_ref()];
     let (intact, text) = run(&[&dump[..], &of_topic[..]].concat())?;
     let entries = text.lines().filter(|line| line.contains("\"kind\":\"data\"")).count() as u64;
-    ensure!(!intact && entries == RECORDS - RECORDS / 50, "{entries} entries");
+    ensure!(!intact, "reported as intact: {entries} entries");
+    ensure!(entries == RECORDS - RECORDS / 50, "wrong count: {entries} entries");
     cluster.restart(node).await?;
     // Earlier passes may have begun before the replica was open.
     let before = scrub_count(cluster.node(node)?);
@@ -155,7 +158,8 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     .await?;
     cluster.stop(node).await?;
     let (intact, text) = run(&verify)?;
-    ensure!(intact && text.contains("nothing is damaged"), "{text}");
+    ensure!(intact, "not intact: {text}");
+    ensure!(text.contains("nothing is damaged"), "no \"nothing is damaged\" in: {text}");
     let (_, again) = run(&verify)?;
     ensure!(again == text, "verify is not read-only");
     cluster.restart(node).await?;

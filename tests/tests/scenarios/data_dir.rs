@@ -16,7 +16,8 @@ async fn data_dir(command: &str, paths: &[&Path]) -> anyhow::Result<CommandOutpu
 
 async fn expect_refusal(command: &str, paths: &[&Path], why: &str) -> anyhow::Result<()> {
     let output = data_dir(command, paths).await?;
-    ensure!(output.code == Some(1) && output.stderr.contains(why), "{command}: {output:?}");
+    ensure!(output.code == Some(1), "exit code is not 1: {command}: {output:?}");
+    ensure!(output.stderr.contains(why), "no {why:?}: {command}: {output:?}");
     Ok(())
 }
 

@@ -93,9 +93,8 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     assert_eq!((&metadata["reason"], &metadata["group"]), (&json!("not an amount"), &json!("billing")));
     assert_eq!(shown[0]["headers"], json!([{ "name": "region", "value": "eu" }]));
     let one = busbar.ran(&["show", "orders.dlq", "-n", "1"]).await?.success()?.stdout;
-    ensure!(
-        one.contains("given up by group billing after 1 delivery: not an amount") && one.contains("header region: eu")
-    );
+    ensure!(one.contains("given up by group billing after 1 delivery: not an amount"));
+    ensure!(one.contains("header region: eu"));
     ensure!(busbar.ran(&["show", "orders.dlq", "--group", "other"]).await?.success()?.stdout.is_empty());
 
     let dry = busbar.json(&["replay", "orders.dlq", "--dry-run"]).await?;
@@ -106,7 +105,8 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     let location = ["replay", "orders.dlq", "--partition", &partition, "--offset", &offset];
     assert_eq!(busbar.json(&location).await?["replayed"], json!(1));
     let refused = busbar.ran(&location).await?;
-    ensure!(refused.code == Some(1) && refused.stderr.contains("--all"), "{refused:?}");
+    ensure!(refused.code == Some(1), "exit code is not 1: {refused:?}");
+    ensure!(refused.stderr.contains("--all"), "no \"--all\" in: {refused:?}");
     let rest = busbar.json(&["replay", "orders.dlq", "--group", "billing"]).await?;
     assert_eq!(rest["to"], json!([{ "topic": "orders", "letters": 3 }]));
     assert_eq!(busbar.json(&["replay", "orders.dlq"]).await?["replayed"], json!(0));
@@ -118,7 +118,8 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     for (partition, records) in &before {
         let again: Vec<_> = after[partition][records.len()..].iter().map(|(value, _)| value).collect();
         let first: Vec<_> = records.iter().map(|(value, _)| value).collect();
-        assert!(again.len() == first.len() && first.iter().all(|value| again.contains(value)), "{after:?}");
+        assert!(again.len() == first.len(), "{after:?}");
+        assert!(first.iter().all(|value| again.contains(value)), "{after:?}");
         ensure!(after[partition][records.len()..].iter().all(|(_, replays)| replays.len() == 1), "{after:?}");
     }
     client.admin().create_topic("archive", TopicOptions::default()).await?;
@@ -136,7 +137,8 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     assert_eq!(busbar.json(&["list"]).await?["topics"][0]["replayed"], json!(0));
     assert_eq!(busbar.json(&["replay", "orders.dlq"]).await?["replayed"], json!(1));
     let unknown = busbar.ran(&["replay", "order.dlq"]).await?;
-    ensure!(unknown.code == Some(1) && unknown.stderr.contains("orders.dlq"), "{unknown:?}");
+    ensure!(unknown.code == Some(1), "exit code is not 1: {unknown:?}");
+    ensure!(unknown.stderr.contains("orders.dlq"), "no \"orders.dlq\" in: {unknown:?}");
     cluster.finish().await
 }
 

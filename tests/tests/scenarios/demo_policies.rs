@@ -18,8 +18,11 @@ async fn the_demo_shows_a_limit_a_shadow_a_breaker_and_a_rollback() -> anyhow::R
     let report: Value = serde_json::from_slice(&ran.stdout)?;
     let number = |step: &str, key: &str| report[step][key].as_f64().unwrap_or(f64::NAN);
     ensure!(number("limit", "records_per_second") <= 1.2 * number("limit", "limit"), "{report}");
-    ensure!((40.0..=60.0).contains(&number("shadow", "percent")) && number("breaker", "aborts") >= 5.0, "{report}");
-    ensure!(number("canary", "failures") >= 5.0 && number("canary", "partitions") == 0.0, "{report}");
-    ensure!(number("records", "acknowledged") > 0.0 && number("records", "unhandled") == 0.0, "{report}");
+    ensure!((40.0..=60.0).contains(&number("shadow", "percent")), "the shadow's share is not 40 to 60%: {report}");
+    ensure!(number("breaker", "aborts") >= 5.0, "the breaker has fewer than 5 aborts: {report}");
+    ensure!(number("canary", "failures") >= 5.0, "the canary has fewer than 5 failures: {report}");
+    ensure!(number("canary", "partitions") == 0.0, "the canary still has partitions: {report}");
+    ensure!(number("records", "acknowledged") > 0.0, "no record is acknowledged: {report}");
+    ensure!(number("records", "unhandled") == 0.0, "records are unhandled: {report}");
     Ok(())
 }

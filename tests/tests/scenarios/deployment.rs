@@ -37,7 +37,8 @@ fn the_unit_starts_at_boot_and_keeps_restarting() -> anyhow::Result<()> {
     for line in ["StartLimitIntervalSec=0", "After=network-online.target", "RequiresMountsFor=/var/lib/busbar"] {
         assert!(unit_section.lines().any(|known| known == line), "{line}");
     }
-    assert!(service.contains("\nRestart=always\n") && service.contains("\nUser=busbar\n"));
+    assert!(service.contains("\nRestart=always\n"));
+    assert!(service.contains("\nUser=busbar\n"));
     Ok(())
 }
 
@@ -51,7 +52,8 @@ fn systemd_verifies_and_enables_the_unit() -> anyhow::Result<()> {
     let verified = Command::new("systemd-analyze").arg("verify").arg(units.join("busbar.service")).output();
     let verified = verified.context("can't run systemd-analyze: install systemd")?;
     let warnings = String::from_utf8_lossy(&verified.stderr);
-    ensure!(verified.status.success() && !warnings.contains("busbar.service"), "{warnings}");
+    ensure!(verified.status.success(), "it failed: {warnings}");
+    ensure!(!warnings.contains("busbar.service"), "unexpected \"busbar.service\" in: {warnings}");
     let enabled = Command::new("systemctl").args(["--root", text(root.path())?, "enable", "busbar"]).output()?;
     ensure!(units.join("multi-user.target.wants/busbar.service").is_symlink(), "{enabled:?}");
     Ok(())
@@ -90,7 +92,9 @@ async fn an_upgraded_container_does_not_leave_its_data_behind() -> anyhow::Resul
     let default = [("BUSBAR_DEFAULT_NODE__DATA_DIR", text(&used)?)];
     let refused = in_image(&["serve", "--config", text(&file)?], &default).await?;
     let advice = format!("set node.data_dir to {} to keep using it", used.display());
-    ensure!(refused.code == Some(1) && refused.stderr.contains(&advice) && !configured.exists(), "{refused:?}");
+    ensure!(refused.code == Some(1), "exit code is not 1: {refused:?}");
+    ensure!(refused.stderr.contains(&advice), "no {advice:?} in: {refused:?}");
+    ensure!(!configured.exists(), "the configured path exists: {refused:?}");
     Ok(())
 }
 
@@ -108,7 +112,8 @@ async fn the_readme_publishes_each_port_of_the_laptop_on_loopback() -> anyhow::R
     for (key, port) in [("advertise", 7400), ("advertise_kafka", 9092)] {
         ensure!(has(format!("{key} = \"127.0.0.1:{port}\"")), "{key} in {settings}");
     }
-    ensure!(has(r#"data_dir = "/var/lib/busbar/data""#.to_owned()) && command.contains(":/var/lib/busbar "));
+    ensure!(has(r#"data_dir = "/var/lib/busbar/data""#.to_owned()));
+    ensure!(command.contains(":/var/lib/busbar "));
     Ok(())
 }
 
@@ -125,7 +130,8 @@ async fn the_compose_nodes_are_valid_use_host_names_and_restart() -> anyhow::Res
         let named = |name: &str| value(name).replace("0.0.0.0", &format!("node{id}"));
         assert_eq!(value("__ADVERTISE"), named("__ADDRESS"));
         let entry = format!("{id}={}/{}", value("__ADVERTISE"), value("__ADVERTISE_PEER"));
-        assert!(entry.ends_with(&format!("/node{id}:7500")) && value("__INITIAL_NODES").contains(&entry), "{entry}");
+        assert!(entry.ends_with(&format!("/node{id}:7500")), "{entry}");
+        assert!(value("__INITIAL_NODES").contains(&entry), "{entry}");
         assert!(PROMETHEUS.contains(&format!("\"{}\"", named("__HTTP_ADDRESS"))), "node {id} is scraped");
     }
     Ok(())

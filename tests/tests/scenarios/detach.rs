@@ -34,14 +34,16 @@ async fn a_detached_cluster_holds_no_pipe_and_runs_until_down() -> anyhow::Resul
     let up = wait_for_output(shell, "dev up --detach").await?.success()?;
     let lines: Vec<&str> = up.stdout.lines().collect();
     ensure!(matches!(lines[..], [head, _, _, "ready"] if head.starts_with("node ")), "{up:?}");
-    ensure!(up.stderr.contains("the console is at http://") && up.stderr.contains("busbar dev down"), "{up:?}");
+    ensure!(up.stderr.contains("the console is at http://"), "no \"the console is at http://\" in: {up:?}");
+    ensure!(up.stderr.contains("busbar dev down"), "no \"busbar dev down\" in: {up:?}");
     run(&["topic", "create", "t", "--replicas", "2", "--server", &cluster.server()]).await?.success()?;
 
     let status = cluster.dev(&["status", "-o", "json"]).await?.success()?.json()?;
     let supervisor = status["supervisor"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     ensure!(Some(getsid(supervisor)?) == supervisor, "the supervisor does not lead a session: {status}");
     let second = cluster.up(&[]).await?;
-    ensure!(second.code == Some(1) && second.stderr.contains("already runs"), "{second:?}");
+    ensure!(second.code == Some(1), "exit code is not 1: {second:?}");
+    ensure!(second.stderr.contains("already runs"), "no \"already runs\" in: {second:?}");
     assert_eq!(processes(&cluster.dir)?.len(), 3);
     cluster.dev(&["down"]).await?.success()?;
     assert_eq!(processes(&cluster.dir)?, [""; 0]);
@@ -53,7 +55,9 @@ async fn a_cluster_that_cannot_start_leaves_nothing_running() -> anyhow::Result<
     let cluster = DevCluster::new()?;
     let fails_with = async |flags: &[&str], cause: &str| {
         let up = cluster.up(flags).await?;
-        ensure!(up.code == Some(1) && up.stderr.contains(cause) && !up.stdout.contains("ready"), "{up:?}");
+        ensure!(up.code == Some(1), "exit code is not 1: {up:?}");
+        ensure!(up.stderr.contains(cause), "no {cause:?} in: {up:?}");
+        ensure!(!up.stdout.contains("ready"), "unexpected \"ready\" in: {up:?}");
         assert_eq!(processes(&cluster.dir)?, [""; 0]);
         Ok(())
     };
@@ -74,7 +78,8 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     let port = cluster.port.to_string();
     let flags = ["up", "--detach", "-n", "1", "--base-port", &port, "--owner", &pid, "-o", "json"];
     let ready: Value = cluster.dev(&flags).await?.success()?.json()?;
-    ensure!(ready["ready"] == true && ready["nodes"][0]["address"] == cluster.server(), "{ready}");
+    ensure!(ready["ready"] == true, "ready is not true: {ready}");
+    ensure!(ready["nodes"][0]["address"] == cluster.server(), "wrong address: {ready}");
     // As an owner does that cleans up without `dev down`.
     fs::remove_file(format!("{}/cluster.json", cluster.dir))?;
     owner.kill().await?;
@@ -85,7 +90,8 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     })
     .await?;
     let again = cluster.dev(&flags).await?;
-    ensure!(again.code == Some(1) && again.stderr.contains("is not running"), "{again:?}");
+    ensure!(again.code == Some(1), "exit code is not 1: {again:?}");
+    ensure!(again.stderr.contains("is not running"), "no \"is not running\" in: {again:?}");
     Ok(())
 }
 
@@ -102,7 +108,8 @@ async fn a_killed_demo_leaves_no_process_and_no_file() -> anyhow::Result<()> {
     demo.kill().await?;
     eventually(LIMIT, "the cluster is gone", || async {
         let running = processes(&dir)?;
-        ensure!(running.is_empty() && fs::read_dir(&dir)?.next().is_none(), "{running:?}");
+        ensure!(running.is_empty(), "processes still run: {running:?}");
+        ensure!(fs::read_dir(&dir)?.next().is_none(), "the directory is not empty: {running:?}");
         Ok(())
     })
     .await

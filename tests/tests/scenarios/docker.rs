@@ -222,7 +222,8 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
     let read = read_everything(&client, TOPIC, &mut published).await?;
     let totals = verify(&published, &read)?;
     eprintln!("{totals:?}");
-    ensure!(totals.acknowledged > 0 && totals.failed == 0, "{totals:?}");
+    ensure!(totals.acknowledged > 0, "nothing is acknowledged: {totals:?}");
+    ensure!(totals.failed == 0, "records failed: {totals:?}");
     Ok(())
 }
 
@@ -258,7 +259,8 @@ async fn serve_a_laptop() -> anyhow::Result<()> {
     assert_eq!(advertised, ["127.0.0.1:9092"]);
     for (path, expected) in [("/", "<html"), ("/v1/topics/orders/records", "kept")] {
         let (status, body) = get("127.0.0.1:7464", path).await?;
-        ensure!(status == 200 && body.contains(expected), "{path}: {status} {body}");
+        ensure!(status == 200, "status is not 200: {path}: {status} {body}");
+        ensure!(body.contains(expected), "no {expected:?}: {path}: {status} {body}");
     }
     stop_laptop().await
 }

@@ -37,7 +37,8 @@ async fn check(cluster: ProcessCluster, client: &Client, mut published: Vec<Publ
     let read = read_everything(client, TOPIC, &mut published).await?;
     let totals = verify(&published, &read)?;
     eprintln!("{totals:?}");
-    ensure!(totals.acknowledged > 0 && totals.failed == 0, "{totals:?}");
+    ensure!(totals.acknowledged > 0, "nothing is acknowledged: {totals:?}");
+    ensure!(totals.failed == 0, "records failed: {totals:?}");
     same_bytes_everywhere(&cluster, client).await?;
     cluster.finish().await?;
     Ok(totals)

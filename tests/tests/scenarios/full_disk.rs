@@ -64,11 +64,10 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
 
     let (published, refused) = fill(&client).await?;
     let DeliveryError::Rejected { refusal, .. } = &refused else { bail!("expected a definite rejection: {refused}") };
-    ensure!(
-        refusal.reason == Reason::DeadlineExceeded && refusal.message.contains("disk is nearly full"),
-        "{refusal:?}"
-    );
-    ensure!(refused.is_retryable() && refused.has_no_side_effects(), "{refused}");
+    ensure!(refusal.reason == Reason::DeadlineExceeded, "wrong reason: {refusal:?}");
+    ensure!(refusal.message.contains("disk is nearly full"), "no \"disk is nearly full\" in: {refusal:?}");
+    ensure!(refused.is_retryable(), "not retryable: {refused}");
+    ensure!(refused.has_no_side_effects(), "it may have side effects: {refused}");
     let acknowledged = published.iter().filter(|p| matches!(p.outcome, Outcome::Acknowledged(_))).count();
     ensure!(acknowledged > 0, "no record was accepted");
     eprintln!("refused after {acknowledged} records of {} KiB: {}", VALUE_BYTES >> 10, refusal.message);

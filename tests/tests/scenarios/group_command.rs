@@ -25,7 +25,8 @@ impl Busbar {
 
     async fn refused(&self, arguments: &[&str], words: &str) -> anyhow::Result<()> {
         let ran = self.ran(arguments).await?;
-        ensure!(ran.code == Some(1) && ran.stderr.contains(words), "{arguments:?}: {ran:?}");
+        ensure!(ran.code == Some(1), "exit code is not 1: {arguments:?}: {ran:?}");
+        ensure!(ran.stderr.contains(words), "no {words:?}: {arguments:?}: {ran:?}");
         Ok(())
     }
 }

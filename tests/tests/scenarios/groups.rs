@@ -113,10 +113,8 @@ async fn rebalances_move_as_few_partitions_as_possible() -> anyhow::Result<()> {
     two.leave().await?;
     one.holds(3).await?;
     three.holds(3).await?;
-    ensure!(
-        kept.0.iter().all(|held| one.held().contains_key(held.0))
-            && kept.1.iter().all(|h| three.held().contains_key(h.0))
-    );
+    ensure!(kept.0.iter().all(|held| one.held().contains_key(held.0)));
+    ensure!(kept.1.iter().all(|h| three.held().contains_key(h.0)));
     three.silence();
     one.holds(6).await?;
     ensure!(three.ended().await? == "UNKNOWN_MEMBER");
@@ -146,7 +144,8 @@ async fn a_named_member_keeps_its_partitions_and_fences_older_instances() -> any
     one.leave().await?;
     let mut two = Member::join(&cluster, named("second")).await?;
     two.holds(2).await?;
-    ensure!(two.joined.member_id == id && two.held().keys().eq(had.keys()), "{:?}", two.held());
+    ensure!(two.joined.member_id == id, "wrong member_id: {:?}", two.held());
+    ensure!(two.held().keys().eq(had.keys()), "other partitions are held: {:?}", two.held());
     ensure!(two.held().iter().all(|(partition, claim)| had[partition] < *claim), "under new claims");
     ensure!(commit(&address, GROUP, id, &old_claim, 3).await?.as_deref() == Some("STALE_CLAIM"));
     // A third instance takes over while the second still runs.
@@ -197,7 +196,8 @@ async fn claims_and_commits_survive_a_killed_coordinator() -> anyhow::Result<()>
     eventually(LIMIT, "the group is listed", || async {
         let listed = connect(&cluster.node(1)?.address).await?.list_groups(v1::ListGroupsRequest::default()).await?;
         let listed = listed.into_inner();
-        ensure!(listed.groups.len() == 1 && listed.groups[0].members == 2, "{listed:?}");
+        ensure!(listed.groups.len() == 1, "number of groups is not 1: {listed:?}");
+        ensure!(listed.groups[0].members == 2, "members is not 2: {listed:?}");
         ensure!(listed.unanswered_shards.is_empty(), "{listed:?}");
         Ok(())
     })
@@ -221,7 +221,8 @@ async fn shards_move_off_a_drained_node() -> anyhow::Result<()> {
     eventually(LIMIT, "the drained node holds no shard", || async {
         for state in client.admin().describe_cluster().await?.partitions {
             let state_of = state.state.context("no state")?;
-            ensure!(!state_of.replicas.contains(&leader) && state_of.moving_to.is_empty(), "{state_of:?}");
+            ensure!(!state_of.replicas.contains(&leader), "the leader is still a replica: {state_of:?}");
+            ensure!(state_of.moving_to.is_empty(), "it is still moving: {state_of:?}");
             ensure!(state_of.leader != 0, "{state_of:?}");
         }
         Ok(())
@@ -230,7 +231,8 @@ async fn shards_move_off_a_drained_node() -> anyhow::Result<()> {
     client.admin().remove_node(leader).await?;
     let mut back = Member::join(&cluster, one.rejoin()).await?;
     back.holds(2).await?;
-    ensure!(back.held() == one.held() && back.committed(0) == Some(8));
+    ensure!(back.held() == one.held());
+    ensure!(back.committed(0) == Some(8));
     drop((one, back));
     cluster.wait_for_exit(leader).await?;
     cluster.finish().await
@@ -253,10 +255,13 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
     }
     for node in 1..=3 {
         let described = describe(&cluster, node).await?;
-        ensure!(described.members.len() == 1 && described.partitions.len() == 2, "{described:?}");
+        ensure!(described.members.len() == 1, "number of members is not 1: {described:?}");
+        ensure!(described.partitions.len() == 2, "number of partitions is not 2: {described:?}");
         for partition in &described.partitions {
-            ensure!(partition.topic == "orders" && partition.member_id == one.joined.member_id, "{partition:?}");
-            ensure!(partition.high_watermark == Some(20) && partition.committed.is_some(), "{partition:?}");
+            ensure!(partition.topic == "orders", "topic is not \"orders\": {partition:?}");
+            ensure!(partition.member_id == one.joined.member_id, "wrong member_id: {partition:?}");
+            ensure!(partition.high_watermark == Some(20), "high_watermark is not 20: {partition:?}");
+            ensure!(partition.committed.is_some(), "nothing is committed: {partition:?}");
         }
     }
     let topic_id = wire::topic_id(&client, "orders").await?;
@@ -272,7 +277,8 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
     let before = one.claims();
     groups.reset_group(reset(true)).await?;
     one.assignment = one.next_assignment().await?;
-    ensure!(one.held().len() == 2 && one.committed(0) == Some(3), "{:?}", one.assignment);
+    ensure!(one.held().len() == 2, "not 2 partitions held: {:?}", one.assignment);
+    ensure!(one.committed(0) == Some(3), "the committed offset is not 3: {:?}", one.assignment);
     for old in before.iter().filter(|claim| claim.partition == 0) {
         ensure!(one.commit(old, 13).await?.as_deref() == Some("STALE_CLAIM"), "its claim is gone");
     }

@@ -81,7 +81,8 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
         (&["sub", "none", "--group", "g"][..], "none"),
     ] {
         let ran = busbar.ran(wrong).await?;
-        ensure!(ran.code != Some(0) && ran.stderr.contains(want), "{wrong:?}: {ran:?}");
+        ensure!(ran.code != Some(0), "exit code is 0: {wrong:?}: {ran:?}");
+        ensure!(ran.stderr.contains(want), "no {want:?}: {wrong:?}: {ran:?}");
     }
     cluster.finish().await
 }

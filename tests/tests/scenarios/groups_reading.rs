@@ -75,14 +75,16 @@ async fn every_codec_is_read_and_an_undecodable_batch_is_never_passed() -> anyho
     let events: Vec<_> = events.collect();
     for (command, printed) in [("sub t", 1200), ("sub t --group g", 1200), ("sub t --group g", 0)] {
         let ran = node.run(&format!("{command} -o json")).await?;
-        ensure!(ran.code == Some(1) && ran.stderr.contains("stops at offset 1200"), "{command}: {}", ran.stderr);
+        ensure!(ran.code == Some(1), "exit code is not 1: {command}: {}", ran.stderr);
+        ensure!(ran.stderr.contains("stops at offset 1200"), "no \"stops at offset 1200\": {command}: {}", ran.stderr);
         let values: Vec<_> = ran.json_lines()?.iter().map(|record| record["value"].clone()).collect();
         ensure!(values == events[..printed], "{command} printed {} records", values.len());
     }
     let ran = node.run("sub t --group g --max-deliveries 1 -n 1").await?.success()?;
     assert_eq!(ran.stdout, "after\n");
     let letters = node.run("dlq show t.dlq").await?.success()?.stdout;
-    ensure!(letters.contains("offset 1200 of t/0") && letters.contains("cannot be decoded"), "{letters}");
+    ensure!(letters.contains("offset 1200 of t/0"), "no \"offset 1200 of t/0\" in: {letters}");
+    ensure!(letters.contains("cannot be decoded"), "no \"cannot be decoded\" in: {letters}");
     node.cluster.finish().await
 }
 
@@ -103,7 +105,8 @@ async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() ->
     for count in [7_000, 7_000, 6_000] {
         for line in node.run(&format!("sub t --group g -n {count}")).await?.success()?.stdout.lines() {
             let number: u64 = line.parse()?;
-            ensure!(number % 4 >= 2 && delivered.insert(number), "{number} came early or twice");
+            ensure!(number % 4 >= 2, "{number} came early");
+            ensure!(delivered.insert(number), "{number} came twice");
         }
     }
     assert_eq!(delivered.len(), 20_000);

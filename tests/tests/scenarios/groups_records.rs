@@ -129,7 +129,8 @@ async fn duplicate_events_are_dropped_across_crashes() -> anyhow::Result<()> {
     );
     ensure!(stats.lost == 0, "a partition was lost: {stats:?}");
     let twice: Vec<_> = acks.iter().filter(|(_, times)| **times != 1).collect();
-    ensure!(acks.len() == EVENTS as usize && twice.is_empty(), "acknowledged again: {twice:?}");
+    ensure!(acks.len() == EVENTS as usize, "not {EVENTS} records acknowledged, and these again: {twice:?}");
+    ensure!(twice.is_empty(), "acknowledged again: {twice:?}");
     within(LIMIT, "the consumer closes", async { Ok(second.close().await?) }).await?;
     cluster.finish().await
 }
@@ -165,7 +166,8 @@ async fn pub_sets_delay_and_expiry() -> anyhow::Result<()> {
     ];
     ensure!(read == want, "a consumer without a group gets everything as it is stored: {read:?}");
     let wrong = busbar(&["pub", TOPIC, "x", "--deliver-after", "soon"]).await?;
-    ensure!(wrong.code == Some(2) && wrong.stderr.contains("--deliver-after"), "{wrong:?}");
+    ensure!(wrong.code == Some(2), "exit code is not 2: {wrong:?}");
+    ensure!(wrong.stderr.contains("--deliver-after"), "no \"--deliver-after\" in: {wrong:?}");
     cluster.finish().await
 }
 

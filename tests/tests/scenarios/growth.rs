@@ -51,7 +51,8 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
     ensure!(topic(&cluster, "set prices --partitions 2").await?.success()?.stdout.contains("2 partitions"));
 
     let grown = topic(&cluster, "set orders --partitions 3").await?.success()?;
-    ensure!(grown.stdout.contains("3 partitions") && grown.stdout.contains("up to 2MiB"), "{grown:?}");
+    ensure!(grown.stdout.contains("3 partitions"), "no \"3 partitions\" in: {grown:?}");
+    ensure!(grown.stdout.contains("up to 2MiB"), "no \"up to 2MiB\" in: {grown:?}");
     ensure!(grown.stderr.contains("another partition"), "{grown:?}");
     let again = topic(&cluster, "set orders --partitions 3 --retention-ms 1500 -o json").await?.success()?;
     let settings = ["partitions", "retention_ms", "retention_bytes"].map(|key| Some(again.json().ok()?[key].take()));
@@ -63,7 +64,8 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
         ("set order --partitions 4", "did you mean 'orders'"),
     ] {
         let refused = topic(&cluster, arguments).await?;
-        ensure!(refused.code == Some(1) && refused.stderr.contains(text), "{arguments}: {refused:?}");
+        ensure!(refused.code == Some(1), "exit code is not 1: {arguments}: {refused:?}");
+        ensure!(refused.stderr.contains(text), "no {text:?}: {arguments}: {refused:?}");
     }
 
     cluster.kill(1).await?;

@@ -175,7 +175,8 @@ async fn partitions_hibernate_early_when_many_are_awake() -> anyhow::Result<()> 
         let awake = states.iter().filter(|s| !s.asleep);
         let leaderless = leaderless.count();
         let awake = awake.count();
-        ensure!(leaderless == 0 && awake <= 1_200, "{leaderless} have no leader, {awake} are awake");
+        ensure!(leaderless == 0, "partitions without a leader: {leaderless} have no leader, {awake} are awake");
+        ensure!(awake <= 1_200, "too many are awake: {leaderless} have no leader, {awake} are awake");
         Ok(())
     };
     eventually(LIMIT, "at most 1,200 replicas are awake", enough_sleep).await?;

@@ -97,10 +97,8 @@ async fn openssl_verifies_the_certificates_strictly_and_connects_to_every_port()
     ] {
         let connect = ["s_client", "-x509_strict", "-verify_return_error", "-connect", address];
         let ran = openssl(&[&connect, flags].concat()).await?;
-        ensure!(
-            ran.code == Some(code) && format!("{}{}", ran.stdout, ran.stderr).contains(words),
-            "{flags:?}: {ran:?}"
-        );
+        ensure!(ran.code == Some(code), "wrong exit code: {flags:?}: {ran:?}");
+        ensure!(format!("{}{}", ran.stdout, ran.stderr).contains(words), "no {words:?}: {flags:?}: {ran:?}");
     }
     cluster.finish().await
 }
@@ -132,7 +130,8 @@ async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() ->
         let key = flag("key_file", name);
         let ca = flag("client_ca_file", client_ca);
         let ran = run(&["check-config", &cert, &key, &ca]).await?;
-        ensure!((ran.code == Some(0)) == cause.is_empty() && ran.stderr.contains(cause), "{name}: {}", ran.stderr);
+        ensure!((ran.code == Some(0)) == cause.is_empty(), "wrong exit code: {name}: {}", ran.stderr);
+        ensure!(ran.stderr.contains(cause), "no {cause:?}: {name}: {}", ran.stderr);
     }
 
     let [own, ca, client] = ["java-P-384", "ca", "dns-only"].map(|name| pki.path(name));
@@ -207,7 +206,9 @@ async fn grpcio_gets_the_standard_status_codes() -> anyhow::Result<()> {
     ] {
         let result = python("grpc_client.py", [&address, topic], &credentials).await?;
         let has_words = result["details"].as_str().is_some_and(|details| details.contains(words));
-        ensure!(result["principal"].as_str() == principal && result["code"] == code && has_words, "{topic}: {result}");
+        ensure!(result["principal"].as_str() == principal, "wrong principal: {topic}: {result}");
+        ensure!(result["code"] == code, "wrong code: {topic}: {result}");
+        ensure!(has_words, "words are missing: {topic}: {result}");
     }
     let topics = admin.admin().list_topics().await?;
     assert_eq!(topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["audit", "orders"]);

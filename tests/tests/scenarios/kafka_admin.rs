@@ -75,7 +75,8 @@ async fn describe(kafka: &mut KafkaClient, name: &str) -> anyhow::Result<String>
     let resources =
         vec![DescribeConfigsResource { resource_type: TOPIC, resource_name: name.into(), configuration_keys: None }];
     let result = kafka.call(4, DescribeConfigsRequest { resources, ..Default::default() }).await?.results.remove(0);
-    ensure!(result.error_code.is_ok() && result.configs.len() > 30, "{result:?}");
+    ensure!(result.error_code.is_ok(), "an error code: {result:?}");
+    ensure!(result.configs.len() > 30, "number of configs is not above 30: {result:?}");
     let set = result.configs.into_iter().filter(|config| config.config_source != 5);
     Ok(set.map(|config| format!("{}={}", config.name, config.value.unwrap_or_default())).collect::<Vec<_>>().join(" "))
 }
@@ -165,7 +166,8 @@ async fn partitions_are_assigned_added_moved_and_described() -> anyhow::Result<(
     assert_eq!(other.call(1, request).await?.responses[0].partitions[0].error_code, ErrorCode::NONE);
     eventually(LIMIT, "the move is finished", || async {
         let listed = connect(&cluster, 1).await?.call(0, ListPartitionReassignmentsRequest::default()).await?;
-        ensure!(listed.error_code.is_ok() && listed.topics.is_empty(), "{listed:?}");
+        ensure!(listed.error_code.is_ok(), "an error code: {listed:?}");
+        ensure!(listed.topics.is_empty(), "topics is not empty: {listed:?}");
         ensure!(replicas(&client, "t").await? == [[1], [2], [2]]);
         Ok(())
     })
@@ -179,7 +181,8 @@ async fn partitions_are_assigned_added_moved_and_described() -> anyhow::Result<(
     );
     let directory = other.call(4, DescribeLogDirsRequest { topics: None }).await?.results.remove(0);
     let sizes = directory.topics.into_iter().find(|topic| topic.name == "t").context("no replica")?.partitions;
-    ensure!(sizes.iter().map(|size| size.partition_index).eq([1, 2]) && directory.usable_bytes > 0, "{sizes:?}");
+    ensure!(sizes.iter().map(|size| size.partition_index).eq([1, 2]), "the partitions are not 1 and 2: {sizes:?}");
+    ensure!(directory.usable_bytes > 0, "no usable bytes: {sizes:?}");
 
     let mut pages = Vec::new();
     let mut cursor = None;
@@ -219,7 +222,8 @@ async fn each_node_describes_the_quorum_and_has_one_directory() -> anyhow::Resul
             ensure!(quorum.current_voters.iter().map(|voter| voter.replica_id).eq(1..=3), "{quorum:?}");
             let leads = quorum.leader_id == node as i32;
             let known = quorum.current_voters.iter().filter(|voter| voter.log_end_offset >= quorum.high_watermark);
-            ensure!(quorum.high_watermark > 0 && known.count() == if leads { 3 } else { 2 }, "{quorum:?}");
+            ensure!(quorum.high_watermark > 0, "high_watermark is not above 0: {quorum:?}");
+            ensure!(known.count() == if leads { 3 } else { 2 }, "wrong number of known replicas: {quorum:?}");
             Ok(())
         })
         .await?;
@@ -390,6 +394,8 @@ async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> 
     }
     assert_eq!(listed(&mut kafka).await?, [("orders".into(), 1)].into());
     let rules = busbar_tests::cli::run(&["acl", "list", "--server", &cluster.servers()]).await?.success()?.stdout;
-    ensure!(rules.contains("orders*") && rules.contains("publish") && !rules.contains("manage"), "{rules}");
+    ensure!(rules.contains("orders*"), "no \"orders*\" in: {rules}");
+    ensure!(rules.contains("publish"), "no \"publish\" in: {rules}");
+    ensure!(!rules.contains("manage"), "unexpected \"manage\" in: {rules}");
     cluster.finish().await
 }

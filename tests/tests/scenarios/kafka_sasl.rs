@@ -108,7 +108,8 @@ async fn real_clients_log_in_with_every_mechanism() -> anyhow::Result<()> {
         ensure!(result == expected || expected != "ok" && result.contains(expected), "case {case}: {result}");
     }
     let log = cluster.node(1)?.log();
-    ensure!(log.contains("the token is wrong") && ![token, wrong, jwt].iter().any(|secret| log.contains(secret)));
+    ensure!(log.contains("the token is wrong"));
+    ensure!(![token, wrong, jwt].iter().any(|secret| log.contains(secret)));
     cluster.finish().await
 }
 
@@ -132,17 +133,20 @@ async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::R
     let mut kafka = setup.connect().await?;
     for _ in 0..2 {
         let session = log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.jwt)).await?;
-        ensure!((1..=3_600_000).contains(&session.session_lifetime_ms) && is_served(&mut kafka).await, "{session:?}");
+        ensure!((1..=3_600_000).contains(&session.session_lifetime_ms), "the lifetime is out of range: {session:?}");
+        ensure!(is_served(&mut kafka).await, "not served: {session:?}");
     }
     let changed = log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.token)).await?;
-    ensure!(changed.error_code == ErrorCode::SASL_AUTHENTICATION_FAILED && !is_served(&mut kafka).await);
+    ensure!(changed.error_code == ErrorCode::SASL_AUTHENTICATION_FAILED);
+    ensure!(!is_served(&mut kafka).await);
 
     // A bad token gets an error challenge, after which neither a good token nor an earlier login counts.
     for response in [Some("\x01".to_owned()), Some(bearer(&setup.jwt)), None] {
         let mut kafka = setup.connect().await?;
         ensure!(log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.jwt)).await?.error_code.is_ok());
         let challenge = log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.expired_jwt)).await?;
-        ensure!(challenge.error_code.is_ok() && challenge.auth_bytes.0 == r#"{"status":"invalid_token"}"#);
+        ensure!(challenge.error_code.is_ok());
+        ensure!(challenge.auth_bytes.0 == r#"{"status":"invalid_token"}"#);
         if let Some(response) = response {
             let failed = kafka.call(2, SaslAuthenticateRequest { auth_bytes: Secret(response.into()) }).await?;
             assert_eq!(failed.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
@@ -156,15 +160,16 @@ async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::R
         let reply = log_in(&mut setup.connect().await?, "SCRAM-SHA-256", &format!("n,,n={user},r=abc")).await?;
         challenges.push(str::from_utf8(&reply.auth_bytes.0)?.split_once(",s=").context("no salt")?.1.to_owned());
     }
-    ensure!(
-        challenges[0].len() == challenges[1].len() && challenges[1] == challenges[2] && challenges[2] != challenges[3]
-    );
+    ensure!(challenges[0].len() == challenges[1].len());
+    ensure!(challenges[1] == challenges[2]);
+    ensure!(challenges[2] != challenges[3]);
 
     // After version 0 of the handshake, a message has no header. The reply to PLAIN is empty.
     let mut kafka = setup.connect().await?;
     ensure!(kafka.call(0, SaslHandshakeRequest { mechanism: "PLAIN".into() }).await?.error_code.is_ok());
     kafka.send_bytes(&[&(plain.len() as u32).to_be_bytes(), plain.as_bytes()].concat()).await?;
-    ensure!(kafka.receive_frame().await?.is_some_and(|reply| reply.is_empty()) && is_served(&mut kafka).await);
+    ensure!(kafka.receive_frame().await?.is_some_and(|reply| reply.is_empty()));
+    ensure!(is_served(&mut kafka).await);
     setup.cluster.client().await?.admin().users().rotate("shop").await?;
     ensure!(!is_served(&mut kafka).await, "a rotated token was served");
     setup.cluster.finish().await
@@ -208,8 +213,11 @@ async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow
     let logins = logins.map(|(mechanism, it)| json!({"mechanism": mechanism, "user": "bank", "password": it}));
     let results = python("kafka_login.py", [address, &cluster.certificates()?.file("ca.pem")], &json!(logins)).await?;
     let is_refused = |case: usize| results[case].to_string().contains("the password or the token is wrong");
-    ensure!(results[0] == "ok" && is_refused(1) && is_refused(2), "{results}");
-    ensure!(results[3] == "ok" && is_refused(4), "{results}");
+    ensure!(results[0] == "ok", "results[0] is not \"ok\": {results}");
+    ensure!(is_refused(1), "result 1 is no refusal: {results}");
+    ensure!(is_refused(2), "result 2 is no refusal: {results}");
+    ensure!(results[3] == "ok", "results[3] is not \"ok\": {results}");
+    ensure!(is_refused(4), "result 4 is no refusal: {results}");
     cluster.finish().await
 }
 
@@ -219,10 +227,12 @@ async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> an
         let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", enforces)]).await?;
         let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
         let goes_on = log_in(&mut kafka, "PLAIN", "\0shop\0pencil").await?.error_code.is_ok();
-        ensure!(goes_on == (enforces == "false") && is_served(&mut kafka).await == goes_on);
+        ensure!(goes_on == (enforces == "false"));
+        ensure!(is_served(&mut kafka).await == goes_on);
         eventually(Duration::from_secs(60), "the login is audited", || async {
             let log = cluster.node(1)?.log();
-            ensure!(log.contains(result) && !log.contains("pencil"), "{log}");
+            ensure!(log.contains(result), "no {result:?} in: {log}");
+            ensure!(!log.contains("pencil"), "unexpected \"pencil\" in: {log}");
             Ok(())
         })
         .await?;

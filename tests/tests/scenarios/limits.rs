@@ -62,7 +62,8 @@ async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> a
     let mut consumer = client.consumer(TOPIC).build().await?;
     for filler in [b'x', b'y'] {
         let record = consumer.next().await?.context("the consumer was closed")?;
-        assert!(record.value().len() == longest && record.value().iter().all(|&byte| byte == filler));
+        assert_eq!(record.value().len(), longest);
+        assert!(record.value().iter().all(|&byte| byte == filler));
     }
     cluster.finish().await
 }
@@ -241,11 +242,8 @@ async fn topic_creations_stop_at_the_replica_limit(requests: usize) -> anyhow::R
         }
     }
     eprintln!("{} created, {refused} refused", created.len());
-    ensure!(
-        created.len() == capacity && refused == requests - capacity,
-        "{} created, {refused} refused",
-        created.len()
-    );
+    ensure!(created.len() == capacity, "wrong number created: {} created, {refused} refused", created.len());
+    ensure!(refused == requests - capacity, "wrong number refused: {} created, {refused} refused", created.len());
     let listed = client.admin().list_topics().await?.into_iter().map(|topic| topic.name).collect::<BTreeSet<_>>();
     created.insert(TOPIC.to_owned());
     assert_eq!(listed, created, "exactly the accepted topics exist");

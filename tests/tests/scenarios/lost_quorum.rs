@@ -29,7 +29,8 @@ async fn wait_for_replicas(cluster: &ProcessCluster, topic: &str, replicas: &[u6
     eventually(LIMIT, "the replicas are in place", || async {
         let mut state = partition_state(&client, topic, 0).await?;
         state.in_sync.sort_unstable();
-        ensure!(state.in_sync == replicas && state.moving_to.is_empty(), "{state:?}");
+        ensure!(state.in_sync == replicas, "wrong in_sync: {state:?}");
+        ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
         Ok(())
     })
     .await
@@ -49,13 +50,15 @@ async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> 
     let mut read = busbar(&cluster, "sub t -n 3 -o json").await?.json_lines()?;
     read.sort_by_key(|record| record["partition"].as_u64());
     let running = offline(&cluster, "log export --topic t").await?;
-    ensure!(running.code == Some(1) && running.stdout.is_empty(), "{running:?}");
+    ensure!(running.code == Some(1), "exit code is not 1: {running:?}");
+    ensure!(running.stdout.is_empty(), "stdout is not empty: {running:?}");
 
     cluster.kill(1).await?;
     assert_eq!(offline(&cluster, "log export --topic t").await?.success()?.json_lines()?, read);
     assert_eq!(offline(&cluster, "log export --topic t --partition 1").await?.success()?.json_lines()?, read[2..]);
     let unknown = offline(&cluster, "log export --topic tt").await?;
-    ensure!(unknown.code == Some(1) && unknown.stderr.contains("'t'"), "{unknown:?}");
+    ensure!(unknown.code == Some(1), "exit code is not 1: {unknown:?}");
+    ensure!(unknown.stderr.contains("'t'"), "no \"'t'\" in: {unknown:?}");
     cluster.finish().await
 }
 
@@ -74,7 +77,8 @@ async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     cluster.kill_all().await?;
 
     let shown = offline(&cluster, "cluster recover").await?;
-    ensure!(shown.code == Some(1) && shown.stdout.contains("from offset 2 on may be lost"), "{shown:?}");
+    ensure!(shown.code == Some(1), "exit code is not 1: {shown:?}");
+    ensure!(shown.stdout.contains("from offset 2 on may be lost"), "no \"from offset 2 on may be lost\" in: {shown:?}");
     let report = offline(&cluster, "cluster recover --accept-data-loss -o json").await?.success()?.json()?;
     assert_eq!((&report["removed_nodes"], &partition(&report, "t")?["next_offset"]), (&json!([2, 3]), &json!(2)));
     let lost = partition(&report, "elsewhere")?;
@@ -92,7 +96,8 @@ async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     assert_eq!(busbar(&cluster, "sub elsewhere --group h -n 1").await?.stdout, "y\n", "the group skips nothing");
 
     let (status, log) = cluster.restart_expecting_exit(2).await?;
-    ensure!(!status.success() && log.contains("removed"), "{status}: {log}");
+    ensure!(!status.success(), "it succeeded: {status}: {log}");
+    ensure!(log.contains("removed"), "no \"removed\": {status}: {log}");
 
     let new = [cluster.add_node().await?, cluster.add_node().await?];
     wait_for_replicas(&cluster, "t", &[1, new[0], new[1]]).await?;

@@ -115,6 +115,9 @@ fn matches(expected: &str, output: &str) -> bool {
 
 #[test]
 fn output_matches_only_what_the_manual_shows() {
-    assert!(matches("a  b\n...\nd ...", "a b\nc\nd e\n") && matches("a\n", "a"));
-    assert!(!matches("a", "a b") && !matches("a ... c ... b", "a b c") && !matches("b ...", "a b"));
+    assert!(matches("a  b\n...\nd ...", "a b\nc\nd e\n"));
+    assert!(matches("a\n", "a"));
+    assert!(!matches("a", "a b"));
+    assert!(!matches("a ... c ... b", "a b c"));
+    assert!(!matches("b ...", "a b"));
 }

@@ -21,7 +21,9 @@ async fn placed(client: &Client, partition: u32, want: &[u64]) -> anyhow::Result
         let state = partition_state(client, TOPIC, partition).await?;
         let mut replicas = state.replicas.clone();
         replicas.sort_unstable();
-        ensure!(replicas == want && state.moving_to.is_empty() && want.contains(&state.leader), "{state:?}");
+        ensure!(replicas == want, "wrong replicas: {state:?}");
+        ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
+        ensure!(want.contains(&state.leader), "wrong leader: {state:?}");
         Ok(())
     })
     .await
@@ -31,7 +33,8 @@ async fn drained(client: &Client, node: u64) -> anyhow::Result<()> {
     eventually(LIMIT, &format!("node {node} holds nothing"), || async {
         for state in client.admin().describe_topic(TOPIC).await?.partitions {
             let settled = state.moving_to.is_empty() && state.leader != 0;
-            ensure!(settled && !state.replicas.contains(&node), "{state:?}");
+            ensure!(settled, "not settled: {state:?}");
+            ensure!(!state.replicas.contains(&node), "the node is still a replica: {state:?}");
         }
         Ok(())
     })
@@ -73,12 +76,20 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     admin.remove_node(2).await?;
     // The process is notified and exits.
     let (status, log) = cluster.wait_for_exit(2).await?;
-    ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
+    ensure!(!status.success(), "it succeeded: {status}: {log}");
+    ensure!(
+        log.contains("node 2 was removed from the cluster"),
+        "no \"node 2 was removed from the cluster\": {status}: {log}"
+    );
     load.acknowledged(STEADY, LIMIT).await?;
 
     // It cannot rejoin with its old directory: the cluster no longer accounts for its log and votes.
     let (status, log) = cluster.restart_expecting_exit(2).await?;
-    ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
+    ensure!(!status.success(), "it succeeded: {status}: {log}");
+    ensure!(
+        log.contains("node 2 was removed from the cluster"),
+        "no \"node 2 was removed from the cluster\": {status}: {log}"
+    );
 
     let fifth = cluster.add_node().await?;
     ensure!(fifth == 5, "node id 2 must not be reused: expected 5, not {fifth}");
@@ -107,7 +118,8 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
         let aside = data.with_extension("aside");
         std::fs::rename(&data, &aside)?;
         let (status, log) = cluster.restart_expecting_exit(node).await?;
-        ensure!(!status.success() && log.contains("its data directory is new"), "{status}: {log}");
+        ensure!(!status.success(), "it succeeded: {status}: {log}");
+        ensure!(log.contains("its data directory is new"), "no \"its data directory is new\": {status}: {log}");
         load.acknowledged(STEADY, LIMIT).await?;
         // It can rejoin with its original directory.
         std::fs::remove_dir_all(&data)?;
@@ -161,7 +173,11 @@ async fn a_single_node_cluster_grows_and_the_initial_node_leaves() -> anyhow::Re
     load.acknowledged(STEADY, LIMIT).await.context("after all were killed and started again")?;
     // The initial node also knows them only from its stored state. It must learn of its removal and exit.
     let (status, log) = cluster.restart_expecting_exit(1).await?;
-    ensure!(!status.success() && log.contains("node 1 was removed from the cluster"), "{status}: {log}");
+    ensure!(!status.success(), "it succeeded: {status}: {log}");
+    ensure!(
+        log.contains("node 1 was removed from the cluster"),
+        "no \"node 1 was removed from the cluster\": {status}: {log}"
+    );
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
     let totals = verify(&published, &read)?;

@@ -75,7 +75,12 @@ async fn a_listener_has_its_own_certificate_which_is_checked_and_reloaded() -> a
     );
     let mut node = pki.configure_node("node", &(listener + &pki.sections("open")))?;
     let checked = cli::run(&["check-config", "--config", path_text(&node.config_file())?]).await?;
-    ensure!(checked.code != Some(0) && checked.stderr.contains("listen.named.outside.advertise"), "{}", checked.stderr);
+    ensure!(checked.code != Some(0), "exit code is 0: {}", checked.stderr);
+    ensure!(
+        checked.stderr.contains("listen.named.outside.advertise"),
+        "no \"listen.named.outside.advertise\" in: {}",
+        checked.stderr
+    );
 
     pki.write_pair("outside_", &public.issue(HOST, FUTURE)?)?;
     node.spawn()?;

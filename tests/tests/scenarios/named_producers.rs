@@ -118,7 +118,12 @@ async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow
         let stored = topic::end(&client, TOPIC, partition).await? as usize;
         let rows = rows(&client, partition, 0, stored).await?;
         let wrong = rows.iter().zip(0..ROWS).find(|&(&row, number)| row != number);
-        ensure!(rows.len() as u64 == ROWS && wrong.is_none(), "partition {partition}: {} rows, {wrong:?}", rows.len());
+        ensure!(
+            rows.len() as u64 == ROWS,
+            "wrong number of rows: partition {partition}: {} rows, {wrong:?}",
+            rows.len()
+        );
+        ensure!(wrong.is_none(), "a wrong row: partition {partition}: {} rows, {wrong:?}", rows.len());
     }
     for instance in instances {
         drop(instance);
@@ -147,7 +152,8 @@ async fn a_fence_outlives_its_leader() -> anyhow::Result<()> {
     ensure!(fenced == Reason::ProducerFenced, "{late:?}");
     cluster.restart(leader).await?;
     newer.send(row(1, 0)).await?.await?;
-    ensure!(rows(&client, 0, 0, 2).await? == [0, 1] && topic::end(&client, TOPIC, 0).await? == 2);
+    ensure!(rows(&client, 0, 0, 2).await? == [0, 1]);
+    ensure!(topic::end(&client, TOPIC, 0).await? == 2);
     cluster.finish().await
 }
 
@@ -176,7 +182,8 @@ async fn invalid_requests_are_refused() -> anyhow::Result<()> {
     }
     let first = broker.allocate_producer(claim(NAME, 7, None)).await?.into_inner();
     let again = broker.allocate_producer(claim(NAME, 7, None)).await?.into_inner();
-    ensure!(first == again && first.producer_epoch == 0, "{first:?}, then {again:?}");
+    ensure!(first == again, "they differ: {first:?}, then {again:?}");
+    ensure!(first.producer_epoch == 0, "producer_epoch is not 0: {first:?}, then {again:?}");
     let other = broker.allocate_producer(claim(NAME, 8, None)).await?.into_inner();
     ensure!((other.producer_id, other.producer_epoch) == (first.producer_id, 1), "{other:?}");
     let state = |partition, producer_id, producer_epoch| v1::ProducerStateRequest {
@@ -222,9 +229,11 @@ async fn on_the_command_line_the_older_instance_fails() -> anyhow::Result<()> {
     lines.write_all(b"third\n").await?;
     drop(lines);
     let ended = wait_for_output(older, "pub of the older instance").await?;
-    ensure!(ended.code == Some(1) && ended.stderr.contains("1 failed"), "{ended:?}");
+    ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+    ensure!(ended.stderr.contains("1 failed"), "no \"1 failed\" in: {ended:?}");
     ensure!(topic::end(&client, TOPIC, 0).await? == 2, "the third record is not stored");
     let wrong = run(&["pub", TOPIC, "x", "--server", &servers, "--producer-name", "no name"]).await?;
-    ensure!(wrong.code == Some(2) && wrong.stderr.contains("a producer's name"), "{wrong:?}");
+    ensure!(wrong.code == Some(2), "exit code is not 2: {wrong:?}");
+    ensure!(wrong.stderr.contains("a producer's name"), "no \"a producer's name\" in: {wrong:?}");
     cluster.finish().await
 }

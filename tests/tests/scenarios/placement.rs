@@ -72,7 +72,9 @@ async fn on_first_three_nodes(client: &Client) -> anyhow::Result<()> {
         for state in client.admin().describe_topic(TOPIC).await?.partitions {
             let members: BTreeSet<u64> = state.lag.iter().map(|lag| lag.node).chain([state.leader]).collect();
             let replicas: BTreeSet<u64> = state.replicas.iter().copied().collect();
-            ensure!(state.moving_to.is_empty() && members == replicas && replicas == [1, 2, 3].into(), "{state:?}");
+            ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
+            ensure!(members == replicas, "the members are not the replicas: {state:?}");
+            ensure!(replicas == [1, 2, 3].into(), "wrong replicas: {state:?}");
         }
         Ok(())
     })
@@ -100,7 +102,8 @@ async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() ->
         placement.describe().await?.rebalance.filter(|progress| progress.moving > 0).context("none has")
     })
     .await?;
-    ensure!(progress.moving <= 2 && progress.waiting > 0, "{progress:?}");
+    ensure!(progress.moving <= 2, "moving is above 2: {progress:?}");
+    ensure!(progress.waiting > 0, "waiting is not above 0: {progress:?}");
     cluster.kill(catalog_leader).await?;
     load.acknowledged(STEADY, LIMIT).await?;
     cluster.restart(catalog_leader).await?;

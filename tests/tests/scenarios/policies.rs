@@ -43,7 +43,8 @@ async fn policy_json(busbar: &Busbar, arguments: &[&str]) -> anyhow::Result<Valu
 }
 
 fn ensure_refused(output: &CommandOutput, words: &str) -> anyhow::Result<()> {
-    ensure!(output.code == Some(1) && output.stderr.contains(words), "expected {words:?}: {output:#?}");
+    ensure!(output.code == Some(1), "exit code is not 1: expected {words:?}: {output:#?}");
+    ensure!(output.stderr.contains(words), "no {words:?}: expected {words:?}: {output:#?}");
     Ok(())
 }
 
@@ -116,7 +117,11 @@ async fn explain_names_the_source_of_each_value() -> anyhow::Result<()> {
         ensure!(json!([found["value"], found["policy"], found["active"]]) == expected, "{found}");
     }
     let again = apply(&busbar, file, &[]).await?.success()?.stdout;
-    ensure!(again.contains("shop unchanged") && again.contains("version 2, which starts its expired fault"), "{again}");
+    ensure!(again.contains("shop unchanged"), "no \"shop unchanged\" in: {again}");
+    ensure!(
+        again.contains("version 2, which starts its expired fault"),
+        "no \"version 2, which starts its expired fault\" in: {again}"
+    );
     cluster.finish().await
 }
 
@@ -149,10 +154,8 @@ async fn running_clients_get_changes_while_a_node_hangs_and_status_lists_them() 
             "{status}"
         );
         ensure!(status["unreachable_nodes"].as_array().map(Vec::len) == Some(unreachable), "{status}");
-        ensure!(
-            status["clients"][0]["current"] == true && status["clients"][0]["principal"] == "anonymous",
-            "{status}"
-        );
+        ensure!(status["clients"][0]["current"] == true, "current is not true: {status}");
+        ensure!(status["clients"][0]["principal"] == "anonymous", "principal is not \"anonymous\": {status}");
         Ok(())
     };
     eventually(LIMIT, "all clients are listed", || all_run(1, 0)).await?;

@@ -65,10 +65,12 @@ async fn a_policy_reveals_no_name_and_grants_no_right() -> anyhow::Result<()> {
         {"name": "orders", "topics": ["orders"], "principals": ["shop"], "split": [{"topic": "(hidden)", "percent": 100.0}]},
         {"name": "regions", "topics": ["eu*"], "groups": ["ship*"], "redelivery": {"lease": "1m"}},
     ]);
-    ensure!(documents(&running)? == expected && &*running.principal() == "shop", "{}", documents(&running)?);
+    ensure!(documents(&running)? == expected, "wrong documents: {}", documents(&running)?);
+    ensure!(&*running.principal() == "shop", "principal is not \"shop\": {}", documents(&running)?);
     let producer = shop.producer("orders").build().await?;
     let refused = producer.send(Record::new("1")).await.err().context("the record was accepted")?;
-    ensure!(refused.to_string().contains("PERMISSION_DENIED") && !refused.to_string().contains("private"), "{refused}");
+    ensure!(refused.to_string().contains("PERMISSION_DENIED"), "no \"PERMISSION_DENIED\" in: {refused}");
+    ensure!(!refused.to_string().contains("private"), "unexpected \"private\" in: {refused}");
 
     admin.acls().allow("shop", [Permission::Publish("private".into())]).await?;
     within(LIMIT, "the target is revealed", async { Ok(running.changed().await) }).await?;

@@ -103,7 +103,8 @@ async fn a_breaker_pauses_a_failing_command_and_a_fault_opens_it_until_it_expire
         .await?;
     eventually(LIMIT, "more probes than deliveries fail", || async {
         let delivery = setup.client.admin().why("orders", 0, 2).run().await?.groups.pop().context("no group")?;
-        ensure!(delivery.uncounted_attempts > 3 && delivery.attempts <= Some(1), "{delivery:?}");
+        ensure!(delivery.uncounted_attempts > 3, "uncounted_attempts is not above 3: {delivery:?}");
+        ensure!(delivery.attempts <= Some(1), "attempts is above 1: {delivery:?}");
         Ok(())
     })
     .await?;

@@ -30,7 +30,8 @@ async fn pub_reports_a_split_and_delivers_its_shadow() -> anyhow::Result<()> {
 
     let arguments = ["pub", "orders", "--key-separator", "=", "-o", "json"];
     let summary = busbar.run_with_input(&arguments, input.as_bytes()).await?.success()?.json()?;
-    ensure!(summary["acknowledged"] == 1000 && summary["split"] == json!({"orders.v2": moved}), "{summary}");
+    ensure!(summary["acknowledged"] == 1000, "acknowledged is not 1000: {summary}");
+    ensure!(summary["split"] == json!({"orders.v2": moved}), "wrong split: {summary}");
     for (action, records) in [("split", moved), ("shadow", 1000)] {
         let effect = json!({"name": "orders", "version": 1, "action": action, "records": records});
         ensure!(summary["policies"].as_array().is_some_and(|effects| effects.contains(&effect)), "{summary}");
@@ -84,7 +85,8 @@ async fn pub_stops_where_its_principal_may_not_publish() -> anyhow::Result<()> {
         let output = running.wait().await?;
         let is_clear =
             ["line 1 was not published", "PERMISSION_DENIED", words].map(|words| output.stderr.contains(words));
-        ensure!(output.code == Some(1) && !is_clear.contains(&false), "{output:?}");
+        ensure!(output.code == Some(1), "exit code is not 1: {output:?}");
+        ensure!(!is_clear.contains(&false), "an explanation is missing: {output:?}");
     }
     for (topic, records) in TOPICS.into_iter().zip([1, 0, 0]) {
         ensure!(stored(&admin, topic).await? == records, "{topic}");

@@ -69,7 +69,11 @@ async fn an_outage_is_reported_and_loses_lines_only_with_a_timeout() -> anyhow::
     stopped.wait_for_stderr("or for another signal").await?;
     stopped.signal(Signal::TERM)?;
     let ended = stopped.wait().await?;
-    ensure!(ended.code == Some(1) && ended.stderr.contains("published: interrupted by a signal"), "{ended:?}");
+    ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+    ensure!(
+        ended.stderr.contains("published: interrupted by a signal"),
+        "no \"published: interrupted by a signal\" in: {ended:?}"
+    );
 
     cluster.restart(1).await?;
     kept.wait_for_stderr("kept accepts records again").await?;
@@ -109,7 +113,8 @@ async fn a_deleted_topic_ends_an_idle_run() -> anyhow::Result<()> {
         }
         publish.signal(Signal::CONT)?;
         let ended = publish.wait().await?;
-        ensure!(ended.code == Some(1) && ended.stderr.contains(&format!("{topic:?} was deleted")), "{ended:?}");
+        ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+        ensure!(ended.stderr.contains(&format!("{topic:?} was deleted")), "no mention of the deletion: {ended:?}");
         ensure!(!ended.stderr.contains("--skip"), "resuming would leave out the deleted line: {ended:?}");
     }
     cluster.finish().await
@@ -127,7 +132,8 @@ async fn a_signal_fails_a_run_that_it_cuts_short_and_the_run_can_be_resumed() ->
     stored(&cluster, "partial", 1).await?;
     partial.signal(Signal::INT)?;
     let ended = partial.wait().await?;
-    ensure!(ended.code == Some(1) && ended.stderr.contains("up to line 1;"), "{ended:?}");
+    ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+    ensure!(ended.stderr.contains("up to line 1;"), "no \"up to line 1;\" in: {ended:?}");
 
     // The file can't be finished before the signal: a pipe has no end while it is open.
     let temp = tempfile::tempdir()?;
@@ -139,13 +145,15 @@ async fn a_signal_fails_a_run_that_it_cuts_short_and_the_run_can_be_resumed() ->
     cut.signal(Signal::TERM)?;
     let ended = cut.wait().await?;
     let skip = ended.json()?["resume_after"].to_string();
-    ensure!(ended.code == Some(1) && ended.stderr.contains(&format!("--skip {skip}")), "{ended:?}");
+    ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+    ensure!(ended.stderr.contains(&format!("--skip {skip}")), "no \"--skip {skip}\" in: {ended:?}");
     fs::write(&path, &lines)?;
     let path = path.to_str().context("the path is not UTF-8")?;
     busbar.text(&["pub", "file", "-f", path, "--skip", &skip]).await?;
     ensure!(busbar.text(&["sub", "file", "--until", "end"]).await? == lines, "each line is stored once");
     let beyond = busbar.run(&["pub", "file", "-f", path, "--skip", "50001"]).await?;
-    ensure!(beyond.code == Some(1) && beyond.stderr.contains("has only 50000 lines"), "{beyond:?}");
+    ensure!(beyond.code == Some(1), "exit code is not 1: {beyond:?}");
+    ensure!(beyond.stderr.contains("has only 50000 lines"), "no \"has only 50000 lines\" in: {beyond:?}");
     cluster.finish().await
 }
 
@@ -177,7 +185,8 @@ async fn json_input_loads_what_sub_printed() -> anyhow::Result<()> {
     let bad = b"{\"value\":\"a\",\"Key\":\"k\"}\n\n{\"value\":7}\n{\"value\":\"c\"}\n";
     let ended = busbar.run_with_input(&["pub", "cut", "--input", "json"], bad).await?;
     for words in ["line 1: the unknown key \"Key\"", "stdin, line 3: invalid JSON record", "up to line 1;"] {
-        ensure!(ended.code == Some(1) && ended.stderr.contains(words), "{words}: {ended:?}");
+        ensure!(ended.code == Some(1), "exit code is not 1: {words}: {ended:?}");
+        ensure!(ended.stderr.contains(words), "no {words:?}: {words}: {ended:?}");
     }
     assert_eq!(busbar.text(&["sub", "cut", "--until", "end"]).await?, "a\n");
     cluster.finish().await
@@ -205,8 +214,10 @@ async fn each_input_format_gives_its_records() -> anyhow::Result<()> {
     publish.write(format!("first\n{}\nthird\n", "x".repeat(2 << 20)).as_bytes()).await?;
     publish.wait_for_stderr("line 2 was not published: a record of").await?;
     let ended = publish.finish().await?;
-    ensure!(ended.code == Some(1) && ended.stderr.contains("2 acks"), "{ended:?}");
+    ensure!(ended.code == Some(1), "exit code is not 1: {ended:?}");
+    ensure!(ended.stderr.contains("2 acks"), "no \"2 acks\" in: {ended:?}");
     let endless = busbar.run(&["pub", "t", "--input", "raw", "-f", "/dev/zero"]).await?;
-    ensure!(endless.code == Some(1) && endless.stderr.contains("64MiB"), "{endless:?}");
+    ensure!(endless.code == Some(1), "exit code is not 1: {endless:?}");
+    ensure!(endless.stderr.contains("64MiB"), "no \"64MiB\" in: {endless:?}");
     cluster.finish().await
 }

@@ -110,7 +110,8 @@ async fn consumers_start_at_the_requested_position(client: &Client) -> anyhow::R
     let mut beyond = client.consumer("positions").from(StartAt::Offset(1_000)).on_loss(OnLoss::Fail).build().await?;
     let refused = within(LIMIT, "a refusal", async { Ok(beyond.next().await) }).await?;
     let text = refused.map(drop).err().context("offset 1000 was read")?.to_string();
-    assert!(text.contains("OFFSET_OUT_OF_RANGE") && text.contains("1000"), "{text}");
+    assert!(text.contains("OFFSET_OUT_OF_RANGE"), "{text}");
+    assert!(text.contains("1000"), "{text}");
     producer.close().await?;
     Ok(())
 }
@@ -172,7 +173,8 @@ async fn describe_reports_settings_and_state(cluster: &ProcessCluster, client: &
     assert_eq!(stored.offset, 0);
     for state in topic::partitions(client, "described").await? {
         assert_eq!(state.replicas.len(), 2, "{state:?}");
-        assert!(state.replicas.contains(&state.leader) && state.epoch > 0, "{state:?}");
+        assert!(state.replicas.contains(&state.leader), "{state:?}");
+        assert!(state.epoch > 0, "{state:?}");
         assert_eq!((state.log_start, state.high_watermark), (0, u64::from(state.partition == 2)), "{state:?}");
     }
     let status = client.admin().describe_cluster().await?;

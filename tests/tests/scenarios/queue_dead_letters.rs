@@ -97,6 +97,7 @@ async fn a_keyless_job_that_fits_only_compressed_reaches_a_compacted_topic_and_i
     client.admin().create_topic("small", small).await?;
     busbar.text(&["dlq", "replay", "t.dlq", "--to", "small"]).await?;
     let replayed = pull(&client, "small").await?.record;
-    ensure!(replayed.key().is_none() && *replayed.value() == value);
+    ensure!(replayed.key().is_none());
+    ensure!(*replayed.value() == value);
     cluster.finish().await
 }

@@ -90,7 +90,8 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
         producer.flush().await?;
         let stats = producer.stats();
         let effects = producer.policy_effects();
-        ensure!(stats.acknowledged > 0 && stats.failed + stats.breakers_opened == 0, "{stats:?}");
+        ensure!(stats.acknowledged > 0, "nothing is acknowledged: {stats:?}");
+        ensure!(stats.failed + stats.breakers_opened == 0, "records failed or breakers opened: {stats:?}");
         let named = effects.iter().find(|effect| effect.action == PolicyAction::RateLimit);
         ensure!(named.is_some_and(|effect| &*effect.policy.name == "cap"), "{effects:?}");
     }

@@ -68,8 +68,10 @@ async fn a_node_that_lags_shows_a_finished_change_in_each_protocol() -> anyhow::
     let described = busbar.run(&["topic", "describe", "u", "-o", "json"]).await?.success()?;
     let topic = described.json()?;
     let partitions = topic["partitions"].as_array().context("no partitions")?;
-    ensure!(partitions.len() == 8 && partitions.iter().all(|partition| partition["leader"].is_u64()), "{topic}");
-    ensure!(topic.get("possibly_stale").is_none() && described.stderr.is_empty(), "{described:?}");
+    ensure!(partitions.len() == 8, "number of partitions is not 8: {topic}");
+    ensure!(partitions.iter().all(|partition| partition["leader"].is_u64()), "a partition has no leader: {topic}");
+    ensure!(topic.get("possibly_stale").is_none(), "unexpected possibly_stale: {described:?}");
+    ensure!(described.stderr.is_empty(), "stderr is not empty: {described:?}");
     admin.delete_topic("t").await?;
     assert_eq!(kafka_topics(&mut kafka).await?, ["u"]);
     cluster.finish().await
@@ -98,14 +100,17 @@ async fn without_a_quorum_a_read_is_served_and_marked() -> anyhow::Result<()> {
 
     for command in ["topic list", "topic describe t", "cluster status", "user list", "acl list"] {
         let ran = busbar.run(&command.split(' ').chain(["-o", "json"]).collect::<Vec<_>>()).await?.success()?;
-        ensure!(ran.json()?["possibly_stale"] == true && ran.stderr.contains("possibly stale"), "{command}: {ran:?}");
+        ensure!(ran.json()?["possibly_stale"] == true, "possibly_stale is not true: {command}: {ran:?}");
+        ensure!(ran.stderr.contains("possibly stale"), "no \"possibly stale\": {command}: {ran:?}");
     }
     // Its JSON is an array, which has no place for the key.
     let ran = busbar.run(&["policy", "list", "-o", "json"]).await?.success()?;
-    ensure!(ran.stdout.trim() == "[]" && ran.stderr.contains("possibly stale"), "{ran:?}");
+    ensure!(ran.stdout.trim() == "[]", "stdout is not \"[]\": {ran:?}");
+    ensure!(ran.stderr.contains("possibly stale"), "no \"possibly stale\" in: {ran:?}");
     let node = cluster.node(1)?;
     let listed = Curl::new(node, &cluster.admin())?.get("/v1/topics", &[]).await?.json()?;
-    ensure!(listed["possibly_stale"] == true && listed["topics"][0]["name"] == "t", "{listed}");
+    ensure!(listed["possibly_stale"] == true, "possibly_stale is not true: {listed}");
+    ensure!(listed["topics"][0]["name"] == "t", "name is not \"t\": {listed}");
     assert_eq!(kafka_topics(&mut KafkaClient::connect(node.kafka_address()?).await?).await?, ["t"]);
     cluster.finish().await
 }

@@ -40,7 +40,8 @@ async fn a_leader_without_a_quorum_is_not_shown_and_its_node_is_not_ready() -> a
     client.admin().create_topic("t", TopicOptions::default()).await?;
     let leader = eventually(LIMIT, "the partition sleeps", || async {
         let state = client.admin().describe_topic("t").await?.partitions.remove(0);
-        ensure!(state.asleep && state.leader == state.replicas[0], "{state:?}");
+        ensure!(state.asleep, "not asleep: {state:?}");
+        ensure!(state.leader == state.replicas[0], "wrong leader: {state:?}");
         Ok(state.leader)
     })
     .await?;
@@ -57,12 +58,15 @@ async fn a_leader_without_a_quorum_is_not_shown_and_its_node_is_not_ready() -> a
         assert_eq!((&entry["alive"], &entry["leaders"]), (&json!(entry["id"] == leader), &json!(0)), "{status}");
     }
     let body = wait_for_status(node, "/readyz", 503).await?;
-    ensure!(body.starts_with("[-]quorum failed: ") && !body.contains("[+]"), "{body}");
+    ensure!(body.starts_with("[-]quorum failed: "), "no failed quorum at the start: {body}");
+    ensure!(!body.contains("[+]"), "unexpected \"[+]\" in: {body}");
     for path in ["/livez", "/healthz", "/readyz?exclude=quorum"] {
         assert_eq!(get(node.http_address()?, path).await?, (200, "ok\n".to_owned()), "{path}");
     }
     let ready = run(&["health", "--ready", "--server", &cluster.servers(), "-o", "json"]).await?;
-    ensure!(ready.code == Some(1) && ready.stderr.contains("quorum: ") && ready.json()?["ready"] == false, "{ready:?}");
+    ensure!(ready.code == Some(1), "exit code is not 1: {ready:?}");
+    ensure!(ready.stderr.contains("quorum: "), "no \"quorum: \" in: {ready:?}");
+    ensure!(ready.json()?["ready"] == false, "ready is not false: {ready:?}");
     run(&["health", "--server", &node.address]).await?.success()?;
     run(&["health", "--ready", "--exclude", "quorum", "--server", &node.address]).await?.success()?;
     eventually(LIMIT, "metadata and metrics name no leader", || async {
@@ -144,7 +148,8 @@ async fn a_draining_node_is_not_ready_and_http_is_off_by_default() -> anyhow::Re
     cluster.client().await?.admin().drain_node(id).await?;
     eventually(LIMIT, "the node reports the drain", || async {
         let ready = run(&["health", "--ready", "--server", &address]).await?;
-        ensure!(ready.code == Some(1) && ready.stderr.contains("draining: "), "{ready:?}");
+        ensure!(ready.code == Some(1), "exit code is not 1: {ready:?}");
+        ensure!(ready.stderr.contains("draining: "), "no \"draining: \" in: {ready:?}");
         Ok(())
     })
     .await?;
@@ -170,6 +175,7 @@ async fn a_node_is_live_before_it_has_started() -> anyhow::Result<()> {
     node.spawn()?;
     assert_eq!(eventually(LIMIT, "the port responds", || get(&http, "/livez")).await?, (200, "ok\n".to_owned()));
     let (status, body) = get(&http, "/readyz").await?;
-    ensure!(status == 503 && body.starts_with("[-]started failed: "), "{status}: {body}");
+    ensure!(status == 503, "status is not 503: {status}: {body}");
+    ensure!(body.starts_with("[-]started failed: "), "no failed start at the beginning: {status}: {body}");
     Ok(())
 }

@@ -47,7 +47,8 @@ async fn require_values(client: &Client, partition: u32, from: u64, values: &[St
     let mut consumer = client.consumer(TOPIC).partitions([partition]).from(StartAt::Offset(from)).build().await?;
     for (offset, value) in (from..).zip(values) {
         let record = within(LIMIT, "a record", async { consumer.next().await?.context("closed") }).await?;
-        ensure!(record.offset() == offset && record.value() == value.as_bytes(), "offset {offset} of {partition}");
+        ensure!(record.offset() == offset, "wrong offset: offset {offset} of {partition}");
+        ensure!(record.value() == value.as_bytes(), "wrong value: offset {offset} of {partition}");
     }
     Ok(())
 }

@@ -194,7 +194,8 @@ async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()>
         let leased = queue.pull(&["jobs"], options).await?;
         assert_eq!(leased.iter().map(|leased| &leased.record.value()[..]).collect::<Vec<_>>(), [b"behind"]);
         let letter = busbar.run(&["sub", &dead, "--count", "1", "-o", "json"]).await?.success()?.json()?;
-        ensure!(letter["value"] == "bad" && letter.to_string().contains("unreadable"), "{letter}");
+        ensure!(letter["value"] == "bad", "value is not \"bad\": {letter}");
+        ensure!(letter.to_string().contains("unreadable"), "no \"unreadable\" in: {letter}");
     }
     Ok(())
 }
@@ -401,7 +402,8 @@ async fn check_level_11(prefix: &str, source: &str) -> anyhow::Result<()> {
     ensure!(status.contains("not balanced: 4 Raft groups"), "{status}");
 
     let report = busbar.run(&["restore", source, "--topic", &format!("{prefix}-restored")]).await?;
-    ensure!(report.code == Some(1) && report.stdout.contains("has no readable backup"), "{report:?}");
+    ensure!(report.code == Some(1), "exit code is not 1: {report:?}");
+    ensure!(report.stdout.contains("has no readable backup"), "no \"has no readable backup\" in: {report:?}");
     Ok(())
 }
 

@@ -67,7 +67,8 @@ async fn level_9_opens_whole_and_its_bucket_restores() -> anyhow::Result<()> {
     let restored = ProcessCluster::start_with(1, &[("groups.offsets_retention_ms", "0")]).await?;
     let busbar = Busbar::new(restored.servers());
     let report = busbar.run(&["restore", &url]).await?;
-    ensure!(report.code == Some(1) && report.stdout.contains("--diverged"), "{report:?}");
+    ensure!(report.code == Some(1), "exit code is not 1: {report:?}");
+    ensure!(report.stdout.contains("--diverged"), "no \"--diverged\" in: {report:?}");
     check_level_9(&busbar, "kept-1\nkept-2\n").await?;
     busbar.text(&["restore", &url, "--deleted", "--topic", "gone"]).await?;
     assert_eq!(busbar.run(&["sub", "gone", "--until", "end"]).await?.success()?.stdout, "gone-1\n");

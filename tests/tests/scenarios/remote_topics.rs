@@ -57,7 +57,8 @@ async fn an_existing_topic_gets_remote_storage_and_shows_an_outage() -> anyhow::
 
     busbar.text(&["topic", "set", "t", "--remote", "--local-retention=1ms", "--upload-within=100ms"]).await?;
     let state = wait_for(&busbar, "the records leave the node", |it| it["local_start"] == 2).await?;
-    ensure!(state["uploaded_end"] == 2 && state["failures"] == json!([]), "{state}");
+    ensure!(state["uploaded_end"] == 2, "uploaded_end is not 2: {state}");
+    ensure!(state["failures"] == json!([]), "wrong failures: {state}");
     assert_eq!(kafka_offsets(&cluster).await?, [0, 2, 1, 2]);
     let topic: Value = serde_json::from_str(&get(cluster.node(1)?.http_address()?, "/v1/topics/t").await?.1)?;
     let want = json!({"local_retention_ms": 1, "local_retention_bytes": null, "upload_within_ms": 100});

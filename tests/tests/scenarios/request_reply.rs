@@ -77,11 +77,13 @@ async fn commands(servers: &str) -> anyhow::Result<()> {
     // Only the hanging command runs under a short timeout, which a busy machine could exceed for the others.
     let replying = Replying::start(servers, &["--exec", SCRIPT, "--timeout", "1s", "--from", "3"]).await?;
     let hung = request(servers, &["hang"]).await?;
-    assert!(hung.code == Some(1) && hung.stderr.contains("took longer than 1s: killed"), "{hung:?}");
+    assert!(hung.code == Some(1), "{hung:?}");
+    assert!(hung.stderr.contains("took longer than 1s: killed"), "{hung:?}");
     replying.stop().await?;
     // The timeout must be long enough for the request to be stored.
     let timed_out = run(&["request", "prices", "x", "--server", servers, "--timeout", "5s"]).await?;
-    assert!(timed_out.code == Some(1) && timed_out.stderr.contains("no reply in time"), "{timed_out:?}");
+    assert!(timed_out.code == Some(1), "{timed_out:?}");
+    assert!(timed_out.stderr.contains("no reply in time"), "{timed_out:?}");
     assert!(timed_out.stderr.contains("stored in partition 0 at offset 4"), "{timed_out:?}");
     // A request that was sent while no responder ran can be handled later. `--count` limits how many are handled.
     let counted = ["reply", "prices", "--server", servers, "--exec", "cat", "--from", "4", "--count", "1"];
@@ -92,7 +94,8 @@ async fn commands(servers: &str) -> anyhow::Result<()> {
     let usage = run(&["reply", "prices", "--server", servers]).await?;
     assert_eq!(usage.code, Some(2), "{usage:?}");
     let unknown = request(servers, &["--reply-topic", "nowhere", "x"]).await?;
-    assert!(unknown.code == Some(1) && unknown.stderr.contains("nowhere"), "{unknown:?}");
+    assert!(unknown.code == Some(1), "{unknown:?}");
+    assert!(unknown.stderr.contains("nowhere"), "{unknown:?}");
     Ok(())
 }
 
@@ -140,7 +143,8 @@ async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> 
     killed?;
     asked?;
     let stats = requester.stats();
-    ensure!(stats.replies == 400 && stats.waiting == 0, "{stats:?}");
+    ensure!(stats.replies == 400, "replies is not 400: {stats:?}");
+    ensure!(stats.waiting == 0, "waiting is not 0: {stats:?}");
     let late = requester.request("x", Duration::from_millis(1)).await;
     ensure!(!matches!(late, Err(RequestError::Closed)), "{late:?}");
     responding.abort();

@@ -132,7 +132,8 @@ async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() 
     cluster.restart_together(&[1]).await?;
     logged(&cluster, 3, CAUGHT_UP, 1).await?;
     let lost = logged(&cluster, 3, "this node has the only replica", 1).await?;
-    assert!(lost.contains("topic single") && lost.contains("from offset 0 on"), "{lost}");
+    assert!(lost.contains("topic single"), "{lost}");
+    assert!(lost.contains("from offset 0 on"), "{lost}");
 
     for topic in [TOPIC, "later"] {
         cluster.caught_up(&client, topic).await?;
@@ -140,7 +141,8 @@ async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() 
     cluster.kill(1).await?;
     expect_records(&client, TOPIC, &["old", "acked"]).await?;
     expect_records(&client, "later", &["acked"]).await?;
-    assert!(!cluster.node(2)?.log().contains(DETECTED) && !cluster.node(1)?.log().contains(DETECTED));
+    assert!(!cluster.node(2)?.log().contains(DETECTED));
+    assert!(!cluster.node(1)?.log().contains(DETECTED));
     cluster.finish().await
 }
 
@@ -280,7 +282,8 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     let client = fork(&mut cluster, Lost::Records).await?;
 
     let told = logged(&cluster, 1, "topic orders, partition 0 has two histories", 1).await?;
-    assert!(told.contains("ERROR") && told.contains("topic orders, partition 0"), "{told}");
+    assert!(told.contains("ERROR"), "{told}");
+    assert!(told.contains("topic orders, partition 0"), "{told}");
     assert!(told.contains("offsets 2 to 3"), "{told}");
     let is_stopped = || async {
         let state = partition_state(&client, TOPIC, 0).await?;
@@ -351,10 +354,9 @@ async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyh
     let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::LastRecord).await?;
     let told = logged(&cluster, 1, "offsets 2 to 2", 1).await?;
-    assert!(
-        told.contains("ERROR") && told.contains("two histories") && told.contains("topic orders, partition 0"),
-        "{told}"
-    );
+    assert!(told.contains("ERROR"), "{told}");
+    assert!(told.contains("two histories"), "{told}");
+    assert!(told.contains("topic orders, partition 0"), "{told}");
     assert_eq!(dumped_offsets(&archive_of(&cluster, 1)?, &[]).await?, [3]);
     cluster.finish().await
 }
@@ -365,7 +367,8 @@ async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data()
     let client = fork(&mut cluster, Lost::TopicAndRecords).await?;
     let (status, _) = cluster.wait_for_exit(1).await?;
     let log = cluster.node(1)?.log();
-    assert!(!status.success() && log.contains("the catalog has two histories"), "{log}");
+    assert!(!status.success(), "{log}");
+    assert!(log.contains("the catalog has two histories"), "{log}");
     assert!(log.contains("topic orders, partition 0 has two histories: the records at offsets 2 to 3"), "{log}");
     assert_eq!(dumped_offsets(&cluster.node(1)?.data(), &["--topic", TOPIC]).await?, [1, 2, 3, 4]);
 

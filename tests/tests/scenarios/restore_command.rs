@@ -50,17 +50,20 @@ async fn a_bucket_is_restored_exported_and_verified() -> anyhow::Result<()> {
         let report = run(&new, &format!("restore {url} -o json")).await?.success()?.json()?;
         let group = run(&new, "sub t --group g -n 1").await?.success()?;
         run(&new, "topic delete t").await?.success()?;
-        ensure!(report["topics"][0]["partitions"][0]["end_offset"] == 3 && group.stdout == "c\n", "{report} {group:?}");
+        ensure!(report["topics"][0]["partitions"][0]["end_offset"] == 3, "end_offset is not 3: {report} {group:?}");
+        ensure!(group.stdout == "c\n", "stdout is not \"c\n\": {report} {group:?}");
         Ok(())
     })
     .await?;
     source.kill(1).await?;
 
     let report = run(&new, &format!("restore {url} --topic t")).await?.success()?.stdout;
-    ensure!(report.contains("retention by age pauses") && report.ends_with("the restore is complete\n"), "{report}");
+    ensure!(report.contains("retention by age pauses"), "no \"retention by age pauses\" in: {report}");
+    ensure!(report.ends_with("the restore is complete\n"), "no \"the restore is complete\" at the end: {report}");
     assert_eq!(run(&new, "sub t -n 3 -o json").await?.success()?.json_lines()?, records);
     let unknown = run(&new, &format!("restore {url} --topic tt")).await?;
-    ensure!(unknown.code == Some(1) && unknown.stderr.contains("did you mean 't'"), "{unknown:?}");
+    ensure!(unknown.code == Some(1), "exit code is not 1: {unknown:?}");
+    ensure!(unknown.stderr.contains("did you mean 't'"), "no \"did you mean 't'\" in: {unknown:?}");
 
     ensure!(log(&url, "verify").await?.success()?.stdout.contains("nothing is damaged"));
     let object = descend(bucket.path(), &["*", "topics", "*", "0", "objects", "*"])?;

@@ -84,7 +84,8 @@ async fn check_read_below_log_start(client: &Client) -> anyhow::Result<()> {
     let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
     let record = within(LIMIT, "a record", async { lenient.next().await?.context("the consumer was closed") }).await?;
     let offsets = [before, record.offset(), lenient.skipped(), log_start().await?];
-    ensure!(before > 0 && offsets.is_sorted(), "the start before, the offset, skipped, the start after: {offsets:?}");
+    ensure!(before > 0, "the start was 0: the start before, the offset, skipped, the start after: {offsets:?}");
+    ensure!(offsets.is_sorted(), "not in order: the start before, the offset, skipped, the start after: {offsets:?}");
     Ok(())
 }
 

@@ -21,7 +21,8 @@ fn mode(path: impl AsRef<Path>) -> anyhow::Result<u32> {
 }
 
 fn fails(ran: &CommandOutput, code: i32, words: &str) -> anyhow::Result<()> {
-    ensure!(ran.code == Some(code) && ran.stderr.contains(words), "no failure with {words:?}: {ran:?}");
+    ensure!(ran.code == Some(code), "{words:?} should come with exit code {code}: {ran:?}");
+    ensure!(ran.stderr.contains(words), "no failure with {words:?}: {ran:?}");
     Ok(())
 }
 
@@ -56,7 +57,8 @@ async fn cert_keeps_keys_private_and_replaces_nothing_without_force() -> anyhow:
     let config = certificates.file("node.toml");
     fs::write(&config, certificates.cert(&["node", "c"]).await?.stdout)?;
     let checked = run(&["check-config", "--config", &config]).await?.success()?.stdout;
-    assert!(checked.contains("mode = \"enforced\"") && checked.contains("nodes/c/peer.key"), "{checked}");
+    assert!(checked.contains("mode = \"enforced\""), "{checked}");
+    assert!(checked.contains("nodes/c/peer.key"), "{checked}");
     Ok(())
 }
 
@@ -77,7 +79,8 @@ async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Resul
     let dev = async |arguments: &[&str]| cluster.dev(arguments).await?.success();
     let is_admin = async || {
         let caller = as_admin(dir, &["whoami", "-o", "json"]).await?.success()?.json()?;
-        ensure!(caller["principal"] == "admin" && caller["method"] == "token", "{caller}");
+        ensure!(caller["principal"] == "admin", "principal is not \"admin\": {caller}");
+        ensure!(caller["method"] == "token", "method is not \"token\": {caller}");
         fails(&run(&["topic", "list", "--server", &server]).await?, 1, "BUSBAR_TLS_CA")?;
         fails(&run(&["topic", "list", "--server", &server, "--tls-ca", &ca]).await?, 1, "NO_CREDENTIALS")
     };
@@ -90,7 +93,8 @@ async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Resul
     dev(&["stop", "2", "--kill"]).await?;
     dev(&["start", "2"]).await?;
     let status = dev(&["status", "-o", "json"]).await?.json()?;
-    ensure!(status["secure"] == true && status["nodes"][1]["state"] == "running", "{status}");
+    ensure!(status["secure"] == true, "secure is not true: {status}");
+    ensure!(status["nodes"][1]["state"] == "running", "state is not \"running\": {status}");
 
     for is_rotated in [false, true] {
         let before = fs::read(&env_file)?;
@@ -164,6 +168,8 @@ async fn credentials_come_from_flags_variables_and_the_context_of_the_cluster() 
         .await?
         .success()?
         .stdout;
-    assert!(child.contains("BUSBAR_TOPIC=orders") && !child.contains("BUSBAR_TOKEN") && !child.contains("BUSBAR_TLS"));
+    assert!(child.contains("BUSBAR_TOPIC=orders"));
+    assert!(!child.contains("BUSBAR_TOKEN"));
+    assert!(!child.contains("BUSBAR_TLS"));
     cluster.finish().await
 }

@@ -60,7 +60,8 @@ async fn a_stop_waits_until_a_wiped_node_is_replaced() -> anyhow::Result<()> {
     nodes[2].ready().await?;
     assert_eq!(nodes[2].id, 4);
     logged(&nodes[2], "removed the dead node").await?;
-    ensure!(nodes[0].wait().await?.success() && !nodes[0].log().contains("not safe"), "{}", nodes[0].log_tail());
+    ensure!(nodes[0].wait().await?.success(), "it failed: {}", nodes[0].log_tail());
+    ensure!(!nodes[0].log().contains("not safe"), "unexpected \"not safe\" in: {}", nodes[0].log_tail());
     // The new node is one of the two that are left.
     run(&["pub", "t", "afterwards", "--server", &server]).await?.success()?;
     let read = run(&["sub", "t", "--count", "3", "--server", &server]).await?;

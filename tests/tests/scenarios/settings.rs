@@ -87,10 +87,12 @@ async fn a_file_does_not_lock_out_its_caller() -> anyhow::Result<()> {
     let token = create_user(&cluster.client().await?, "deploy", &[Permission::Admin]).await?;
     let busbar = Busbar::new(cluster.servers()).with(cluster.certificates()?.token(&token));
     let before = busbar.text(&["export"]).await?;
-    ensure!(before.contains("deploy") && !before.contains(&token), "{before}");
+    ensure!(before.contains("deploy"), "no \"deploy\" in: {before}");
+    ensure!(!before.contains(&token), "the token is shown: {before}");
     for file in ["rules: {}", "rules: {'*': {deny: {admin: true}}, deploy: {allow: {admin: true}}}"] {
         let refused = busbar.run_with_input(&["apply", "-f", "-", "--prune"], file.as_bytes()).await?;
-        ensure!(refused.code == Some(1) && refused.stderr.contains("lock out 'deploy'"), "{refused:?}");
+        ensure!(refused.code == Some(1), "exit code is not 1: {refused:?}");
+        ensure!(refused.stderr.contains("lock out 'deploy'"), "no \"lock out 'deploy'\" in: {refused:?}");
     }
     assert_eq!(busbar.text(&["export"]).await?, before);
     cluster.finish().await

@@ -80,7 +80,8 @@ async fn read(client: &Client, partition: u32, from: StartAt, count: usize) -> a
 async fn wait_for_log_start(client: &Client, partition: u32, wanted: Range<u64>) -> anyhow::Result<u64> {
     eventually(LIMIT, &format!("partition {partition} starts in {wanted:?}"), || async {
         let state = partition_state(client, TOPIC, partition).await?;
-        ensure!(state.leader != 0 && wanted.contains(&state.log_start), "{state:?}");
+        ensure!(state.leader != 0, "no leader: {state:?}");
+        ensure!(wanted.contains(&state.log_start), "wrong log_start: {state:?}");
         Ok(state.log_start)
     })
     .await
@@ -297,7 +298,8 @@ async fn a_stopped_node_is_exported_and_recovered_by_partition() -> anyhow::Resu
     let column = |lines: &[Value], key: &str| lines.iter().map(|line| line[key].clone()).collect::<Vec<_>>();
     let all = offline(&cluster, "log export --topic orders").await?.success()?.json_lines()?;
     let is_right = |line: &Value| line["value"] == format!("{}-{}", line["partition"], line["offset"]);
-    ensure!(all.len() == 13 && all.iter().all(is_right), "{all:?}");
+    ensure!(all.len() == 13, "not 13 in all: {all:?}");
+    ensure!(all.iter().all(is_right), "one is wrong: {all:?}");
     let one = offline(&cluster, "log export --topic orders --partition 2").await?.success()?.json_lines()?;
     assert_eq!(column(&one, "value"), values(2, 0..3));
     let mut dumped =
@@ -334,6 +336,7 @@ async fn damage_is_named_by_partition_and_offset() -> anyhow::Result<()> {
     let verified = offline(&cluster, "log verify").await?;
     let damaged: Vec<&str> = verified.stdout.lines().filter(|line| line.starts_with(TOPIC)).collect();
     let is_named = matches!(damaged[..], [line] if line.starts_with("orders/2: offsets 2 to 3 (exclusive), entry "));
-    ensure!(verified.code == Some(1) && is_named, "{verified:?}");
+    ensure!(verified.code == Some(1), "exit code is not 1: {verified:?}");
+    ensure!(is_named, "the damage is not named: {verified:?}");
     cluster.finish().await
 }

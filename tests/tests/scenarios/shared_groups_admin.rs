@@ -77,7 +77,8 @@ async fn a_shared_topic_is_described_grown_moved_and_drained() -> anyhow::Result
         ("create t --partitions 600 --raft-groups 2", "ask for 3 to 600"),
     ] {
         let refused = busbar(&cluster, &format!("topic {arguments}")).await?;
-        ensure!(refused.code == Some(1) && refused.stderr.contains(text), "{arguments}: {refused:?}");
+        ensure!(refused.code == Some(1), "exit code is not 1: {arguments}: {refused:?}");
+        ensure!(refused.stderr.contains(text), "no {text:?}: {arguments}: {refused:?}");
     }
     has_sets(&client, TOPIC, &[3, 2]).await?;
     eventually(LIMIT, "the topic grows", || json_of(&cluster, "topic set orders --partitions 7 --raft-groups 1"))
@@ -166,7 +167,9 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
         let directory = kafka.call(4, DescribeLogDirsRequest { topics: None }).await?.results.remove(0);
         let sizes: Vec<i64> =
             directory.topics.iter().flat_map(|it| &it.partitions).map(|it| it.partition_size).collect();
-        ensure!(sizes.len() == 4 && sizes[0] == 0 && sizes.is_sorted_by(|less, more| less < more), "{sizes:?}");
+        ensure!(sizes.len() == 4, "number of sizes is not 4: {sizes:?}");
+        ensure!(sizes[0] == 0, "sizes[0] is not 0: {sizes:?}");
+        ensure!(sizes.is_sorted_by(|less, more| less < more), "the sizes do not grow: {sizes:?}");
         Ok(())
     })
     .await?;

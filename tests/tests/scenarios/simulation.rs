@@ -65,7 +65,8 @@ fn idle_groups_add_no_traffic() {
         let bytes = table.lines().find(|row| row.starts_with("| idle")).and_then(|row| row.split(" | ").nth(4));
         bytes.and_then(|bytes| bytes.parse::<f64>().ok()).expect("the table has the bytes of an idle node")
     });
-    assert!(few > 0.0 && many < few * 1.05, "{few} and {many} bytes a second");
+    assert!(few > 0.0, "{few} and {many} bytes a second");
+    assert!(many < few * 1.05, "{few} and {many} bytes a second");
 }
 
 #[test]
@@ -103,7 +104,8 @@ fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
         let timelines = seeds.map(run).concat();
         let replicas = || timelines.lines().filter(|line| line.contains("compacted on node"));
         let has_both = |line: &str| !line.contains(" 0 thinned") && !line.contains(" 0 keys gone");
-        assert!(replicas().count() >= least && replicas().any(has_both), "{timelines}");
+        assert!(replicas().count() >= least, "{timelines}");
+        assert!(replicas().any(has_both), "{timelines}");
     }
 }
 

@@ -124,13 +124,18 @@ async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> an
     })
     .await?;
     let read = busbar.run(&["sub", "t", "--from", "0", "--until", "1"]).await?.success()?;
-    ensure!(read.stdout.is_empty() && read.stderr.contains("retention removed before they were read"), "{read:?}");
+    ensure!(read.stdout.is_empty(), "stdout is not empty: {read:?}");
+    ensure!(
+        read.stderr.contains("retention removed before they were read"),
+        "no \"retention removed before they were read\" in: {read:?}"
+    );
     // Retention must not overtake the next reader, and a pass may have begun with the old limit.
     busbar.text(&["topic", "set", "t", "--retention-bytes", "0"]).await?;
     cluster.stop(1).await?;
     cluster.restart(1).await?;
     cluster.leader_of(&client, "t", 0).await?;
     let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
-    ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "it has skipped records: {earliest:?}");
+    ensure!(earliest.stdout.is_empty(), "stdout is not empty: it has skipped records: {earliest:?}");
+    ensure!(earliest.stderr.is_empty(), "stderr is not empty: it has skipped records: {earliest:?}");
     cluster.finish().await
 }

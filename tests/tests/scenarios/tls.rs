@@ -81,7 +81,8 @@ async fn each_mistake_with_tls_has_its_own_error() -> anyhow::Result<()> {
     assert!(status.is_err_and(|status| status.message().contains("requires TLS")));
     for address in [at, node.http_address()?] {
         let (status, body) = get(address, "/livez").await?;
-        assert!(status == 400 && body.contains("requires TLS"), "{status} {body}");
+        assert!(status == 400, "{status} {body}");
+        assert!(body.contains("requires TLS"), "{status} {body}");
     }
     let mut list = command(&["topic", "list", "--server", at]);
     let listed = wait_for_output(list.env("BUSBAR_TLS_CA", pki.path("client_ca_file")).spawn()?, "list").await?;
@@ -100,7 +101,8 @@ async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result
     let expiry =
         |seconds: u64| format!("busbar_tls_certificate_expiry_time_seconds{{file=\"tls.cert_file\"}} {seconds}\n");
     let metrics = https_get(&node, &pki.clients, &admin, "/metrics").await?;
-    ensure!(metrics.contains(&expiry(4_133_980_800)) && metrics.contains("busbar_tls_reload_failing 0"), "{metrics}");
+    ensure!(metrics.contains(&expiry(4_133_980_800)), "wrong expiry: {metrics}");
+    ensure!(metrics.contains("busbar_tls_reload_failing 0"), "no \"busbar_tls_reload_failing 0\" in: {metrics}");
     pki.write("trusted", pki.clients.pem() + &next.pem())?;
     pki.write_pair("own_", &admin)?;
     let builder = pki.anonymous(&node.address).tls_ca_file(pki.path("trusted"));
@@ -112,7 +114,8 @@ async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result
     pki.write("key_file", &renewed.key)?;
     wait_for_log(&node, "reloaded the certificate files").await?;
     let metrics = https_get(&node, &next, &admin, "/metrics").await?;
-    ensure!(metrics.contains(&expiry(4_165_516_800)) && metrics.contains("busbar_tls_reload_failing 0"), "{metrics}");
+    ensure!(metrics.contains(&expiry(4_165_516_800)), "wrong expiry: {metrics}");
+    ensure!(metrics.contains("busbar_tls_reload_failing 0"), "no \"busbar_tls_reload_failing 0\" in: {metrics}");
     client.admin().describe_cluster().await?;
 
     // Removing a CA also ends the connections that exist. The client comes back with its renewed files.
@@ -241,7 +244,8 @@ async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
         }
         let output = run(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).await?;
         let is_named = output.stderr.contains(&format!("tls.{key}: ")) && output.stderr.contains(words);
-        assert!(output.code != Some(0) && is_named, "{key} {words}: {}", output.stderr);
+        assert!(output.code != Some(0), "{key} {words}: {}", output.stderr);
+        assert!(is_named, "{key} {words}: {}", output.stderr);
     }
     // One file with a byte order mark and CRLF, in which the CA comes before the certificate and the key.
     let all = format!("\u{feff}{}{}{}", pki.clients.pem(), other.chain, other.key).replace('\n', "\r\n");
@@ -254,6 +258,7 @@ async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
     std::fs::remove_file(pki.path("peer_key_file"))?;
     let output = run(&["serve", "--config", path_text(&config)?]).await?;
     // After exit code 2, systemd would not try again when the file has arrived.
-    assert!(output.code == Some(1) && output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);
+    assert!(output.code == Some(1), "{}", output.stderr);
+    assert!(output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);
     Ok(())
 }

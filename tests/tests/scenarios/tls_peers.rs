@@ -119,7 +119,8 @@ async fn an_enforced_node_and_an_open_one_never_connect() -> anyhow::Result<()> 
     let (plain, encrypted) = tokio::join!(pki.start_node("plain", &to_secure), pki.start_node("encrypted", &to_open));
     for (outcome, words) in [(plain, "requires mutual TLS"), (encrypted, "the port does not use TLS")] {
         let error = format!("{:?}", outcome.map(drop));
-        assert!(error.contains("can't join") && error.contains(words), "{error}");
+        assert!(error.contains("can't join"), "{error}");
+        assert!(error.contains(words), "{error}");
     }
     wait_for_log(&secure, "this port requires TLS").await
 }

@@ -75,7 +75,8 @@ async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted
 
     assert_eq!(values(&busbar, &api).await?, "a");
     let member = busbar.run(&words("sub t --group g --until end")).await?.success()?;
-    assert!(member.stdout == "a\n" && member.stderr.contains("busbar why t/0/2"), "{member:?}");
+    assert!(member.stdout == "a\n", "{member:?}");
+    assert!(member.stderr.contains("busbar why t/0/2"), "{member:?}");
     assert_eq!(json(&busbar, "group reset g --to latest").await?["offsets"][0]["offset"], 2);
     let mut stream = api.events(&format!("{RECORDS}?from=3"), &[])?;
     assert_eq!(stream.next().await?.name, "start");
@@ -91,7 +92,8 @@ async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted
     assert_eq!(json(&busbar, "transaction abort import").await?["aborted"], true);
     assert_eq!(stream.next().await?.data["value"], "b");
     let failed = open.finish().await?;
-    assert!(failed.code == Some(1) && failed.stderr.contains("no line of stdin was published"), "{failed:?}");
+    assert!(failed.code == Some(1), "{failed:?}");
+    assert!(failed.stderr.contains("no line of stdin was published"), "{failed:?}");
     wait_for(&busbar, 2, "aborted").await?;
     assert_eq!(values(&busbar, &api).await?, "a b");
     assert_eq!(busbar.text(&words("sub t --group g --until end")).await?, "b\n");
@@ -118,7 +120,8 @@ async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish(
         [(&monitor, &*format!("transaction abort {id}")), (&shop, "pub t x --atomic --producer-name p")]
     {
         let denied = caller.run(&words(line)).await?;
-        assert!(denied.code == Some(1) && denied.stderr.contains("PERMISSION_DENIED"), "{denied:?}");
+        assert!(denied.code == Some(1), "{denied:?}");
+        assert!(denied.stderr.contains("PERMISSION_DENIED"), "{denied:?}");
     }
     open.signal(Signal::TERM)?;
     assert_eq!(open.wait().await?.code, Some(1));

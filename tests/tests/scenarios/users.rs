@@ -53,7 +53,8 @@ async fn a_token_works_until_it_is_rotated_or_its_user_deleted() -> anyhow::Resu
     admin.admin().acls().deny("shop", [Permission::Publish("t".into())]).await?;
     let shop = busbar.with(certificates.token(&first));
     let caller = shop.run(&["whoami", "-o", "json"]).await?.success()?.json()?;
-    ensure!(caller["principal"] == "shop" && caller["method"] == "token", "{caller}");
+    ensure!(caller["principal"] == "shop", "principal is not \"shop\": {caller}");
+    ensure!(caller["method"] == "token", "method is not \"token\": {caller}");
     ensure!(admin.whoami().await?.method == "certificate");
     ensure!(shop.run(&["user", "rotate", "shop"]).await?.stderr.contains("error: PERMISSION_DENIED: "));
     ensure!(busbar.run(&["user", "create", "shop"]).await?.stderr.contains("error: ALREADY_EXISTS: "));
@@ -62,7 +63,8 @@ async fn a_token_works_until_it_is_rotated_or_its_user_deleted() -> anyhow::Resu
     let mut publisher = shop.start(&["pub", "t"])?;
     publisher.write(b"a\n").await?;
     let denied = publisher.wait().await.context("it stops although its input stays open")?;
-    ensure!(denied.code == Some(1) && denied.stderr.contains("PERMISSION_DENIED: "), "{denied:?}");
+    ensure!(denied.code == Some(1), "exit code is not 1: {denied:?}");
+    ensure!(denied.stderr.contains("PERMISSION_DENIED: "), "no \"PERMISSION_DENIED: \" in: {denied:?}");
 
     let mut consumer = log_in(&certificates, &cluster.servers(), &first).await?.consumer("t").build().await?;
     admin.producer("t").build().await?.send(Record::new("a")).await?.await?;
@@ -83,7 +85,8 @@ async fn a_token_works_until_it_is_rotated_or_its_user_deleted() -> anyhow::Resu
     ensure!(admin.admin().acls().list(Some("shop")).await?.len() == 1, "the rule that denies stays");
     refused_everywhere(&cluster, &second).await?;
     let listed = busbar.run(&["user", "list", "-o", "json"]).await?.success()?;
-    ensure!(listed.json()?["users"][0]["name"] == "shop" && !listed.stdout.contains("busbar_"), "{listed:?}");
+    ensure!(listed.json()?["users"][0]["name"] == "shop", "name is not \"shop\": {listed:?}");
+    ensure!(!listed.stdout.contains("busbar_"), "unexpected \"busbar_\" in: {listed:?}");
     for id in cluster.ids() {
         let log = cluster.node(id)?.log();
         ensure!([&*first, &*second, third].iter().all(|token| !log.contains(&token[token.len() - 32..])));
@@ -133,7 +136,8 @@ async fn failed_logins_reveal_no_user_and_lock_nobody_out() -> anyhow::Result<()
     let mut messages: Vec<String> = refusals.into_iter().filter_map(|login| Some(login.err()?.to_string())).collect();
     ensure!(messages.len() == guesses.len());
     messages.dedup();
-    ensure!(messages.len() == 1 && messages[0].starts_with("BAD_CREDENTIALS: "), "{messages:?}");
+    ensure!(messages.len() == 1, "number of messages is not 1: {messages:?}");
+    ensure!(messages[0].starts_with("BAD_CREDENTIALS: "), "no \"BAD_CREDENTIALS: \" at the start: {messages:?}");
     log_in(certificates, &servers, &token).await?;
 
     let unprivileged = admin.admin().users().create("shop").await?.token;
@@ -164,7 +168,8 @@ async fn open_and_permissive_nodes_let_a_wrong_token_in_as_anonymous() -> anyhow
             [(&*token, "shop"), (&*token.replace("shop", "other"), "anonymous"), ("x", "anonymous")]
         {
             let caller = Client::builder().servers(cluster.servers()).token(token).build().await?.whoami().await?;
-            ensure!(caller.principal == principal && caller.security_mode == mode, "{caller:?}");
+            ensure!(caller.principal == principal, "wrong principal: {caller:?}");
+            ensure!(caller.security_mode == mode, "wrong security_mode: {caller:?}");
             ensure!(
                 caller.credentials_error.starts_with("BAD_CREDENTIALS") == (principal == "anonymous"),
                 "{caller:?}"

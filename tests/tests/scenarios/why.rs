@@ -73,7 +73,9 @@ async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_on
     let detail = "the application is working on another record; see offset 4";
     expect(&busbar, "billing", 5, json!({"detail": detail})).await?;
     let text = busbar.text(&["why", "orders/0/1"]).await?;
-    ensure!(text.contains("group billing: waiting") && text.contains("1 of 5") && !text.contains('\u{1b}'), "{text}");
+    ensure!(text.contains("group billing: waiting"), "no \"group billing: waiting\" in: {text}");
+    ensure!(text.contains("1 of 5"), "no \"1 of 5\" in: {text}");
+    ensure!(!text.contains('\u{1b}'), "a raw control character: {text}");
 
     let coordinator = client.admin().describe_group("billing").await?.leader;
     cluster.kill(coordinator).await?;
@@ -110,7 +112,8 @@ async fn why_says_what_does_not_exist_and_what_it_does_not_know() -> anyhow::Res
         (&["orders/0"], 2, "write TOPIC/PARTITION/OFFSET"),
     ] {
         let ran = busbar.run(&[&["why"], arguments].concat()).await?;
-        ensure!(ran.code == Some(code) && format!("{}{}", ran.stdout, ran.stderr).contains(words), "{ran:?}");
+        ensure!(ran.code == Some(code), "wrong exit code: {ran:?}");
+        ensure!(format!("{}{}", ran.stdout, ran.stderr).contains(words), "no {words:?} in: {ran:?}");
     }
 
     // Like a member of an earlier release, this one answers no questions. Its committed state is in a format of its

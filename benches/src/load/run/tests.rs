@@ -74,7 +74,9 @@ async fn a_correct_broker_gets_a_clean_report() {
         assert_eq!(report.failure(), None, "{more}: {report:?}");
         assert_eq!((report.errors, report.unresolved, report.unsent, report.backlog), (0, 0, 0, 0), "{more}");
         assert_eq!(report.retries, 3 * u64::from(report.setup.producers));
-        assert!(report.verified && report.publish.records > 0 && report.end_to_end_ms.is_some());
+        assert!(report.verified);
+        assert!(report.publish.records > 0);
+        assert!(report.end_to_end_ms.is_some());
         assert!(printed[0].starts_with("busbar: durability replicated, replicas 1, partitions 4"), "{printed:?}");
     }
 }

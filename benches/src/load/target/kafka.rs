@@ -387,7 +387,8 @@ mod tests {
             };
             assert_eq!(report.failure(), None, "{more}: {report:?}");
             assert_eq!((report.errors, report.unresolved, report.unsent, report.backlog), (0, 0, 0, 0), "{more}");
-            assert!(report.publish.records >= 900 && report.end_to_end_ms.is_some(), "{more}: {report:?}");
+            assert!(report.publish.records >= 900, "{more}: {report:?}");
+            assert!(report.end_to_end_ms.is_some(), "{more}: {report:?}");
             let expected = "kafka: durability replicated (acks=all, no fsync), replicas 3, partitions 4";
             assert!(printed.first().is_some_and(|line| line.starts_with(expected)), "{printed:?}");
         }

@@ -210,7 +210,8 @@ mod tests {
             (SAMPLE.replace('a', "a\0"), "not UTF-8"),
         ] {
             let error = Contexts::parse(text.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains(want) && !error.contains("secret"), "{error}");
+            assert!(error.contains(want), "{error}");
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 }

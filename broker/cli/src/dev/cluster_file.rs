@@ -217,7 +217,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("up.lock");
         let held = Lock::try_now(&path).unwrap();
-        assert!(held.is_some() && Lock::try_now(&path).unwrap().is_none());
+        assert!(held.is_some());
+        assert!(Lock::try_now(&path).unwrap().is_none());
         drop(held);
         assert!(Lock::try_now(&path).unwrap().is_some());
     }

@@ -31,7 +31,8 @@ const KAFKA_PORT_OFFSET: u16 = 32;
 const KAFKA_PORT_DEFAULT: u16 = 9092;
 /// The most nodes in a local cluster.
 pub(super) const NODES_MAX: u16 = 32;
-const _: () = assert!(NODES_MAX <= KAFKA_PORT_OFFSET && KAFKA_PORT_OFFSET + NODES_MAX <= HTTP_PORT_OFFSET);
+const _: () = assert!(NODES_MAX <= KAFKA_PORT_OFFSET);
+const _: () = assert!(KAFKA_PORT_OFFSET + NODES_MAX <= HTTP_PORT_OFFSET);
 const _: () = assert!(HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
 /// The name of every local cluster. Their incarnations tell them apart.
 const CLUSTER_NAME: &str = "dev";
@@ -289,7 +290,8 @@ mod tests {
 
     #[test]
     fn ports_stay_in_range() {
-        assert!(Ports::from_base(0).is_err() && Ports::from_base(65_500).is_err());
+        assert!(Ports::from_base(0).is_err());
+        assert!(Ports::from_base(65_500).is_err());
         assert_eq!(Ports::from_base(7400).unwrap().peer_address(3), "127.0.0.1:7502");
     }
 }

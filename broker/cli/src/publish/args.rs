@@ -198,6 +198,7 @@ mod tests {
     #[test]
     fn headers_are_name_equals_value() {
         assert_eq!(header("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
-        assert!(header("a").is_err() && header("=b").is_err());
+        assert!(header("a").is_err());
+        assert!(header("=b").is_err());
     }
 }

@@ -88,7 +88,8 @@ mod tests {
             (r#"{"value":"a","headers":[{"name":"h","vaule":"v"}]}"#, "unknown field `vaule`"),
         ] {
             let error = format!("{:#}", parse(text.as_bytes()).unwrap_err());
-            assert!(error.contains(want) && !error.contains("line 1"), "{text}: {error}");
+            assert!(error.contains(want), "{text}: {error}");
+            assert!(!error.contains("line 1"), "{text}: {error}");
         }
         assert_eq!(parse(br#"{"value":"v","Key":"k","offset":1}"#).unwrap().unknown_keys, ["Key"]);
     }

@@ -151,7 +151,8 @@ mod tests {
 
     fn assert_lines(how: &Split, input: &[u8], want: &[&[u8]]) {
         let (lines, error) = split(how, input);
-        assert!(lines == want && error.is_none(), "{input:?}: {lines:?}, {error:?}");
+        assert!(lines == want, "{input:?}: {lines:?}, {error:?}");
+        assert!(error.is_none(), "{input:?}: {lines:?}, {error:?}");
     }
 
     fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -189,7 +190,8 @@ mod tests {
             let mut splitter = Splitter::new(Split::Text, LIMIT);
             let mut lines = Vec::new();
             splitter.feed(read, &mut lines).unwrap();
-            assert!(lines.len() == 1 && !splitter.has_open_line(), "{read:?}");
+            assert!(lines.len() == 1, "{read:?}");
+            assert!(!splitter.has_open_line(), "{read:?}");
         }
     }
 
@@ -220,7 +222,8 @@ mod tests {
             assert_lines(&how, format!("{longest}{end}").as_bytes(), &[longest.as_bytes()]);
             for input in [format!("{longest}x{end}"), format!("{longest}x")] {
                 let (lines, error) = split(&how, input.as_bytes());
-                assert!(lines.is_empty() && error.is_some_and(|error| error.starts_with("1: longer than 16 bytes")));
+                assert!(lines.is_empty());
+                assert!(error.is_some_and(|error| error.starts_with("1: longer than 16 bytes")));
             }
         }
     }

@@ -231,10 +231,12 @@ mod tests {
         tally.acknowledged(8, false);
         tally.failed(9, failure(true));
         let text = tally.progress_text("f");
-        assert!(text.contains("line 8, except the lines named") && text.ends_with("can store it twice"), "{text}");
+        assert!(text.contains("line 8, except the lines named"), "{text}");
+        assert!(text.ends_with("can store it twice"), "{text}");
         assert!(text.contains("--skip 8; that leaves out the failed lines before line 8"), "{text}");
         assert_eq!(tally.resume_after(), 8);
         tally.is_topic_deleted = true;
-        assert!(tally.resume_after() == 0 && !tally.progress_text("f").contains("--skip"));
+        assert_eq!(tally.resume_after(), 0);
+        assert!(!tally.progress_text("f").contains("--skip"));
     }
 }

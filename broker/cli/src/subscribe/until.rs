@@ -248,7 +248,9 @@ mod tests {
     fn an_end_is_exclusive_and_needs_a_position_in_every_partition() {
         let mut ends = Ends { offsets: [(0, 5), (1, 0)].into(), future_time_ms: None };
         assert!(ends.includes(0, 4, i64::MAX));
-        assert!(!ends.includes(0, 5, 0) && !ends.includes(1, 0, 0) && !ends.includes(2, 0, 0));
+        assert!(!ends.includes(0, 5, 0));
+        assert!(!ends.includes(1, 0, 0));
+        assert!(!ends.includes(2, 0, 0));
         for (positions, want) in [([Some(5), Some(0)], true), ([Some(4), Some(9)], false), ([Some(5), None], false)] {
             assert_eq!(ends.are_reached(|partition| positions[partition as usize]), want, "{positions:?}");
         }

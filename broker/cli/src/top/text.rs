@@ -221,7 +221,8 @@ mod tests {
     #[test]
     fn a_name_can_not_control_the_terminal() {
         let text = lines(&sample(["\u{1b}[2J\n\u{9b}\u{202e}é".to_owned()]), usize::MAX).join("|");
-        assert!(text.contains(r"|\u{1b}[2J\n\u{9b}\u{202e}é ") && !text.contains(char::is_control), "{text}");
+        assert!(text.contains(r"|\u{1b}[2J\n\u{9b}\u{202e}é "), "{text}");
+        assert!(!text.contains(char::is_control), "{text}");
     }
 
     #[test]

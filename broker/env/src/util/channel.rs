@@ -390,7 +390,8 @@ mod tests {
         let (sender, mut receiver) = channel(1);
         sender.send(1).await.expect("open");
         receiver.close();
-        assert!(sender.is_closed() && sender.send(2).await.is_err());
+        assert!(sender.is_closed());
+        assert!(sender.send(2).await.is_err());
         assert_eq!((receiver.try_recv(), receiver.try_recv()), (Ok(1), Err(TryRecvError::Disconnected)));
         assert_eq!(receiver.recv().await, None);
     }

@@ -211,7 +211,8 @@ mod tests {
         let headers = [("traceparent", parent), ("tracestate", "a=1"), (CONTENT_TYPE, STRUCTURED)];
         let want = format!(r#""traceparent":"{parent}","tracestate":"a=1""#);
         let event = r#"{"id":"1","source":"/a","specversion":"1.0","type":"t"}"#;
-        assert!(served(&headers[..2], "1").contains(&want) && served(&headers, event).contains(&want));
+        assert!(served(&headers[..2], "1").contains(&want));
+        assert!(served(&headers, event).contains(&want));
         let traced = event.replace('}', r#","traceparent":"own"}"#);
         assert_eq!(served(&headers, &traced), traced);
         assert!(!served(&[("traceparent", "nonsense"), headers[1]], "1").contains("trace"));

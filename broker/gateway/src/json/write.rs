@@ -89,10 +89,12 @@ mod tests {
     async fn long_json_comes_in_pieces_until_nobody_reads_it() {
         let value = ("a".repeat(5 * PIECE_BYTES), "\u{1}".repeat(PIECE_BYTES));
         let whole = serde_json::to_vec(&value).unwrap();
-        assert!(encode(&value, whole.len()).unwrap() == whole && encode(&value, whole.len() - 1).is_none());
+        assert!(encode(&value, whole.len()).unwrap() == whole);
+        assert!(encode(&value, whole.len() - 1).is_none());
         assert!(encode(&Base64(&[0; 9999]), 2000).is_none());
         let pieces: Vec<Bytes> = stream(value.clone(), ()).collect().await;
-        assert!(pieces.concat() == whole && pieces.iter().all(|piece| piece.len() <= PIECE_BYTES));
+        assert!(pieces.concat() == whole);
+        assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES));
         let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
         drop(stream(value, guard));
         assert!(dropped.await.is_err());

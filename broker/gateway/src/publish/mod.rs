@@ -221,7 +221,8 @@ mod tests {
         let record = || Record::new("v").key("k");
         let first = bound("ab", "c", record());
         assert_eq!(bound("ab", "c", record().header("h", "1").timestamp_ms(5)), first);
-        assert!(bound("a", "bc", record()) != first && bound("b", "c", record()) != first);
+        assert_ne!(bound("a", "bc", record()), first);
+        assert_ne!(bound("b", "c", record()), first);
         let others = [Record::new("").key("kv"), Record::new("v"), Record::tombstone("k"), record().partition(0)];
         assert!(others.into_iter().all(|other| bound("ab", "c", other) != first));
         assert_eq!(first[..4], [106, 117, 222, 169], "a retry across an upgrade needs the same key");

@@ -77,7 +77,8 @@ mod tests {
         let problem = Problem::new(Reason::NoLeader, "two\nlines");
         let json = serde_json::to_string(&problem).unwrap();
         let response = apply(problem.into_response()).await;
-        assert!(response.status() == 200 && response.headers()[CONTENT_TYPE] == EVENTS);
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()[CONTENT_TYPE], EVENTS);
         let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         assert_eq!(body, format!("retry: 1000\nevent: problem\ndata: {json}\nid: 9f,7\n\n"));
 

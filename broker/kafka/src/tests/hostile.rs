@@ -86,7 +86,8 @@ fn records_are_not_copied_in_either_direction() {
     let (_, received) = Response::decode(ApiKey::Fetch, 12, frame.clone(), Limits::default()).unwrap();
     let records = FetchResponse::try_from(received).unwrap().responses[0].partitions[0].records.clone();
     let records = records.unwrap().into_bytes();
-    assert!(records == batches.concat() && frame.as_ptr_range().contains(&records.as_ptr()));
+    assert!(records == batches.concat());
+    assert!(frame.as_ptr_range().contains(&records.as_ptr()));
 }
 
 #[test]

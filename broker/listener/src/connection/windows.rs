@@ -142,10 +142,12 @@ mod tests {
         for id in 0..2_000 {
             windows.grant(id, id);
         }
-        assert!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS) == WINDOW_MAX && windows.activate(2_000, 3_000));
+        assert_eq!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS), WINDOW_MAX);
+        assert!(windows.activate(2_000, 3_000));
         // When they all become active, those that do not fit must reconnect.
         let stay = (0..2_000).filter(|&id| windows.activate(id, 3_000)).count();
-        assert!((9..2_000).contains(&stay) && windows.counted <= WINDOWS_BYTES, "{stay}");
+        assert!((9..2_000).contains(&stay), "{stay}");
+        assert!(windows.counted <= WINDOWS_BYTES, "{stay}");
     }
 
     /// Connects `clients` one after another, and lets each send its first message late. Returns how many are refused.

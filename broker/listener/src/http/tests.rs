@@ -55,7 +55,8 @@ async fn a_starting_node_is_live_and_not_ready() {
         ("POST /readyz", 405, "allow: GET"),
     ] {
         let response = request(&server, line).await;
-        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")) && response.contains(text), "{line}: {response}");
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{line}: {response}");
+        assert!(response.contains(text), "{line}: {response}");
     }
 }
 

@@ -212,12 +212,14 @@ mod tests {
             next(&mut inbox).await?.ok().map(|_| inbox)
         };
         let mut handled = send(40_000).await.unwrap();
-        assert!(send(40_000).await.is_none() && send(2_000).await.is_some());
+        assert!(send(40_000).await.is_none());
+        assert!(send(2_000).await.is_some());
         next(&mut handled).await;
         assert!(send(40_000).await.is_some());
 
         let _waiting_frames = handled.tracked.reserve(PoolKind::Unfinished, 30 << 20);
         let first = send(10_000).await;
-        assert!(first.is_some() && send(10_000).await.is_none(), "one goes on, whatever fills the pool");
+        assert!(first.is_some(), "one goes on, whatever fills the pool");
+        assert!(send(10_000).await.is_none(), "one goes on, whatever fills the pool");
     }
 }

@@ -178,7 +178,8 @@ impl PartitionMachine {
     /// If `at` is not after the last applied entry.
     pub fn advance(&mut self, at: LogPosition) {
         if let Some(applied) = self.applied {
-            assert!(at.index > applied.index && at.term >= applied.term, "entry {at} can't follow {applied}");
+            assert!(at.index > applied.index, "entry {at} can't follow {applied}");
+            assert!(at.term >= applied.term, "entry {at} can't follow {applied}");
         }
         self.applied = Some(at);
     }

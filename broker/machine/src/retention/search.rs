@@ -91,7 +91,8 @@ mod tests {
     fn the_cost_depends_on_what_has_expired() {
         assert_eq!(search(0..3 << 40, 0, 0..0), (0, 1));
         let (found, reads) = search(0..3 << 40, 1_000, 0..0);
-        assert!(found == 3_000 && reads <= 22, "{reads}");
+        assert!(found == 3_000, "{reads}");
+        assert!(reads <= 22, "{reads}");
     }
 
     #[test]

@@ -179,7 +179,8 @@ fn rules_that_can_not_match_or_exceed_a_limit_are_refused() {
 fn the_encodings_are_stable() {
     let mut catalog = Catalog::new();
     let text = |bytes: bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-    assert!(!text(catalog.encode()).contains("acls") && !text(catalog.encode()).contains("owners"));
+    assert!(!text(catalog.encode()).contains("acls"));
+    assert!(!text(catalog.encode()).contains("owners"));
     for (command, body) in [
         (
             add("deny jwt:* publish t*"),

@@ -36,7 +36,8 @@ fn the_stored_format_does_not_change() {
         let change = format!(r#"{{"entity":{entity},"number":{number},"values":{{"a":7,"b":null}}}}"#);
         let json = format!(r#"{{"version":1,"body":{{"configure_entity":{change}}}}}"#);
         let command = Command::decode(json.as_bytes()).unwrap();
-        assert!(command.encode() == json && command.required_level() == FeatureLevel::V5);
+        assert_eq!(command.encode(), json);
+        assert_eq!(command.required_level(), FeatureLevel::V5);
         let _ = catalog.apply(command);
     }
     let [clients, group, broker] = entities.map(|entity| format!(r#"[{entity},{{"a":7}}]"#));

@@ -143,16 +143,21 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     let changed = before != after;
     assert_eq!(after.version(), before.version() + u64::from(changed), "a change has a version: {command:?}");
     match (command, outcome) {
-        (_, Outcome::Refused { message, .. }) => assert!(!changed && !message.is_empty(), "{command:?}"),
+        (_, Outcome::Refused { message, .. }) => {
+            assert!(!changed, "{command:?}");
+            assert!(!message.is_empty(), "{command:?}");
+        }
         (Command::RegisterNode { node: None, .. }, Outcome::NodeRegistered { node }) => {
-            assert!(before.nodes().get(*node).is_none() && seen.assigned.insert(*node), "{node} is assigned twice");
+            assert!(before.nodes().get(*node).is_none(), "{node} is assigned twice");
+            assert!(seen.assigned.insert(*node), "{node} is assigned twice");
         }
         (Command::RegisterNode { node: Some(id), .. }, Outcome::NodeRegistered { node }) => {
             assert_eq!(id, node);
             seen.assigned.insert(*node);
         }
         (Command::JoinNode { taken, .. }, Outcome::NodeRegistered { node }) => {
-            assert!(before.nodes().get(*node).is_none() && seen.assigned.insert(*node), "{node} was already in use");
+            assert!(before.nodes().get(*node).is_none(), "{node} was already in use");
+            assert!(seen.assigned.insert(*node), "{node} was already in use");
             assert!(!taken.contains(node), "{node} is reserved for another node");
         }
         (Command::AlterTopic { change, .. }, Outcome::TopicAltered { id, .. }) => {
@@ -261,7 +266,9 @@ fn check_claim(
     assert_eq!(*owner, (name.clone(), instance), "{id} epoch {epoch} is handed out twice");
     assert!(changed || instance != 0, "without a number each claim is another instance");
     let named = after.producers().by_id(id).unwrap();
-    assert!(named.name == *name && named.id == id && named.epoch == epoch);
+    assert_eq!(named.name, *name);
+    assert_eq!(named.id, id);
+    assert_eq!(named.epoch, epoch);
     for epoch in (0..=epoch.get()).map(ProducerEpoch::new) {
         // Exactly the instance's own epochs may write.
         let is_ours = seen.claimed.get(&(id, epoch)).is_some_and(|owner| *owner == (name.clone(), instance));

@@ -217,7 +217,8 @@ fn the_replicas_of_group_shards_follow_the_size_of_the_cluster() {
     cluster.ok(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 4, unreachable: vec![] });
     let replicas = |cluster: &Cluster| (cluster.0.topics().groups_topic().unwrap().config.replicas, cluster.target());
     cluster.join("b");
-    assert!(cluster.0.can_add_replicas(&[]) && !cluster.0.can_add_replicas(&ids(&[2])));
+    assert!(cluster.0.can_add_replicas(&[]));
+    assert!(!cluster.0.can_add_replicas(&ids(&[2])));
     cluster.ok(Command::AddReplicas { unreachable: vec![] });
     assert_eq!(replicas(&cluster), (2, vec![1, 2]));
     cluster.join("ac");

@@ -425,7 +425,9 @@ fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     assert_eq!(catalog.placement().set(group).unwrap().replicas, nodes(&[1, 2, 3]));
     assert_eq!(catalog.apply(finish(2, &[2, 3, 5])), Outcome::MoveFinished { group });
     let partition = catalog.placement().set(group).unwrap();
-    assert!(partition.replicas == nodes(&[2, 3, 5]) && !partition.involves(node) && !partition.has_initial_replicas());
+    assert_eq!(partition.replicas, nodes(&[2, 3, 5]));
+    assert!(!partition.involves(node));
+    assert!(!partition.has_initial_replicas());
     assert_eq!(catalog.apply(Command::RemoveNode { node }), Outcome::NodeRemoved { node });
     // The current replicas are not the initial ones, whatever happens to later moves.
     let _ = (catalog.apply(to(&[1, 2, 3])), catalog.apply(to(&[1, 2, 5])));

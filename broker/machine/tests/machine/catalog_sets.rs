@@ -156,7 +156,8 @@ fn an_impossible_number_of_groups_is_refused() {
         (changed(|_, assignments| *assignments = vec![nodes(&[1, 2, 3]); 2]), "assigned replicas"),
     ] {
         let refused = refusal(&mut cluster(3), command);
-        assert!(refused.reason == Reason::InvalidArgument && refused.message.contains(text), "{refused}");
+        assert!(refused.reason == Reason::InvalidArgument, "{refused}");
+        assert!(refused.message.contains(text), "{refused}");
     }
     assert!(refusal(&mut with_orders(3, 6, 3), grow(8, Some(3))).message.contains("ask for 1 to 2"));
 }
@@ -213,7 +214,8 @@ fn a_set_moves_as_a_whole_and_once() {
         let partition = PartitionId::new(partition);
         catalog.apply(Command::MovePartition { topic: "orders".into(), partition, to: nodes(&[4]) })
     });
-    assert!(matches!(moved[0], Outcome::MoveStarted { move_id: 1, .. }) && moved[0] == moved[1], "{moved:?}");
+    assert!(matches!(moved[0], Outcome::MoveStarted { move_id: 1, .. }), "{moved:?}");
+    assert!(moved[0] == moved[1], "{moved:?}");
     let moving = catalog.placement().partitions_of(orders(&catalog)).filter(|(_, set)| set.moving_to.is_some());
     assert!(moving.map(|(number, _)| number.get()).eq((1..40).step_by(4)));
 }
@@ -226,7 +228,8 @@ fn a_snapshot_must_have_each_partition_in_one_set() {
         let set = format!(r#""partition":{partition},"shared":{{"partitions":{partitions},"step":{step}}}"#);
         text.replace(first, &set)
     };
-    assert!(text.contains(first) && Catalog::decode(with_first(0, 2, 2).as_bytes()).is_ok());
+    assert!(text.contains(first));
+    assert!(Catalog::decode(with_first(0, 2, 2).as_bytes()).is_ok());
     for (damaged, what) in [
         (with_first(0, 2, 1), "an overlap"),
         (with_first(0, 2, 4), "a gap"),

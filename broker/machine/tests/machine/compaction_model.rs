@@ -321,7 +321,8 @@ impl World {
                 assert!(held.records.iter().all(|record| written.records.contains(record)));
                 let held = batches(&held.head);
                 let written = batches(&written.head);
-                assert!(held.len() == written.len() && held.iter().zip(written).all(same), "{held:?} {written:?}");
+                assert!(held.len() == written.len(), "{held:?} {written:?}");
+                assert!(held.iter().zip(written).all(same), "{held:?} {written:?}");
             }
             if replica.entries.len() == self.log.len() {
                 assert_eq!(replica.machine, self.whole);

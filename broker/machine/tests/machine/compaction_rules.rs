@@ -148,7 +148,9 @@ fn too_many_blocked_tombstones_truncate_the_report() {
     let first = 2 * names.len() as u64;
     assert_eq!((report.offset.get(), report.blocked.len() as u64), (first + most, most));
     assert_eq!(report.blocked.first(), Some(&Offset::new(first)));
-    assert!(!report.covers(Offset::new(first)) && !report.covers(report.offset) && report.covers(Offset::new(1)));
+    assert!(!report.covers(Offset::new(first)));
+    assert!(!report.covers(report.offset));
+    assert!(report.covers(Offset::new(1)));
 }
 
 #[test]
@@ -157,10 +159,8 @@ fn the_merged_horizon_holds_for_every_report() {
     let agreed = TombstoneHorizon::merge([&horizon(10, &[3, 7]), &horizon(8, &[2, 3]), &horizon(20, &[15])], 5);
     assert_eq!(agreed, Some(TombstoneHorizon { stamped_ms: 5, ..horizon(8, &[2, 3, 7]) }));
     let retention_passed = |now_ms, keep_ms| agreed.as_ref().unwrap().retention_passed(now_ms, keep_ms);
-    assert!(
-        retention_passed(15, 10)
-            && !retention_passed(14, 10)
-            && retention_passed(5, 0)
-            && !retention_passed(i64::MAX, u64::MAX)
-    );
+    assert!(retention_passed(15, 10));
+    assert!(!retention_passed(14, 10));
+    assert!(retention_passed(5, 0));
+    assert!(!retention_passed(i64::MAX, u64::MAX));
 }

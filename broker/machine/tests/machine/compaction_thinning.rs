@@ -177,7 +177,8 @@ fn a_thinned_batch_keeps_its_header_its_codec_and_the_other_records() {
         let found = BatchHeader::parse(&thinned).unwrap();
         let BatchHeader { batch_length, crc, .. } = found;
         assert_eq!(found, BatchHeader { batch_length, crc, record_count: want.len() as u32, ..header }, "{name}");
-        assert!(is_thinned(&found) && !is_thinned(&header));
+        assert!(is_thinned(&found));
+        assert!(!is_thinned(&header));
     }
 }
 

@@ -54,6 +54,7 @@ fn level_one_leaves_no_trace_in_the_encodings() {
 fn a_later_level_asks_for_an_upgrade() {
     let command = br#"{"version":1,"body":{"raise_feature_level":{"level":99,"nodes":[1]}}}"#;
     let error = Command::decode(command).unwrap_err().to_string();
-    assert!(error.contains("feature level 99") && error.contains("upgrade this node"), "{error}");
+    assert!(error.contains("feature level 99"), "{error}");
+    assert!(error.contains("upgrade this node"), "{error}");
     assert_eq!([0, 1, 99].map(FeatureLevel::shared_with), [FeatureLevel::V1, FeatureLevel::V1, FeatureLevel::LATEST]);
 }

@@ -234,7 +234,8 @@ fn check_state(shard: &GroupShard) {
                 assert!(position.holder.is_some(), "a free partition is granted at once: {what}");
             }
             if let Some(holder) = position.holder {
-                assert!(group.members().contains_key(&holder) && position.claim.get() > 0, "{what}");
+                assert!(group.members().contains_key(&holder), "{what}");
+                assert!(position.claim.get() > 0, "{what}");
             }
             let used = position.holder.is_some() || position.target.is_some() || position.committed.is_some();
             assert!(used, "an unused position is stored: {what}");
@@ -284,7 +285,8 @@ fn check_step(before: &GroupShard, after: &GroupShard, command: &Command, outcom
                 );
                 if let (Command::Join(join), Outcome::Joined { member, .. }) = (command, outcome) {
                     let replaced = old.members().get(member).is_some_and(|old| old.instance != join.instance);
-                    assert!(replaced && was.holder == Some(*member), "touched without need: {name} {key:?}");
+                    assert!(replaced, "touched without need: {name} {key:?}");
+                    assert!(was.holder == Some(*member), "touched without need: {name} {key:?}");
                 }
             }
         }
@@ -452,6 +454,7 @@ fn a_shard_fits_into_one_message() {
         let new = world.shard.apply(join(None, Bytes::from_static(b"another")));
         assert!(matches!(&new, Outcome::Refused(no) if no.reason == Reason::LimitReached), "{new:?}");
     }
-    assert!(refused > 0 && world.shard.bytes() <= limits::SHARD_BYTES_MAX);
+    assert!(refused > 0);
+    assert!(world.shard.bytes() <= limits::SHARD_BYTES_MAX);
     assert!(world.shard.encode().len() <= limits::SHARD_BYTES_MAX);
 }

@@ -119,10 +119,12 @@ fn a_commit_needs_the_latest_claim_and_a_delayed_one_is_ignored() {
     let mut world = World::default();
     let first = world.claim(0).unwrap();
     assert_eq!(first.committed.offset.get(), 7);
-    assert!(world.commit(first.claim, 2, 20) && world.commit(first.claim, 1, 10));
+    assert!(world.commit(first.claim, 2, 20));
+    assert!(world.commit(first.claim, 1, 10));
     let second = world.claim(0).unwrap();
     assert_eq!((second.committed.offset.get(), second.totals.dead_letters), (20, 2));
-    assert!(!world.commit(first.claim, 3, 30) && world.commit(second.claim, 1, 21));
+    assert!(!world.commit(first.claim, 3, 30));
+    assert!(world.commit(second.claim, 1, 21));
 }
 
 #[test]
@@ -190,7 +192,8 @@ fn the_stored_bytes_stay_the_same() {
 fn a_commit_appends_only_to_the_state_that_its_leader_knows() {
     let mut world = World::default();
     let claim = world.claim(0).unwrap().claim;
-    assert!(world.update(claim, 1, None, b"a") && world.update(claim, 3, Some(1), b"b"));
+    assert!(world.update(claim, 1, None, b"a"));
+    assert!(world.update(claim, 3, Some(1), b"b"));
     assert!(world.update(claim, 3, Some(1), b"b"), "a copy is ignored");
     assert!(!world.update(claim, 5, Some(4), b"c"));
     assert_eq!(world.state(), "ab");
@@ -208,7 +211,8 @@ fn a_leader_without_workers_neither_creates_a_queue_nor_keeps_it_from_expiring()
     assert_eq!(world.change_at(9, resume()), Err(Reason::UnknownGroup));
     world.claim(0).unwrap();
     let Ok(Reply::Claimed(claimed)) = world.change_at(9, resume()) else { panic!("no claim") };
-    assert!(world.update(claimed.claim, 1, None, b"a") && world.update(claimed.claim, 2, Some(1), b"b"));
+    assert!(world.update(claimed.claim, 1, None, b"a"));
+    assert!(world.update(claimed.claim, 2, Some(1), b"b"));
     assert_eq!(world.shard.group(&group()).unwrap().idle_since_ms(), 5);
     golden::replay("group_queue_updates.txt", |what| match what {
         "log" => world.log.iter().map(|command| hex(command) + "\n").collect(),

@@ -219,7 +219,8 @@ fn an_entry_is_stored_or_rejected_as_a_whole() {
             Applied::Rejected(reason) => assert_eq!(want.unwrap_or(reason), reason, "{name}"),
             other => panic!("{name}: {other:?}"),
         }
-        assert!(machine.is_rejected(at.index) && !machine.is_rejected(LogIndex::new(1)), "{name}");
+        assert!(machine.is_rejected(at.index), "{name}");
+        assert!(!machine.is_rejected(LogIndex::new(1)), "{name}");
         assert_eq!(machine.next_offset(), before.next_offset(), "{name}");
         assert_eq!(machine.producers().len(), 0, "{name}");
         let valid = batches(0, &[(p(0, 2), 0), (p(2, 2), 2)]);
@@ -358,7 +359,8 @@ fn offsets_end_where_the_batch_format_ends() {
 fn what_precedes_a_resumed_batch_is_never_called_stored() {
     let (mut machine, mut sequencer, mut log) = led();
     let resumed = Sent::new(7, 0, 10, 2).header();
-    assert!(sequencer.would_resume(&resumed) && matches!(sequencer.admit(&resumed), Admission::Reject(_)));
+    assert!(sequencer.would_resume(&resumed));
+    assert!(matches!(sequencer.admit(&resumed), Admission::Reject(_)));
     let admitted = sequencer.admit_unless(&resumed, EnvelopeLengths::default(), None, true);
     assert_eq!((admitted, sequencer.would_resume(&resumed)), (Admission::Accept { base_offset: Offset::ZERO }, false));
     let later: Vec<Sent> = (12..20).map(|sequence| Sent::new(7, 0, sequence, 1)).collect();

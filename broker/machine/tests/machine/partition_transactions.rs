@@ -195,7 +195,8 @@ fn encodings_are_stable() {
     let ended = [1, 14, 5, 1, 0, 0];
     let aborts = [1, 14, 0, 1, 0];
     let table = [&open[..], &ended[..], &aborts[..]].concat();
-    assert!(checkpoint[0] == 4 && checkpoint[..checkpoint.len() - 4].ends_with(&table), "{:?}", &checkpoint[..]);
+    assert!(checkpoint[0] == 4, "{:?}", &checkpoint[..]);
+    assert!(checkpoint[..checkpoint.len() - 4].ends_with(&table), "{:?}", &checkpoint[..]);
 }
 
 proptest! {

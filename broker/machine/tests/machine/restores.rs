@@ -87,7 +87,8 @@ fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
         assert_eq!(catalog, before);
     }
     let topic = catalog.topics().by_id(TOPIC).unwrap();
-    assert!(!topic.config.remote.is_restoring && catalog.restores().running().is_empty());
+    assert!(!topic.config.remote.is_restoring);
+    assert!(catalog.restores().running().is_empty());
     assert_eq!((TopicDescription::of(topic).layout, &topic.earlier_counts), (vec![(3, 2), (5, 1)], &vec![3]));
     assert_eq!(catalog.producers().next_id(), ProducerId::new(500));
     let again = start(|wanted| wanted.id = OTHER);
@@ -157,7 +158,8 @@ fn deleting_cancels_a_restore_and_is_remembered_until_the_bucket_is_empty() {
     for command in [start(|_| {}), Command::DeleteTopic { name: "events".to_owned(), id: None }, pin(0, 2, 1)] {
         let _ = apply(&mut catalog, &command).unwrap();
     }
-    assert!(catalog.restores().running().is_empty() && catalog.restores().origin(TOPIC).is_none());
+    assert!(catalog.restores().running().is_empty());
+    assert!(catalog.restores().origin(TOPIC).is_none());
     assert_eq!(catalog.deleted_topics().iter().collect::<Vec<_>>(), [(TOPIC, catalog.version())]);
     assert_eq!(apply(&mut catalog, &start(|_| {})), Err(Reason::UnknownTopic));
     let _ = apply(&mut catalog, &Command::ForgetTopic(TOPIC)).unwrap();
@@ -231,7 +233,9 @@ fn a_member_that_has_joined_early_gets_its_partition_again() {
     restore(&mut shard, saved("a", GroupKind::Queue, 4));
     let group = shard.group(&name).unwrap();
     let position = group.partitions().values().next().unwrap();
-    assert!(group.queue().is_none() && position.holder.is_some() && position.claim.get() > 1 << 30);
+    assert!(group.queue().is_none());
+    assert!(position.holder.is_some());
+    assert!(position.claim.get() > 1 << 30);
 }
 
 #[test]
@@ -247,6 +251,7 @@ fn a_backup_has_stable_bytes_and_detects_any_damage() {
     for at in 0..bytes.len() {
         let mut damaged = bytes.to_vec();
         damaged[at] ^= 1;
-        assert!(Backup::decode(&damaged).is_err() && Backup::decode(&bytes[..at]).is_err());
+        assert!(Backup::decode(&damaged).is_err());
+        assert!(Backup::decode(&bytes[..at]).is_err());
     }
 }

@@ -296,7 +296,8 @@ impl Model {
             let shared = self.set.partition(Some(PartitionId::new(partition)));
             assert_eq!((shared.log_start(), shared.next_offset()), (alone.log_start(), alone.next_offset()));
             assert!(shared.rejected_entries().eq(alone.rejected_entries()), "partition {partition}");
-            assert!(shared.producers().eq(alone.producers()) && shared.fences().eq(alone.fences()), "{partition}");
+            assert!(shared.producers().eq(alone.producers()), "{partition}");
+            assert!(shared.fences().eq(alone.fences()), "{partition}");
         }
         assert_eq!(self.set.mark(), self.alone.iter().map(|alone| alone.next_offset().get()).sum::<u64>());
     }

@@ -98,7 +98,8 @@ fn a_refused_growth_changes_nothing() {
     ] {
         let before = catalog.clone();
         let refusal = catalog.apply(command).into_result().unwrap_err();
-        assert!(refusal.reason == reason && refusal.message.contains(text), "{refusal}");
+        assert!(refusal.reason == reason, "{refusal}");
+        assert!(refusal.message.contains(text), "{refusal}");
         assert_eq!(catalog, before);
     }
 }

@@ -96,13 +96,15 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     let created = other.topics.create(&context, "a".parse().unwrap(), 1, TopicConfig::default());
     let watched = tokio::time::timeout(TIMEOUT, metadata.try_collect::<Vec<_>>());
     let (created, watched, received) = tokio::join!(created, watched, kafka);
-    assert!(created.is_ok() && !received.is_empty(), "{created:?}");
+    assert!(created.is_ok(), "{created:?}");
+    assert!(!received.is_empty(), "{created:?}");
     assert_eq!(watched.unwrap().unwrap_err().reason, Reason::NoLeader);
     assert!(!isolated.monitoring.readiness().is_ready());
     assert_eq!(isolated.metadata.kafka_nodes(&CONTEXT).len(), 3);
     until("the quorum leaves the node out", || other.metadata.kafka_nodes(&CONTEXT).len() == 2).await;
     let refused = isolated.topics.create(&CONTEXT, "b".parse().unwrap(), 1, TopicConfig::default()).await.unwrap_err();
-    assert!(refused.reason.is_retryable() && refused.message.contains("can't reach a quorum"), "{refused}");
+    assert!(refused.reason.is_retryable(), "{refused}");
+    assert!(refused.message.contains("can't reach a quorum"), "{refused}");
     let describe = |number: u32| async move {
         isolated.group_admin.describe(&CONTEXT, &format!("g{number}").parse().unwrap(), false).await.unwrap_err()
     };
@@ -110,7 +112,8 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     // The node still answers for the shards that it leads.
     refusals.retain(|refused| refused.reason != Reason::UnknownGroup);
     let sends_away = refusals.iter().all(|it| it.reason.is_retryable() && it.message.contains("can't reach a quorum"));
-    assert!(sends_away && !refusals.is_empty(), "{refusals:?}");
+    assert!(sends_away, "{refusals:?}");
+    assert!(!refusals.is_empty(), "{refusals:?}");
 
     cluster.stop(0).await;
     cluster.restart(0).await;

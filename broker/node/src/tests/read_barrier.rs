@@ -34,7 +34,8 @@ async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() 
 
     cluster.restart(0).await;
     cluster.restart(1).await;
-    assert!(lagging.catalog().catch_up().await && lists(&lagging, MISSED).await);
+    assert!(lagging.catalog().catch_up().await);
+    assert!(lists(&lagging, MISSED).await);
     assert_eq!(lagging.before_read(ReadWait::ThroughElection).await, Freshness::Current);
     drop(lagging);
     cluster.shutdown().await;
@@ -49,7 +50,8 @@ async fn every_node_has_a_change_after_the_barrier_which_writes_no_entry() {
         let topic = TopicId::from_bytes([number; 16]);
         create(writer, topic).await;
         for reader in brokers.iter().rev() {
-            assert!(reader.catalog().catch_up().await && lists(reader, topic).await, "topic {number}");
+            assert!(reader.catalog().catch_up().await, "topic {number}");
+            assert!(lists(reader, topic).await, "topic {number}");
         }
     }
 

@@ -165,7 +165,8 @@ async fn an_export_lacks_what_older_workers_have_stored() {
     node.broker().catalog().submit(Command::ConfigureEntity(change)).await.map(drop).unwrap();
     apply(&node, "queues: {billing: {dead_letter: '{topic}.dlq'}}", "").await.unwrap();
     let exported = export(&node).await;
-    assert!(exported.contains("billing") && !exported.contains("job-17"), "{exported}");
+    assert!(exported.contains("billing"), "{exported}");
+    assert!(!exported.contains("job-17"), "{exported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

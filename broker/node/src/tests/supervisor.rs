@@ -37,7 +37,8 @@ async fn a_failed_replica_restarts_with_all_its_records() {
         while leadership.changed().await {} // wait as a subscriber does
         assert_eq!(publish(broker, TOPIC).await, Offset::new(1), "the first one is still there");
         let now = broker.partitions().remove(0);
-        assert!(!Arc::ptr_eq(before.set(), now.set()) && now.bounds() == (Offset::new(0), Offset::new(2)));
+        assert!(!Arc::ptr_eq(before.set(), now.set()));
+        assert_eq!(now.bounds(), (Offset::new(0), Offset::new(2)));
     };
     tokio::time::timeout(TIMEOUT, scenario).await.expect("the replica restarts");
     node.shutdown().await;

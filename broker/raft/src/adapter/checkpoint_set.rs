@@ -240,7 +240,9 @@ mod tests {
             rows.push(convert::log_id(1, index));
             let dropped = thin_out(&mut rows, 0, CHECKPOINTS_MAX);
             assert!(dropped.iter().all(|at| !rows.contains(at)));
-            assert!(rows.len() <= CHECKPOINTS_MAX && rows[0].index() == 1 && rows.last().unwrap().index() == index);
+            assert!(rows.len() <= CHECKPOINTS_MAX);
+            assert_eq!(rows[0].index(), 1);
+            assert_eq!(rows.last().unwrap().index(), index);
         }
         let newer: Vec<u64> = rows[rows.len() / 2..].iter().map(LogId::index).collect();
         assert!(newer.windows(2).all(|pair| pair[1] == pair[0] + 1), "the newer half is complete: {newer:?}");
@@ -258,7 +260,8 @@ mod tests {
                 let purgeable = index.saturating_sub(1_000);
                 start = rows.iter().map(LogId::index).rfind(|at| *at <= purgeable).unwrap();
                 rows.retain(|at| at.index() >= start);
-                assert!(rows.len() <= kept && purgeable - start <= lag_max, "{kept} rows: {start} at {index}");
+                assert!(rows.len() <= kept, "{kept} rows: {start} at {index}");
+                assert!(purgeable - start <= lag_max, "{kept} rows: {start} at {index}");
             }
         }
     }
@@ -271,7 +274,8 @@ mod tests {
         for start in indexes.clone() {
             let mut rows: Vec<LogId> = indexes.clone().map(|index| convert::log_id(1, index)).collect();
             let dropped = thin_out(&mut rows, start, CHECKPOINTS_MAX);
-            assert!(!dropped.is_empty() && rows.iter().any(|at| at.index() == start), "{start}");
+            assert!(!dropped.is_empty(), "{start}");
+            assert!(rows.iter().any(|at| at.index() == start), "{start}");
         }
     }
 }

@@ -70,7 +70,8 @@ mod tests {
             }
         }
         let (before, after): (Vec<_>, Vec<_>) = counted.into_iter().partition(|(tick, _)| *tick < 90);
-        assert!(before.len() > 5 && before.iter().all(|(_, silence_counts)| *silence_counts), "{before:?}");
+        assert!(before.len() > 5, "{before:?}");
+        assert!(before.iter().all(|(_, silence_counts)| *silence_counts), "{before:?}");
         let again = after.iter().find(|(_, silence_counts)| *silence_counts).map(|(tick, _)| *tick);
         assert!(again.is_some_and(|tick| (155..165).contains(&tick)), "{after:?}");
     }

@@ -86,11 +86,13 @@ mod tests {
         state.fall_asleep(|| ());
         state.if_awake(|| unreachable!("the replica is asleep"));
         assert!(state.wake());
-        assert!(!state.is_confirmed() && state.woken_at().is_some());
+        assert!(!state.is_confirmed());
+        assert!(state.woken_at().is_some());
         let mut has_timers = false;
         state.if_awake(|| has_timers = true);
         assert!(has_timers);
         state.confirm();
-        assert!(state.is_confirmed() && !state.wake());
+        assert!(state.is_confirmed());
+        assert!(!state.wake());
     }
 }

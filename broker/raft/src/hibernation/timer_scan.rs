@@ -153,8 +153,10 @@ mod tests {
         let unresponsive = Some(UNRESPONSIVE_AFTER * 2);
         let waiting = Load::High { may_retry: false };
         let next = Load::High { may_retry: true };
-        assert!(waiting.defers_retry(unresponsive) && waiting.defers_retry(None));
+        assert!(waiting.defers_retry(unresponsive));
+        assert!(waiting.defers_retry(None));
         assert!(!waiting.defers_retry(missed_one));
-        assert!(!next.defers_retry(unresponsive) && !Load::Normal.defers_retry(unresponsive));
+        assert!(!next.defers_retry(unresponsive));
+        assert!(!Load::Normal.defers_retry(unresponsive));
     }
 }

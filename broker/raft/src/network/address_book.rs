@@ -105,8 +105,10 @@ mod tests {
         let book = AddressBook::default();
         book.insert(ONE, "configured:1".into());
         assert!(book.record(ONE, Source::Registered, "old:1"));
-        assert!(book.record(ONE, Source::Announced, "new:1") && !book.record(ONE, Source::Announced, "new:1"));
-        assert!(!book.record(ONE, Source::Registered, "older:1") && !book.record(ONE, Source::Reported, "reported:1"));
+        assert!(book.record(ONE, Source::Announced, "new:1"));
+        assert!(!book.record(ONE, Source::Announced, "new:1"));
+        assert!(!book.record(ONE, Source::Registered, "older:1"));
+        assert!(!book.record(ONE, Source::Reported, "reported:1"));
         assert_eq!(book.get(ONE).as_deref(), Some("new:1"));
         assert_eq!(book.candidates(ONE), ["new:1", "older:1", "configured:1", "reported:1"]);
         assert!(book.is_uncertain(ONE));

@@ -154,7 +154,8 @@ mod tests {
             let mut assembly = Assembly::default();
             let mut results: Vec<_> = split(checkpoint(bytes)).map(|chunk| assembly.add(&chunk).unwrap()).collect();
             assert_eq!(results.len(), count, "{bytes} bytes");
-            assert!(results.pop() == Some(Some(checkpoint(bytes))) && results.iter().all(Option::is_none));
+            assert!(results.pop() == Some(Some(checkpoint(bytes))));
+            assert!(results.iter().all(Option::is_none));
         }
     }
 

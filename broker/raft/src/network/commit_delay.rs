@@ -175,8 +175,10 @@ mod tests {
         send(&mut delay, 1, 9, now);
         delay.on_deferred(now);
         assert_eq!(delay.due(), Some(now + DELAY_MAX));
-        assert!(delay.take_due(now).is_none() && delay.may_defer());
-        assert!(delay.take_due(now + DELAY_MAX).is_none() && !delay.may_defer());
+        assert!(delay.take_due(now).is_none());
+        assert!(delay.may_defer());
+        assert!(delay.take_due(now + DELAY_MAX).is_none());
+        assert!(!delay.may_defer());
         assert_eq!(delay.due(), None, "the timer must not fire again while the window is full");
         let last = Some(log_id(1, 1));
         let vote = RaftVote::new_committed(1, 1);
@@ -192,7 +194,8 @@ mod tests {
         let now = Instant::now();
         delay.set_unread(true, now);
         assert_eq!([1, 2, 3].map(|index| send(&mut delay, index, 9, now)), [0, 0, 0]);
-        assert!(delay.covers(Some(log_id(1, 2))) && !delay.covers(Some(log_id(1, 3))));
+        assert!(delay.covers(Some(log_id(1, 2))));
+        assert!(!delay.covers(Some(log_id(1, 3))));
         assert_eq!(delay.due(), Some(now + DELAY_MAX));
         delay.set_unread(false, now);
         assert_eq!(delay.due(), Some(now));

@@ -176,7 +176,8 @@ mod tests {
     /// Sends an entry as early as possible, and returns when that was.
     fn send(throttle: &CopyThrottle, replica: (GroupId, NodeId), index: u64, mut now: Instant) -> Instant {
         while let Err(again) = throttle.state.lock().admit(replica, entry(index), now) {
-            assert!(again > now && again <= now + RECHECK_INTERVAL);
+            assert!(again > now);
+            assert!(again <= now + RECHECK_INTERVAL);
             now = again;
         }
         now

@@ -41,7 +41,8 @@ const GATHER_BYTES: usize = 256 << 10;
 const BACKLOG_FRAMES: usize = 1024;
 
 const _: () = assert!(FRAME_BYTES_MAX <= busbar_storage::PAYLOAD_BYTES_MAX);
-const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX && HELLO_BYTES_MAX < FRAME_BYTES_MAX);
+const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX);
+const _: () = assert!(HELLO_BYTES_MAX < FRAME_BYTES_MAX);
 
 /// Frames that wait to be written. Headers share a few buffers, and long payloads are held by reference.
 #[derive(Debug, Default)]
@@ -58,7 +59,8 @@ impl Outgoing {
         let payloads = take_payloads(&mut frame);
         let payload_bytes: usize = payloads.iter().map(Bytes::len).sum();
         let header_bytes = frame.encoded_len();
-        debug_assert!(header_bytes <= FRAME_BYTES_MAX && payload_bytes <= FRAME_BYTES_MAX);
+        debug_assert!(header_bytes <= FRAME_BYTES_MAX);
+        debug_assert!(payload_bytes <= FRAME_BYTES_MAX);
         self.open.reserve(LENGTHS + header_bytes);
         self.open.put_u32(u32::try_from(header_bytes).unwrap_or(u32::MAX));
         self.open.put_u32(u32::try_from(payload_bytes).unwrap_or(u32::MAX));

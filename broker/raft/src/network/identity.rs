@@ -287,9 +287,11 @@ mod tests {
             identity.record_refusal(&wire::Failed { reason: reason.to_owned(), message: String::new() });
             identity.rejection().borrow().is_some()
         };
-        assert!(is_permanent("", DATA_LOST) && is_permanent("", NODE_REMOVED));
+        assert!(is_permanent("", DATA_LOST));
+        assert!(is_permanent("", NODE_REMOVED));
         assert!(!is_permanent("a", DATA_LOST), "the refused hello predates the cluster id");
-        assert!(is_permanent("a", NODE_REMOVED) && !is_permanent("a", WRONG_CLUSTER));
+        assert!(is_permanent("a", NODE_REMOVED));
+        assert!(!is_permanent("a", WRONG_CLUSTER));
     }
 
     #[test]

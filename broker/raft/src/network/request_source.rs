@@ -127,7 +127,8 @@ mod tests {
             if want_deferred {
                 assert!(matches!(source.poll_next(&context, true), Poll::Ready(Event::Deferred)));
                 assert!(source.poll_next(&context, true).is_pending());
-                assert!(source.covers(Some(log_id(1, 5))) && !source.covers(Some(log_id(1, 6))));
+                assert!(source.covers(Some(log_id(1, 5))));
+                assert!(!source.covers(Some(log_id(1, 6))));
                 waker.borrow().wake_by_ref();
             }
             assert!(matches!(source.poll_next(&context, may_defer), Poll::Ready(Event::Ended)), "{case}");

@@ -27,7 +27,8 @@ async fn a_single_voter_wakes_for_a_write_without_waiting_for_a_quorum() {
 
     assert!(group.is_asleep());
     sleep.record_restart(NodeId::new(9));
-    assert!(sleep.is_asleep() && !group.is_asleep(), "a report must not take a restarted peer for in sync");
+    assert!(sleep.is_asleep(), "a report must not take a restarted peer for in sync");
+    assert!(!group.is_asleep(), "a report must not take a restarted peer for in sync");
     assert_eq!(sleep.wake_for_write().now_or_never(), Some(()));
     assert!(!sleep.is_asleep());
     group.propose(proposal()).await.unwrap();

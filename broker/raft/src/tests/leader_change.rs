@@ -377,8 +377,10 @@ async fn the_election_timer_runs_only_if_nothing_stops_it() {
     assert!(fixture.receive_append(vec![membership_entry([1, 2, 3]), next]).await);
     control.sleep.fall_asleep(&convert::log_id(1, 1));
     control.vote_restriction.update_elections();
-    assert!(!control.vote_restriction.is_active() && !has_timer(), "the replica sleeps");
-    assert!(control.sleep.wake() && !has_timer(), "an overdue timer would fire before the leader's next request");
+    assert!(!control.vote_restriction.is_active(), "the replica sleeps");
+    assert!(!has_timer(), "the replica sleeps");
+    assert!(control.sleep.wake(), "an overdue timer would fire before the leader's next request");
+    assert!(!has_timer(), "an overdue timer would fire before the leader's next request");
     control.core.timers().set_needed(true);
     assert!(has_timer());
     fixture.shut_down().await;

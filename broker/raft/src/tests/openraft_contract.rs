@@ -82,7 +82,8 @@ async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() 
     for change in changes {
         let result = timeout(LIMIT, change).await;
         assert_eq!(group.members_entry(), members);
-        assert!(result.unwrap().is_err() && !group.may_change_members());
+        assert!(result.unwrap().is_err());
+        assert!(!group.may_change_members());
     }
     driven(&fixture, until(|| group.may_change_members())).await;
     driven(&fixture, group.add_learner(other)).await.unwrap();

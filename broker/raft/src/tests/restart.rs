@@ -32,7 +32,8 @@ async fn a_failed_core_is_no_leader_and_its_group_continues_after_a_restart() {
         tokio::task::yield_now().await;
     }
     let leadership = group.leadership();
-    assert!(!leadership.is_self && leadership.leader.is_none(), "{leadership:?}");
+    assert!(!leadership.is_self, "{leadership:?}");
+    assert!(leadership.leader.is_none(), "{leadership:?}");
     assert!(group.control.sleep.idle_state().is_none(), "a failed leader must not put its followers to sleep");
     assert!(matches!(group.propose(proposal()).await, Err(ProposeError::Stopped(_))));
     group.stop().await;
@@ -120,12 +121,14 @@ async fn a_replica_with_divergent_segments_is_rebuilt_once_the_leader_has_commit
     // This is the state after the entries have moved into a segment.
     fixture.log().save_committed(Some(Position { term: 1, index: 5 }));
     assert_eq!(send_append(&group, append_from_new_leader(convert::log_id(1, 2))).await, None);
-    assert!(group.failure().is_some() && !group.needs_rebuild(), "it may be the only replica with the later entries");
+    assert!(group.failure().is_some(), "it may be the only replica with the later entries");
+    assert!(!group.needs_rebuild(), "it may be the only replica with the later entries");
     group.stop().await;
 
     let group = fixture.start().await;
     assert_eq!(send_append(&group, append_from_new_leader(convert::log_id(2, 3))).await, None);
-    assert!(group.failure().is_some() && group.needs_rebuild());
+    assert!(group.failure().is_some());
+    assert!(group.needs_rebuild());
     fixture.shut_down(group).await;
 }
 

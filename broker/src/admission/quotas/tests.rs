@@ -155,7 +155,8 @@ fn a_huge_batch_gains_nothing_and_blocks_nobody() {
     cluster.add(0, "a", 2, 20);
     let sent = cluster.run(5_000);
     // Each small request has waited for one step at most.
-    assert!(sent[0] == 0 && sent[1] >= 2 * 5_000 / (20 + STEP_MS), "{sent:?}");
+    assert!(sent[0] == 0, "{sent:?}");
+    assert!(sent[1] >= 2 * 5_000 / (20 + STEP_MS), "{sent:?}");
     assert_eq!(cluster.run(1_000)[0], 5_000);
 }
 
@@ -230,7 +231,8 @@ fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
         let cost = Cost { records: 10, bytes: 0 };
         cluster.clients.push(Client { node: 0, meter, cost, pause_ms: 0, next_ms: 0, payment: None, sent: 0 });
     }
-    assert!(meter("t", "shop", "d").is_err() && meter("copies", "shop", "d").is_err());
+    assert!(meter("t", "shop", "d").is_err());
+    assert!(meter("copies", "shop", "d").is_err());
     cluster.run(2_000);
     let sent = cluster.run(10_000);
     // The shadow does not apply to the other principal, whose topics share one limit.

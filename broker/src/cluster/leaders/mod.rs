@@ -425,7 +425,8 @@ mod tests {
         leaders.receive(one, later, report(&[]));
         leaders.expire(later);
         assert_eq!(leaders.leader(group), None);
-        assert!(leaders.is_alive(one, later) && !leaders.is_alive(two, later));
+        assert!(leaders.is_alive(one, later));
+        assert!(!leaders.is_alive(two, later));
     }
 
     #[test]
@@ -434,9 +435,11 @@ mod tests {
         let now = SystemClock.now();
         let [one, two] = [1, 2].map(NodeId::new);
         leaders.receive(one, now, report(&[]));
-        assert!(leaders.has_outlasted(one, two) && !leaders.has_outlasted(two, one));
+        assert!(leaders.has_outlasted(one, two));
+        assert!(!leaders.has_outlasted(two, one));
         leaders.receive(two, now + Duration::from_secs(1), report(&[]));
-        assert!(!leaders.has_outlasted(one, two) && !leaders.has_outlasted(two, one));
+        assert!(!leaders.has_outlasted(one, two));
+        assert!(!leaders.has_outlasted(two, one));
         leaders.receive(two, now + REPORT_TIMEOUT, report(&[]));
         assert!(leaders.has_outlasted(two, one));
     }
@@ -446,17 +449,15 @@ mod tests {
         let leaders = Leaders::default();
         let now = SystemClock.now();
         let one = NodeId::new(1);
-        assert!(
-            leaders.has_stable_free_space(one, now) && !leaders.record_disk_state(one, now, false),
-            "that is not a change"
-        );
-        assert!(leaders.record_disk_state(one, now, true) && !leaders.record_disk_state(one, now, true));
+        assert!(leaders.has_stable_free_space(one, now), "that is not a change");
+        assert!(!leaders.record_disk_state(one, now, false), "that is not a change");
+        assert!(leaders.record_disk_state(one, now, true));
+        assert!(!leaders.record_disk_state(one, now, true));
         assert_eq!(leaders.full_disks(), BTreeSet::from([one]));
-        assert!(leaders.record_disk_state(one, now, false) && leaders.full_disks().is_empty());
-        assert!(
-            !leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER)
-                && leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER * 2)
-        );
+        assert!(leaders.record_disk_state(one, now, false));
+        assert!(leaders.full_disks().is_empty());
+        assert!(!leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER));
+        assert!(leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER * 2));
         leaders.receive(one, now, report(&[]));
         leaders.record_disk_state(one, now, true);
         leaders.expire(now + REPORT_TIMEOUT * 2);
@@ -472,7 +473,8 @@ mod tests {
         leaders.expect(now, &[one]);
         let later = now + REPORT_TIMEOUT * 2;
         leaders.expect(later, &[one]);
-        assert!(!leaders.is_silent(one, now) && !leaders.is_alive(one, now));
+        assert!(!leaders.is_silent(one, now));
+        assert!(!leaders.is_alive(one, now));
         assert!(leaders.is_silent(one, later), "expecting it again does not restart the timer");
         leaders.receive(one, later, report(&[]));
         assert!(!leaders.is_silent(one, later));

@@ -189,7 +189,8 @@ mod tests {
     fn the_end_waits_only_while_partitions_settle() {
         let mut plan = plan();
         let now = SystemClock.now();
-        assert!(plan.is_settling(5, now) && plan.is_settling(4, now + SETTLE_TIMEOUT));
+        assert!(plan.is_settling(5, now));
+        assert!(plan.is_settling(4, now + SETTLE_TIMEOUT));
         assert!(!plan.is_settling(0, now + SETTLE_TIMEOUT));
         assert!(!plan.is_settling(4, now + SETTLE_TIMEOUT * 2));
     }

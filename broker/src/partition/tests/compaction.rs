@@ -209,7 +209,8 @@ async fn a_record_beyond_the_maximum_lag_is_sealed_and_compacted(partitions: u32
     store(&world, &["a"]).await;
     let late = options(time_between().await);
     let compactor = world.replica.compactor();
-    assert!(!compactor.needs_sealing(&early).await && compactor.needs_sealing(&late).await);
+    assert!(!compactor.needs_sealing(&early).await);
+    assert!(compactor.needs_sealing(&late).await);
     settle(&world, &early).await;
     assert_eq!((offsets_of(&world.replica).await, compactor.needs_sealing(&late).await), (vec![0, 1, 2], false));
     settle(&world, &late).await;

@@ -138,7 +138,8 @@ async fn retention_needs_the_entry_at_the_log_start_and_no_rejected_offset_misle
     let end = world.replica.bounds().1;
     assert_eq!(log.start_by_size(world.replica.size_bytes().await).await, None);
     let start = log.start_by_size(64 << 10).await.unwrap();
-    assert!(start > Offset::new(4) && start < end, "{start} of {end}");
+    assert!(start > Offset::new(4), "{start} of {end}");
+    assert!(start < end, "{start} of {end}");
     world.stop().await;
 }
 

@@ -137,7 +137,8 @@ async fn an_old_consumer_gets_a_large_batch_in_pieces_up_to_a_record_that_no_mes
         assert_eq!((header.base_offset.get(), header.next_offset().get(), old.next_offset().get()), (from, next, next));
     }
     let refusal = reader(3).reading_large(false).next(1).await.map(drop).unwrap_err();
-    assert!(refusal.reason == Reason::BatchTooLarge && refusal.message.contains("offset 3"), "{refusal}");
+    assert!(refusal.reason == Reason::BatchTooLarge, "{refusal}");
+    assert!(refusal.message.contains("offset 3"), "{refusal}");
     assert_eq!(read(&world, 0, true).await.0, [0, 1, 2, 3, 4]);
     world.stop().await;
 }

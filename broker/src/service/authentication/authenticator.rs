@@ -320,7 +320,8 @@ mod tests {
         let long = format!("Bearer {}", "secret".repeat(TOKEN_BYTES_MAX));
         for value in [&b"secret"[..], b"Basic secret", b"Bearer secret\xff", long.as_bytes()] {
             let refusal = bearer_token(value).unwrap_err();
-            assert!(refusal.error_code() == Some(ErrorCode::BadCredentials) && !refusal.message.contains("secret"));
+            assert_eq!(refusal.error_code(), Some(ErrorCode::BadCredentials));
+            assert!(!refusal.message.contains("secret"));
         }
     }
 }

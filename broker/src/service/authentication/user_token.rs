@@ -112,7 +112,8 @@ mod tests {
         assert_eq!(user_of(&token), Some("eu_shop.1"));
         assert!(token.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)));
         assert!(matches(&token, Some(&verifiers)));
-        assert!(!matches(&other, Some(&verifiers)) && !matches(&token, None));
+        assert!(!matches(&other, Some(&verifiers)));
+        assert!(!matches(&token, None));
         assert!(!matches(&token.replace("eu_shop.1", "admin"), Some(&verifiers)));
         for malformed in ["", "busbar_", "busbar_shop", &token[1..], &token[..token.len() - 1]] {
             assert_eq!(user_of(malformed), None);

@@ -203,7 +203,8 @@ mod tests {
         let readiness = Readiness(vec![(STARTED, Ok(())), failed("draining"), failed("quorum")]);
         assert_eq!(readiness.start_failure(), Some("quorum fails"));
         let draining = readiness.excluding(["quorum"]).unwrap();
-        assert!(!draining.is_ready() && draining.start_failure().is_none());
+        assert!(!draining.is_ready());
+        assert!(draining.start_failure().is_none());
         assert!(draining.excluding(["draining", "disk"]).unwrap().is_ready());
     }
 

@@ -53,7 +53,8 @@ mod tests {
         );
         backoff.record(20..40, false);
         backoff.record(30..31, true);
-        assert!(!backoff.is_too_soon(20) && backoff.is_too_soon(5));
+        assert!(!backoff.is_too_soon(20));
+        assert!(backoff.is_too_soon(5));
         backoff.record(5..6, false);
         assert_eq!(backoff.0.iter().map(|failed| failed.delay).collect::<Vec<_>>(), [2 * DELAY_MIN]);
     }

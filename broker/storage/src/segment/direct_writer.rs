@@ -149,10 +149,8 @@ mod tests {
             let end = want.len().next_multiple_of(BLOCK as usize);
             let found = read_vec(&*file, 0, end + 1).unwrap();
             assert_eq!(found.len(), end);
-            assert!(
-                found[..want.len()] == want[..] && found[want.len()..].iter().all(|byte| *byte == 0),
-                "run {number}"
-            );
+            assert!(found[..want.len()] == want[..], "run {number}");
+            assert!(found[want.len()..].iter().all(|byte| *byte == 0), "run {number}");
         }
         let short = vfs.open(Path::new("/d/short"), Open::Fresh).unwrap();
         let lost = direct_writer.write_blocks(&*direct, &*short, 100, &[IoSlice::new(&[1; 10])]);

@@ -80,7 +80,8 @@ fn one_bad_byte_in_the_journal_loses_nothing() {
             drop(engine);
             assert_eq!(try_open(&vfs).unwrap().1.corrected, 0, "{place}: the correction is durable");
         }
-        assert!(damaged > 200 && corrected > 900, "{way}: {damaged} damaged, {corrected} corrected");
+        assert!(damaged > 200, "{way}: {damaged} damaged, {corrected} corrected");
+        assert!(corrected > 900, "{way}: {damaged} damaged, {corrected} corrected");
     }
 }
 
@@ -97,7 +98,8 @@ fn flipped_bits_in_segments_are_never_served() {
         engine.drive();
     }
     let segments = log.oldest_segments();
-    assert!(segments.len() >= 2 && segments[0].sealed);
+    assert!(segments.len() >= 2);
+    assert!(segments[0].sealed);
     let last = segments[0].last_index;
     engine.close();
     let path = Path::new(DIR).join("groups").join(GroupId(1).to_string()).join("00000000000000000001.log");
@@ -139,7 +141,8 @@ fn a_torn_tail_is_cut_saved_and_reported() {
     let (engine, report) = open(&torn);
     let tail = report.torn.clone().expect("reported");
     let kept = tail.saved_as.expect("kept");
-    assert!(torn.content(&kept).unwrap().len() > 100 && kept.to_string_lossy().contains("torn-1-"));
+    assert!(torn.content(&kept).unwrap().len() > 100);
+    assert!(kept.to_string_lossy().contains("torn-1-"));
     let log = engine.group(GroupId(1)).unwrap();
     assert_eq!(read_all(&log), [entry(1, 1, 100)]);
     log.append(vec![entry(2, 5, 60)], Box::new(|_| ())).unwrap();
@@ -223,7 +226,8 @@ fn a_stuck_group_does_not_pin_the_ring() {
         assert_eq!(calls.seen().len() as u64, i);
     }
     let stats = engine.stats();
-    assert!(stats.relocated_bytes > 5 * 800 * 10 && stats.files <= 6, "{stats:?}");
+    assert!(stats.relocated_bytes > 5 * 800 * 10, "{stats:?}");
+    assert!(stats.files <= 6, "{stats:?}");
     assert_eq!(read_all(&stuck), (1..=5).map(|i| entry(i, 1, 800)).collect::<Vec<_>>());
     drop((engine, stuck, busy));
     let (engine, _) = open(&vfs);
@@ -247,8 +251,10 @@ fn a_full_ring_waits_for_commit() {
         engine.drive();
     }
     let acked = calls.seen().len() as u64;
-    assert!(acked > 100 && acked < count, "{acked} of {count}");
-    assert!(engine.stats().queue_bytes > 0 && engine.stats().stalls == 1);
+    assert!(acked > 100, "{acked} of {count}");
+    assert!(acked < count, "{acked} of {count}");
+    assert!(engine.stats().queue_bytes > 0);
+    assert_eq!(engine.stats().stalls, 1);
     assert_eq!(log.durable_index(), Some(acked));
     assert_eq!(read_all(&log).len() as u64, count);
     log.save_committed(Some(Position { term: 1, index: acked }));
@@ -277,9 +283,11 @@ fn a_full_disk_stops_retiring_and_nothing_else() {
     };
     append(120, &mut next);
     vfs.set_capacity(Some(0));
-    assert!(engine.is_disk_low() && engine.free_disk_bytes() == 0);
+    assert!(engine.is_disk_low());
+    assert_eq!(engine.free_disk_bytes(), 0);
     append(400, &mut next);
-    assert!(calls.seen().len() < 400 && calls.seen().iter().all(|call| call.1), "waiting, not failed");
+    assert!(calls.seen().len() < 400, "waiting, not failed");
+    assert!(calls.seen().iter().all(|call| call.1), "waiting, not failed");
     assert_eq!(read_all(&log).len(), 400);
     vfs.set_capacity(None);
     engine.drive();
@@ -393,7 +401,10 @@ fn damaged_entries_survive_the_recycling_of_their_file_as_damaged() {
         assert_eq!(got.len(), 6);
         for (index, got) in (1..).zip(got) {
             match got {
-                Ok(got) => assert!(index != 3 && got == entry(index, 1, 900)),
+                Ok(got) => {
+                    assert_ne!(index, 3);
+                    assert_eq!(got, entry(index, 1, 900));
+                }
                 Err(ReadError::Corrupt { index: at, .. }) => assert_eq!((index, at), (3, 3)),
                 Err(other) => panic!("{other}"),
             }
@@ -430,7 +441,8 @@ fn data_left_by_a_failed_sync_is_rewritten_on_open() {
         let (engine, _) = open(&vfs);
         let log = engine.group(GroupId(1)).unwrap();
         let had = read_all(&log).len() as u64;
-        assert!(had >= count && log.durable_index() == Some(had));
+        assert!(had >= count);
+        assert_eq!(log.durable_index(), Some(had));
         append(&engine, &log, had + 1);
         let found = vfs.crashed_at(vfs.trace_len(), Loss::All);
         let (engine, _) = open(&found);

@@ -48,7 +48,8 @@ fn ranges_keep_their_bytes_while_the_journal_is_recycled_and_the_log_purged() {
         let mut in_socket = Vec::new();
         for pieces in [block(log.read_parts(parts)).unwrap(), whole] {
             let count = pieces.iter().filter_map(|piece| sender.range(piece)).count() as u64;
-            assert!(count > 20 && count <= log.oldest_segments().last().unwrap().last_index, "{count}");
+            assert!(count > 20, "{count}");
+            assert!(count <= log.oldest_segments().last().unwrap().last_index, "{count}");
             in_socket.extend(pieces.into_iter().filter_map(|piece| Some((sender.range(&piece)?, piece))));
         }
         log.purge(Position { term: 1, index: 100 });
@@ -68,7 +69,8 @@ fn short_copied_and_old_bytes_have_no_range_and_none_keep_a_file_open() {
     assert!(sender.engine.core().file_ranges.find(&payload, || Instant::now() + Duration::from_secs(2)).is_none());
     log.purge(Position { term: 1, index: 100 });
     fill(&sender.engine, 1, 101..=110, 3_000);
-    assert!(file.upgrade().is_none() && sender.range(&payload).is_none());
+    assert!(file.upgrade().is_none());
+    assert!(sender.range(&payload).is_none());
 }
 
 #[test]
@@ -99,5 +101,6 @@ fn damage_is_not_sent_and_its_repair_is() {
     vfs.flip_bit(&segments(&vfs)[0], pos + 5, 0);
     assert!(sender.range(&before).is_none(), "the verified bytes are copied");
     let after = read_driven(&sender.engine, &log).remove(3).unwrap();
-    assert!(after == intact()[3] && sender.range(&after.payload).is_some());
+    assert_eq!(after, intact()[3]);
+    assert!(sender.range(&after.payload).is_some());
 }

@@ -187,7 +187,8 @@ fn entries_of_an_unknown_term_need_proof() {
         if proves {
             assert!(read_all(&log) == entries, "{why}")
         } else {
-            assert!(log.damaged().len() == 5 && driven(&engine, log.term_of(10)).is_err(), "{why}")
+            assert!(log.damaged().len() == 5, "{why}");
+            assert!(driven(&engine, log.term_of(10)).is_err(), "{why}");
         }
     }
 }
@@ -327,7 +328,8 @@ fn frames_of_a_torn_tail_do_not_return() {
 
     let (engine, report) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
-    assert!(report.torn.is_some() && read_all(&log) == want);
+    assert!(report.torn.is_some());
+    assert!(read_all(&log) == want);
     log.save_committed(log.state().last);
     for index in 6..=20 {
         want.push(entry(index, 2, 20));

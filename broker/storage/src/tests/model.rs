@@ -469,7 +469,8 @@ fn crash_after_every_single_change(direct_io: bool) {
         }
     }
     let stats = world.engine().stats();
-    assert!(stats.retired_bytes > 0 && stats.relocated_bytes > 0, "{stats:?}");
+    assert!(stats.retired_bytes > 0, "{stats:?}");
+    assert!(stats.relocated_bytes > 0, "{stats:?}");
     assert_eq!(stats.direct_writes > 0, direct_io, "{stats:?}");
     world.crash_everywhere(2);
 }

@@ -81,7 +81,9 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
             let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), large(promote_files));
             let log = fill(&engine, groups, 1..=count, len);
             let in_segments = log.oldest_segments().last().unwrap().last_index;
-            assert!(in_segments > count / 2 && in_segments < count && promoted(&vfs).is_empty() != promote_files);
+            assert!(in_segments > count / 2);
+            assert!(in_segments < count);
+            assert_ne!(promoted(&vfs).is_empty(), promote_files);
             // Opening a segment reads its header, its last indexed frame, its sparse index and its positions.
             let overhead = log.oldest_segments().len() as u64 * 4 * BLOCK + 4 * count;
             vfs.count_reads();

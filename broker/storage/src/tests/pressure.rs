@@ -101,7 +101,8 @@ fn the_journal_grows_to_hold_a_large_append() {
         engine.drive();
         calls.seen().is_empty()
     });
-    assert!(drives.count() < 100 && calls.seen() == [(1, true)]);
+    assert!(drives.count() < 100);
+    assert_eq!(calls.seen(), [(1, true)]);
 
     log.save_committed(Some(Position { term: 1, index: count }));
     engine.drive();
@@ -124,11 +125,13 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
         log.save_committed(Some(Position { term: 1, index: i }));
         engine.drive();
     }
-    assert!(calls.seen().len() == 200 && calls.seen().iter().all(|call| call.1));
+    assert_eq!(calls.seen().len(), 200);
+    assert!(calls.seen().iter().all(|call| call.1));
     assert_eq!(engine.stats().direct_writes, 0);
     engine.close();
     let (engine, report) = open(&vfs);
-    assert!(report.clean && report.torn.is_none(), "{report:?}");
+    assert!(report.clean, "{report:?}");
+    assert!(report.torn.is_none(), "{report:?}");
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len(), 200);
 }
 
@@ -154,7 +157,8 @@ fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     assert_eq!(calls.seen().len() as u64, groups + 10);
     engine.close();
     let (engine, report) = open(&vfs);
-    assert!(report.clean && report.torn.is_none(), "{report:?}");
+    assert!(report.clean, "{report:?}");
+    assert!(report.torn.is_none(), "{report:?}");
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len(), 10);
 }
 
@@ -417,7 +421,8 @@ fn a_light_group_overtakes_a_full_queue() {
     for index in 1..=4 {
         heavy.append_admitted(vec![entry(index, 1, 16 << 10)], false, calls.expect(index)).unwrap();
     }
-    assert!(is_admitted(100) && !is_admitted(12_000));
+    assert!(is_admitted(100));
+    assert!(!is_admitted(12_000));
     light.append_admitted(vec![entry(1, 1, 100)], false, calls.expect(0)).unwrap();
     heavy.append_admitted(vec![entry(5, 1, 4 << 10)], false, calls.expect(5)).unwrap();
     assert!(!is_admitted(100), "the room for small appends is bounded too");

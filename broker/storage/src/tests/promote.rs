@@ -67,8 +67,10 @@ fn a_file_of_one_group_is_written_once() {
     let (engine, log) = filled(&vfs, 200);
     let stats = engine.stats();
     // A file in which the group's share is just below the threshold is copied instead.
-    assert!(stats.promoted_bytes > 2 * stats.retired_bytes && stats.retired_bytes > 0, "{stats:?}");
-    assert!(promoted(&vfs).len() >= 4 && read_all(&log) == want(200));
+    assert!(stats.promoted_bytes > 2 * stats.retired_bytes, "{stats:?}");
+    assert!(stats.retired_bytes > 0, "{stats:?}");
+    assert!(promoted(&vfs).len() >= 4);
+    assert!(read_all(&log) == want(200));
     assert_eq!(log.oldest_segments()[0].first_index, 1);
     for (mark, found) in [(0, 1), (405, 41), (1999, 200)] {
         assert_eq!(block(log.find_mark(mark)).unwrap(), Some(found));
@@ -138,7 +140,8 @@ fn a_file_with_a_truncation_is_not_promoted() {
         engine.drive();
     }
     assert_eq!(engine.stats().promoted_bytes, 0);
-    assert!(engine.stats().retired_bytes > 0 && read_all(&log) == want(100));
+    assert!(engine.stats().retired_bytes > 0);
+    assert!(read_all(&log) == want(100));
 }
 
 /// The Truncate frame is lost, but the truncated entries still lie between the live ones.
@@ -178,7 +181,8 @@ fn a_file_with_lost_frames_is_not_promoted() {
     }
     let want: Vec<Entry> = (1..=120).map(|index| entry(index, if index < 5 { 1 } else { 2 }, SIZE)).collect();
     assert!(read_all(&log) == want);
-    assert!(engine.stats().promoted_bytes > 0 && engine.stats().retired_bytes > 0);
+    assert!(engine.stats().promoted_bytes > 0);
+    assert!(engine.stats().retired_bytes > 0);
 }
 
 /// The `.end` and `.index` files are only optimizations.
@@ -267,7 +271,8 @@ fn a_promoted_segment_can_be_rewritten() {
     let before = promoted(&vfs).len();
     vfs.record();
     let done = driven(&engine, log.rewrite_segment(first.first_index, Box::new(compact))).unwrap();
-    assert!(done.entries > 5 && read_all(&log) == rewritten);
+    assert!(done.entries > 5);
+    assert!(read_all(&log) == rewritten);
     assert_eq!(promoted(&vfs).len(), before - 1);
     for changes in 0..=vfs.trace_len() {
         for loss in [Loss::All, Loss::None, Loss::Some(changes as u64)] {
@@ -339,7 +344,8 @@ fn a_full_disk_leaves_no_stray_hard_link() {
         (0..5).for_each(|_| engine.drive());
         let next = log.state().last.map_or(1, |last| last.index + 1);
         append(&engine, &log, next, 120);
-        assert!(had >= 30 && read_all(&log) == want(next + 119), "{free_bytes}");
+        assert!(had >= 30, "{free_bytes}");
+        assert!(read_all(&log) == want(next + 119), "{free_bytes}");
         drop((engine, log));
         let (engine, _) = open(&vfs);
         assert!(read_all(&engine.group(GROUP).unwrap()) == want(next + 119), "{free_bytes}, opened again");

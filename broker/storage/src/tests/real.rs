@@ -64,7 +64,9 @@ fn write_and_reopen(promote_files: bool) {
     });
     runtime().block_on(async {
         let (engine, report) = LogEngine::open(Arc::new(RealVfs::default()), &path, options).unwrap();
-        assert!(report.clean && report.torn.is_none() && report.damaged.is_empty(), "{report:?}");
+        assert!(report.clean, "{report:?}");
+        assert!(report.torn.is_none(), "{report:?}");
+        assert!(report.damaged.is_empty(), "{report:?}");
         for id in 0..8u64 {
             let log = engine.group(GroupId(id)).unwrap();
             assert_eq!(log.read_vote(), Some(Vote { term: id, node: 1, committed: true }));

@@ -51,7 +51,8 @@ pub(super) fn filled() -> SimVfs {
         engine.drive();
     }
     let segments = log.oldest_segments();
-    assert!(segments.len() >= 3 && segments.last().unwrap().last_index < COUNT);
+    assert!(segments.len() >= 3);
+    assert!(segments.last().unwrap().last_index < COUNT);
     engine.close();
     vfs
 }
@@ -127,7 +128,8 @@ fn a_lost_range_is_restored_byte_for_byte() {
                 }
             }
             let bad = alone.iter().filter(|got| got.is_err()).count();
-            assert!(bad <= len / 900 + 2 && (bad > 0 || start == 0), "{bad} of {len} bytes");
+            assert!(bad <= len / 900 + 2, "{bad} of {len} bytes");
+            assert!(bad > 0 || start == 0, "{bad} of {len} bytes");
             engine.set_repair_source(peer());
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
             engine.close();
@@ -150,7 +152,8 @@ fn all_damage_of_a_segment_is_repaired_at_once() {
     assert_eq!(block(log.term_of(1)).unwrap(), 1, "a header is enough");
     engine.set_repair_source(peer());
     let repaired = driven(&engine, log.repair(1)).unwrap();
-    assert!(repaired.entries > 20 && repaired.missing.is_empty(), "{repaired:?}");
+    assert!(repaired.entries > 20, "{repaired:?}");
+    assert!(repaired.missing.is_empty(), "{repaired:?}");
     assert!(vfs.content(path).unwrap() == right);
 }
 

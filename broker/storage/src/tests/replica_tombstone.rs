@@ -108,7 +108,8 @@ fn a_permanent_removal_deletes_the_tombstone() {
         engine.remove_group(GONE).unwrap();
         engine.drive();
         for engine in [&engine, &open(&vfs.fork()).0] {
-            assert!(engine.left_groups().is_empty() && engine.groups().is_empty(), "{is_back}");
+            assert!(engine.left_groups().is_empty(), "{is_back}");
+            assert!(engine.groups().is_empty(), "{is_back}");
         }
         let log = engine.group(GONE).unwrap();
         assert_eq!((log.read_vote(), log.replica_tombstone()), (None, None));

@@ -206,7 +206,8 @@ fn a_power_loss_at_any_moment_leaves_the_old_or_the_new_segment() {
             }
         }
     }
-    assert!(seen.iter().all(|count| *count > 0) && leftovers > 0, "{seen:?}, {leftovers}");
+    assert!(seen.iter().all(|count| *count > 0), "{seen:?}, {leftovers}");
+    assert!(leftovers > 0, "{seen:?}, {leftovers}");
 }
 
 #[test]

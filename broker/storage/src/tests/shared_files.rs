@@ -46,7 +46,8 @@ fn entries_of_several_groups_are_written_once() {
     let (engine, logs) = filled(&vfs, 80);
     let stats = engine.stats();
     assert!(stats.promoted_bytes > 5 * stats.retired_bytes, "{stats:?}");
-    assert!(files(&vfs) >= 6 && promoted(&vfs).len() >= 4 * files(&vfs) - 4);
+    assert!(files(&vfs) >= 6);
+    assert!(promoted(&vfs).len() >= 4 * files(&vfs) - 4);
     for log in &logs {
         assert!(read_all(log) == want(80));
         let size = log.size_bytes() as usize;
@@ -68,7 +69,8 @@ fn a_larger_file_than_usual_is_shared_too() {
     let (engine, logs) = filled(&vfs, 80);
     let had = 80 * GROUPS.count() * SIZE;
     let stats = engine.stats();
-    assert!(had as u64 > 4 * usual.file_bytes && stats.promoted_bytes > 5 * stats.retired_bytes, "{stats:?}");
+    assert!(had as u64 > 4 * usual.file_bytes, "{stats:?}");
+    assert!(stats.promoted_bytes > 5 * stats.retired_bytes, "{stats:?}");
     let longest = promoted(&vfs).iter().map(|path| vfs.file_len(path).unwrap()).max();
     assert_eq!(longest, Some(4 * usual.file_bytes));
     assert!(logs.iter().all(|log| read_all(log) == want(80)));
@@ -137,7 +139,8 @@ fn no_group_loses_entries_on_a_full_disk() {
             append(&engine, log, next, 61 - next);
         }
         let is_whole = |logs: &[GroupLog]| logs.iter().all(|log| read_all(log) == want(60));
-        assert!(engine.stats().promoted_bytes > 0 && is_whole(&logs), "{free_bytes}");
+        assert!(engine.stats().promoted_bytes > 0, "{free_bytes}");
+        assert!(is_whole(&logs), "{free_bytes}");
         drop((engine, logs));
         let (engine, _) = open(&vfs);
         assert!(is_whole(&self::logs(&engine)), "{free_bytes}, opened again");

@@ -63,7 +63,9 @@ mod tests {
         let [a, b, c] = [1, 2, 3].map(Offset::new);
         let mut queues = KeyedQueues::default();
         assert_eq!([a, b, c].map(|offset| queues.push(7, offset)), [true, false, false]);
-        assert!(queues.push(8, Offset::new(9)) && queues.is_first(7, a) && !queues.is_first(7, b));
+        assert!(queues.push(8, Offset::new(9)));
+        assert!(queues.is_first(7, a));
+        assert!(!queues.is_first(7, b));
         assert_eq!((queues.remove(7, b), queues.offsets(7)), (Some(a), vec![a, c]));
         assert_eq!((queues.remove(7, a), queues.remove(7, a), queues.remove(7, c)), (Some(c), Some(c), None));
         assert_eq!((queues.remove(7, c), queues.offsets(7), queues.0.len()), (None, vec![], 1));

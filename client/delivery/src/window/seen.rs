@@ -54,9 +54,12 @@ mod tests {
         seen.insert(3);
         seen.insert(5);
         assert_eq!(seen.to_vec(), [3, 4, 5]);
-        assert!(seen.contains(5) && !seen.contains(2));
+        assert!(seen.contains(5));
+        assert!(!seen.contains(2));
         let mut off = Seen::new(0, &[1]);
         off.insert(2);
-        assert!(!off.contains(1) && !off.contains(2) && off.to_vec().is_empty());
+        assert!(!off.contains(1));
+        assert!(!off.contains(2));
+        assert!(off.to_vec().is_empty());
     }
 }

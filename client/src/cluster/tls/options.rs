@@ -210,7 +210,8 @@ mod tests {
         let secret = "-----BEGIN PRIVATE KEY-----\nsecret";
         for pem in [Pem::Text(secret.into()), Pem::File(secret.into())] {
             let shown = format!("{pem:?} {}", pem.parse("key", tls::private_key).unwrap_err());
-            assert!(shown.contains("TLS key") && !shown.contains("secret"), "{shown}");
+            assert!(shown.contains("TLS key"), "{shown}");
+            assert!(!shown.contains("secret"), "{shown}");
         }
     }
 }

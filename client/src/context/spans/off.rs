@@ -61,4 +61,5 @@ pub(crate) fn process<F: Future>(
     processing
 }
 
-const _: () = assert!(size_of::<SendSpan>() == 0 && size_of::<SendSpans>() == 0);
+const _: () = assert!(size_of::<SendSpan>() == 0);
+const _: () = assert!(size_of::<SendSpans>() == 0);

@@ -222,7 +222,8 @@ impl Model {
         let record = &mut self.records[offset as usize];
         record.delivered = true;
         if !id.is_duplicate {
-            assert!(!record.acked && !record.dead_lettered, "{offset} is done");
+            assert!(!record.acked, "{offset} is done");
+            assert!(!record.dead_lettered, "{offset} is done");
             assert!((record.failures_min..=record.failures_max).contains(&(id.attempt - 1)), "{id:?}: {record:?}");
         }
         let is_reserved =
@@ -311,7 +312,8 @@ fn an_outage_makes_no_dead_letter_and_a_poison_record_becomes_one() {
     {
         let mut model = Model::new(by_key, 1);
         model.apply(2, 0);
-        assert!(!model.run(2000, |_| false) && !model.is_closed());
+        assert!(!model.run(2000, |_| false));
+        assert!(!model.is_closed());
         assert_eq!(model.dead_letters(), [0_usize; 0]);
         assert!(model.run(2000, |offset| offset != poison));
         assert_eq!(model.dead_letters(), [poison as usize]);

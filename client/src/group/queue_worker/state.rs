@@ -311,7 +311,8 @@ mod tests {
         state.settle(first, Settle::Ack, now);
         let (isolated, record) = state.take(now).unwrap();
         state.arrive(vec![leased(3, false)], now);
-        assert!(record.is_isolated && state.take(now).is_none());
+        assert!(record.is_isolated);
+        assert!(state.take(now).is_none());
         assert_eq!((released(&state), state.wanted(now)), (vec![1, 3], 0));
         state.settle(isolated, Settle::Ack, now);
         assert!(state.wanted(now) > 0);
@@ -357,7 +358,8 @@ mod tests {
         assert!(matches!(state.renewals(now), (none, next) if none.is_empty() && next == Some(due)));
         let renewal = state.renewals(due).0.remove(0);
         state.renewed(&renewal, Some(Settled::Applied), due);
-        assert!(state.extend(id, now, now + LEASE) && !state.extend(id, now, now + 2 * LEASE));
+        assert!(state.extend(id, now, now + LEASE));
+        assert!(!state.extend(id, now, now + 2 * LEASE));
         assert!(!state.settle(id, Settle::Release { after: LEASE }, now + 2 * LEASE));
     }
 }

@@ -214,28 +214,37 @@ mod tests {
         let entry = |text: &str| format!("{NOW} {text}").parse::<Entry>().expect("an entry");
         assert_eq!(entry("3 17-25,30 orders").to_string(), format!("{} 3 17-25,30 orders", "ab".repeat(16)));
         let mut history = History::default();
-        assert!(history.unfinished().is_none() && !history.contains(3, 17));
+        assert!(history.unfinished().is_none());
+        assert!(!history.contains(3, 17));
         history.add(NOW, 0, entry("3 17-25,30 orders"));
         history.add(NOW, 1, entry("0 4 orders"));
-        assert!(history.contains(3, 17) && history.contains(3, 30) && history.contains(0, 4));
-        assert!(!history.contains(3, 26) && !history.contains(4, 4));
+        assert!(history.contains(3, 17));
+        assert!(history.contains(3, 30));
+        assert!(history.contains(0, 4));
+        assert!(!history.contains(3, 26));
+        assert!(!history.contains(4, 4));
         assert_eq!(history.unfinished().map(|(offset, batch)| (*offset, batch.partition)), Some((1, 0)));
         history.add(NOW, 2, Entry::End);
-        assert!(history.unfinished().is_none() && history.contains(0, 4));
+        assert!(history.unfinished().is_none());
+        assert!(history.contains(0, 4));
         // After `gone`, the entry's dead letters are pending again, unless an earlier entry replayed them.
         history.add(NOW, 3, entry("3 30-40 orders"));
         assert!(history.contains(3, 31));
         history.add(NOW, 4, "gone".parse().expect("an entry"));
-        assert!(history.unfinished().is_none() && history.contains(3, 30) && !history.contains(3, 31));
+        assert!(history.unfinished().is_none());
+        assert!(history.contains(3, 30));
+        assert!(!history.contains(3, 31));
         // The offsets listed by `left` are pending again too.
         history.add(NOW, 5, entry("3 50-60 orders"));
         history.add(NOW, 6, "left 50,55-57".parse().expect("an entry"));
         let waiting: Vec<u64> = (50..=60).filter(|offset| !history.contains(3, *offset)).collect();
-        assert!(history.unfinished().is_none() && waiting == [50, 55, 56, 57], "{waiting:?}");
+        assert!(history.unfinished().is_none(), "{waiting:?}");
+        assert!(waiting == [50, 55, 56, 57], "{waiting:?}");
         // The name now belongs to another topic.
         let mut later = History::default();
         later.add(TopicId::from_bytes([1; 16]), 0, entry("3 17-25,30 orders"));
-        assert!(later.unfinished().is_none() && !later.contains(3, 17));
+        assert!(later.unfinished().is_none());
+        assert!(!later.contains(3, 17));
     }
 
     #[test]

@@ -235,8 +235,10 @@ mod tests {
 
     #[test]
     fn a_replay_drops_the_metadata_and_keeps_the_location() {
-        assert!(is_original("traceparent") && is_original(REPLAYED_HEADER));
-        assert!(!is_original("busbar-dlq-reason") && !is_original(ENTRY_HEADER));
+        assert!(is_original("traceparent"));
+        assert!(is_original(REPLAYED_HEADER));
+        assert!(!is_original("busbar-dlq-reason"));
+        assert!(!is_original(ENTRY_HEADER));
         assert_eq!(parse_location("orders.dlq", b"orders.dlq/3/17"), Some((3, 17)));
         for wrong in ["orders/3/17", "orders.dlq/3", "orders.dlq/x/17", "orders.dlq/3/17/1", ""] {
             assert_eq!(parse_location("orders.dlq", wrong.as_bytes()), None, "{wrong}");

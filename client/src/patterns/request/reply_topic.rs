@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn only_a_topics_own_reply_topics_are_its_default_ones() {
         let tag = "0f".repeat(16);
-        assert!(is_default("t.replies", "t") && is_default(&format!("t.replies.{tag}"), "t"));
+        assert!(is_default("t.replies", "t"));
+        assert!(is_default(&format!("t.replies.{tag}"), "t"));
         for other in ["t", "u.replies", "t.replies.eu", "t.replies2", "t.u.replies", &format!("u.replies.{tag}")] {
             assert!(!is_default(other, "t"), "{other}");
         }

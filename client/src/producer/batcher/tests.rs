@@ -75,7 +75,8 @@ fn the_open_batch_waits_for_an_idle_window_and_the_linger_time() {
     lingering.expedite();
     assert!(lingering.is_ready(1, || now), "a flush does not wait");
     assert_eq!(lingering.take().map(|batch| batch.builder.record_count()), Some(1));
-    assert!(lingering.is_empty() && lingering.linger_end(0).or(lingering.first_deadline()).is_none());
+    assert!(lingering.is_empty());
+    assert!(lingering.linger_end(0).or(lingering.first_deadline()).is_none());
 }
 
 #[test]
@@ -148,10 +149,12 @@ proptest! {
             deadline = batch.deadline;
             held += batch.held_bytes;
             for (index, record) in (0..count).zip(appended.by_ref()) {
-                prop_assert!(record.index == index && Arc::ptr_eq(&record.completion, &batch.completion));
+                prop_assert_eq!(record.index, index);
+                prop_assert!(Arc::ptr_eq(&record.completion, &batch.completion));
             }
         }
-        prop_assert!(appended.next().is_none() && batcher.held_bytes() == 0);
+        prop_assert!(appended.next().is_none());
+        prop_assert_eq!(batcher.held_bytes(), 0);
         prop_assert_eq!(held, sizes.iter().sum::<usize>());
     }
 }

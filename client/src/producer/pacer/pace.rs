@@ -298,6 +298,7 @@ mod tests {
     #[test]
     fn producers_that_share_a_limit_keep_their_records_waiting_briefly() {
         let (accepted, longest) = run(50, 1_000, 1, 5);
-        assert!(accepted >= 20_000 && longest < Duration::from_secs(2), "{accepted} {longest:?}");
+        assert!(accepted >= 20_000, "{accepted} {longest:?}");
+        assert!(longest < Duration::from_secs(2), "{accepted} {longest:?}");
     }
 }

@@ -61,7 +61,8 @@ fn an_epoch_bump_is_awaited_until_it_is_replaced_or_the_queue_is_empty() {
     let mut queue = queue(now);
     push(&mut queue, now);
     queue.next_identity = Some(identity(5));
-    assert!(queue.waits_for(identity(5)) && !queue.waits_for(identity(6)));
+    assert!(queue.waits_for(identity(5)));
+    assert!(!queue.waits_for(identity(6)));
     queue.batcher.take().expect("the record's batch");
     assert!(!queue.waits_for(identity(5)), "no batch needs the identity");
 }

@@ -96,9 +96,11 @@ mod tests {
         };
         let before = sides(20, 30);
         let count = |side| before.iter().filter(|found| **found == side).count();
-        assert!((1800..=2200).contains(&count(0)) && (2800..=3200).contains(&count(1)));
+        assert!((1800..=2200).contains(&count(0)));
+        assert!((2800..=3200).contains(&count(1)));
         for after in [sides(25, 30), sides(20, 80)] {
-            assert!(after != before && after.iter().zip(&before).all(|(after, before)| after <= before));
+            assert_ne!(after, before);
+            assert!(after.iter().zip(&before).all(|(after, before)| after <= before));
         }
     }
 

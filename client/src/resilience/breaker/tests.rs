@@ -18,7 +18,8 @@ const WHOLE: u64 = 0;
 
 fn open(now: Instant) -> Breaker {
     let mut breaker = Breaker::new(POLICY, now);
-    assert!(!breaker.failed(Failure::Hard, now, WHOLE) && !breaker.failed(Failure::Hard, now, WHOLE));
+    assert!(!breaker.failed(Failure::Hard, now, WHOLE));
+    assert!(!breaker.failed(Failure::Hard, now, WHOLE));
     assert!(breaker.failed(Failure::Hard, now, WHOLE));
     breaker
 }
@@ -68,7 +69,8 @@ fn one_probe_decides() {
     later = breaker.check(later).expect_err("open");
     assert_eq!(breaker.check(later), Ok(()));
     breaker.sent(later);
-    assert!(breaker.succeeded(later) && breaker.check(later).is_ok());
+    assert!(breaker.succeeded(later));
+    assert!(breaker.check(later).is_ok());
     assert!(!breaker.failed(Failure::Hard, later, WHOLE), "the count starts again");
 }
 
@@ -112,7 +114,8 @@ proptest! {
                         breaker.sent(now);
                     }
                     Err(again) => {
-                        prop_assert!(again > now && again <= now + PROBE_TIMEOUT.max(POLICY.open_max));
+                        prop_assert!(again > now);
+                        prop_assert!(again <= now + PROBE_TIMEOUT.max(POLICY.open_max));
                         prop_assert_ne!(breaker.state(), BreakerState::Closed);
                     }
                 },

@@ -22,7 +22,8 @@ pub(super) async fn a_group_resumes_at_its_commit(client: &Client, name: &str) -
     }
     let group = client.admin().describe_group(name).await?;
     let offsets = group.partitions.iter().map(|it| (it.member_id, it.committed.as_ref().map(|at| at.offset)));
-    ensure!(group.members.is_empty() && offsets.eq([(0, Some(3))]), "{group:?}");
+    ensure!(group.members.is_empty(), "it has members: {group:?}");
+    ensure!(offsets.eq([(0, Some(3))]), "wrong offsets: {group:?}");
     let groups = client.admin().list_groups().await?.groups;
     ensure!(groups.iter().any(|group| group.group == name && group.topics == [name]), "{groups:?}");
     Ok(())

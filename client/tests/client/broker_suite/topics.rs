@@ -54,7 +54,8 @@ pub(super) async fn records_keep_their_parts(client: &Client, name: &str) -> any
     for (mut consumer, values) in [(from_start, &["first", "second"][..]), (from_end, &["second"])] {
         for value in values {
             let found = consumer.next().await?.context("the consumer has ended")?;
-            ensure!(text(&found) == *value && found.key().is_some_and(|key| key == "ada"), "{found:?}");
+            ensure!(text(&found) == *value, "wrong value: {found:?}");
+            ensure!(found.key().is_some_and(|key| key == "ada"), "the key is not \"ada\": {found:?}");
             ensure!(found.header("currency").is_some_and(|currency| currency == "EUR"), "{found:?}");
         }
     }

@@ -28,7 +28,8 @@ async fn records_under_all_faults_are_stored_in_order_at_their_acknowledged_offs
         producer.policy_effects().iter().find(|effect| effect.action.as_str() == action).map(|effect| effect.records)
     };
     assert_eq!(count("duplicate"), Some(stored.len() as u64 - 5000));
-    assert!(count("delay").is_some() && count("abort").is_some());
+    assert!(count("delay").is_some());
+    assert!(count("abort").is_some());
     stored.dedup();
     assert_eq!(stored, numbers(5000));
     let stats = producer.stats();
@@ -53,7 +54,8 @@ async fn aborts_open_only_their_topics_breaker_and_send_nothing() {
 
     apply(&cluster, json!({"fault": fault, "timeouts": {"delivery": "1ms"}})).await;
     let error = soon("the timeout", aborted).await.expect_err("aborted");
-    assert!(error.has_no_side_effects() && error.error_code() == Some(ErrorCode::FaultInjected), "{error}");
+    assert!(error.has_no_side_effects(), "{error}");
+    assert!(error.error_code() == Some(ErrorCode::FaultInjected), "{error}");
     let report = error.report();
     assert!(report.attempts().iter().all(|attempt| attempt.outcome().error_code() == Some(ErrorCode::FaultInjected)));
     assert!(report.to_string().contains("node 1, FAULT_INJECTED within"), "{report}");

@@ -73,7 +73,8 @@ async fn a_share_is_copied_once_from_both_sides_of_a_split() {
     soon("the close", producer.close()).await.expect("stored");
     for topic in ["t", "v2", "copies"] {
         let stored: Vec<usize> = values(&cluster, topic).iter().map(|value| value.parse().expect("a number")).collect();
-        assert!((800..1200).contains(&stored.len()) && stored.is_sorted_by(|a, b| a < b), "{topic}: {stored:?}");
+        assert!((800..1200).contains(&stored.len()), "{topic}: {stored:?}");
+        assert!(stored.is_sorted_by(|a, b| a < b), "{topic}: {stored:?}");
     }
     let of_a_target = build(client.producer("v2")).await;
     publish_all(&of_a_target, (0..50).map(record)).await;

@@ -35,7 +35,8 @@ async fn a_fifth_of_the_keys_goes_to_the_target_by_the_stated_hash() {
     }
     let moved = values(&cluster, "v2").len();
     let stats = producer.stats();
-    assert!((1800..=2200).contains(&moved) && values(&cluster, "t").len() == 10_000 - moved, "{moved}");
+    assert!((1800..=2200).contains(&moved), "{moved}");
+    assert!(values(&cluster, "t").len() == 10_000 - moved, "{moved}");
     assert_eq!((stats.acknowledged, stats.split, stats.buffered_bytes), (10_000, moved as u64, 0));
     assert_eq!(effects(&producer.policy_effects()), [format!("p/1 split {moved}")]);
 
@@ -100,7 +101,8 @@ async fn flush_close_and_the_buffer_cover_the_target() {
     }
     let stored = || ["t", "v2"].map(|topic| values(&cluster, topic).len());
     soon("the flush", producer.flush()).await.expect("stored");
-    assert!(stored().iter().sum::<usize>() == accepted && !stored().contains(&0), "{:?}", stored());
+    assert!(stored().iter().sum::<usize>() == accepted, "{:?}", stored());
+    assert!(!stored().contains(&0), "{:?}", stored());
 
     (0..20).for_each(|number| drop(producer.try_send(large(number)).expect("accepted")));
     soon("the close", producer.close()).await.expect("stored");
@@ -145,6 +147,7 @@ async fn a_target_that_is_missing_or_forbidden_fails_only_its_records() {
     edit(&cluster, "v2", |partition| partition.publish_faults.push_back(PublishFault::Deny));
     let error = publish(&producer, record(3)).await.expect_err("denied");
     assert_eq!((error.error_code(), error.report().attempt_count()), (Some(ErrorCode::PermissionDenied), 1));
-    assert!(error.has_no_side_effects() && error.to_string().ends_with("(policy p version 1: split)"), "{error}");
+    assert!(error.has_no_side_effects(), "{error}");
+    assert!(error.to_string().ends_with("(policy p version 1: split)"), "{error}");
     assert_eq!((values(&cluster, "t"), values(&cluster, "v2")), (vec!["1".to_owned()], vec!["2".to_owned()]));
 }

@@ -26,7 +26,8 @@ const WITHOUT: Records = &[(0, 10), (3, 13)];
 #[track_caller]
 fn assert_finds(history: &History, want: Option<Class>) {
     let report = history.check();
-    assert!(report.findings.counts.keys().eq(&want) && report.voids.is_empty(), "wanted {want:?}:\n{report}");
+    assert!(report.findings.counts.keys().eq(&want), "wanted {want:?}:\n{report}");
+    assert!(report.voids.is_empty(), "wanted {want:?}:\n{report}");
     for event in &history.events {
         let line = serde_json::to_string(event).expect("an event encodes");
         assert_eq!(serde_json::from_str::<busbar_checker::Event>(&line).ok().as_ref(), Some(event));

@@ -54,7 +54,8 @@ pub fn senders_fail_when_the_receiver_is_dropped() {
             let sent = sender.await.ok();
             assert!(matches!(sent, Some(Ok(()))) || sent == Some(Err(Closed(number as u32))), "{sent:?}");
         }
-        assert!(sender.is_closed() && sender.send(9).await.is_err());
+        assert!(sender.is_closed());
+        assert!(sender.send(9).await.is_err());
     });
 }
 

@@ -89,7 +89,8 @@ async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, pa
     let start = state.log_start;
     let end = state.high_watermark;
     let is_start_right = start == offsets.start.get() || (expires && start > offsets.start.get());
-    ensure!(is_start_right && end == offsets.end.get(), "it has {start} to {end}, and the bucket {offsets:?}");
+    ensure!(is_start_right, "wrong start: it has {start} to {end}, and the bucket {offsets:?}");
+    ensure!(end == offsets.end.get(), "wrong end: it has {start} to {end}, and the bucket {offsets:?}");
     ensure!(skipped.is_none_or(|offset| offset < start), "it lacks offset {skipped:?}");
     Ok(())
 }

@@ -235,7 +235,8 @@ mod tests {
         let check = |kept: &[usize]| ledger.check(&kept.iter().map(|&at| written[at]).collect::<Vec<_>>(), 4);
         assert_eq!((check(&[0, 1, 2, 3]), check(&[2, 3]), check(&[3])), (Ok(0), Ok(0), Ok(1)));
         assert!(check(&[0, 3]).is_err(), "the tombstone went before the value");
-        assert!(check(&[1, 2]).is_err() && check(&[2]).is_err(), "the newest value is lost");
+        assert!(check(&[1, 2]).is_err(), "the newest value is lost");
+        assert!(check(&[2]).is_err(), "the newest value is lost");
         assert!(ledger.check(&[(3, (2, Some(11)))], 4).is_err(), "a record has moved");
         assert_eq!(ledger.check(&written[..2], 2), Ok(0), "a prefix needs none of the later records");
     }

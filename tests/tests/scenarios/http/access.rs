@@ -78,7 +78,8 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
     }
     let log: String = cluster.ids().into_iter().filter_map(|id| Some(cluster.node(id).ok()?.log())).collect();
     let is_audited = |line: &str| ["denial", "till", "127.0.0.1:0", "secret"].iter().all(|word| line.contains(word));
-    ensure!(log.lines().any(is_audited) && !log.contains("busbar_shop_"), "{log}");
+    ensure!(log.lines().any(is_audited), "no audit line: {log}");
+    ensure!(!log.contains("busbar_shop_"), "unexpected \"busbar_shop_\" in: {log}");
     ensure!(log.contains("'nobody' is not allowed to publish"), "{log}");
     cluster.finish().await
 }

@@ -85,7 +85,8 @@ async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
     for node in &nodes {
         node.post(RECORDS, &[], &value).await?.json()?;
         let delivery = pull(node, 1, 60_000).await?.remove(0);
-        ensure!(delivery["attempt"] == 1 && delivery["record"]["value"] == value);
+        ensure!(delivery["attempt"] == 1);
+        ensure!(delivery["record"]["value"] == value);
     }
     cluster.finish().await
 }

@@ -65,6 +65,7 @@ async fn rate_limits_delay_posts_with_and_without_a_key_and_reads() -> anyhow::R
         ensure!(is_delayed(started), "{headers:?}");
     }
     let started = Instant::now();
-    ensure!(nodes[0].get(RECORDS, &[]).await?.lines()?.len() == 300 && is_delayed(started));
+    ensure!(nodes[0].get(RECORDS, &[]).await?.lines()?.len() == 300);
+    ensure!(is_delayed(started));
     cluster.finish().await
 }

@@ -25,7 +25,8 @@ async fn pull(node: &Curl, value: &str) -> anyhow::Result<Value> {
         Ok(delivery)
     })
     .await?;
-    ensure!(delivery["record"]["value"] == value && delivery["lease_ms"] == 600_000, "{delivery}");
+    ensure!(delivery["record"]["value"] == value, "wrong value: {delivery}");
+    ensure!(delivery["lease_ms"] == 600_000, "lease_ms is not 600_000: {delivery}");
     Ok(delivery)
 }
 
@@ -40,7 +41,8 @@ async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> any
     assert_eq!(set["settings"]["share.partition.max.record.locks"], "50");
     let change = r#"{"reset": ["share.partition.max.record.locks"]}"#;
     let settings = nodes[1].send("PATCH", "/v1/groups/q/settings", Some(change)).await?.json()?["settings"].take();
-    assert!(settings["busbar.key.order"] == "true" && settings["share.partition.max.record.locks"].is_null());
+    assert_eq!(settings["busbar.key.order"], "true");
+    assert!(settings["share.partition.max.record.locks"].is_null());
     let filtered = json!({"topics": ["t"], "queue": true, "filter": "a = 'b'"}).to_string();
     nodes[0].post("/v1/groups/q/pull", &[], filtered).await?.problem(400, "INVALID_ARGUMENT")?;
 

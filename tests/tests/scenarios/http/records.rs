@@ -88,7 +88,8 @@ async fn concurrent_posts_get_the_offsets_of_their_own_records() -> anyhow::Resu
     };
     let stored = within(LIMIT, "the posts", try_join_all((0..40).map(worker))).await?.concat();
     let records = read(&nodes[0], "").await?;
-    ensure!(records.len() == 400 && stored.iter().all(|(offset, value)| records[*offset as usize]["value"] == *value));
+    ensure!(records.len() == 400);
+    ensure!(stored.iter().all(|(offset, value)| records[*offset as usize]["value"] == *value));
     cluster.finish().await
 }
 
@@ -144,7 +145,8 @@ async fn an_idempotency_key_stores_once_on_any_node_and_across_a_crash() -> anyh
     };
     let body = numbered(0..20) + "{\"value\":\"20\"}";
     let first = try_join_all(nodes.iter().chain(&nodes).map(|node| post(node, "a", &body))).await?;
-    ensure!(first[0].0.len() == 21 && first.iter().all(|(places, _)| *places == first[0].0), "{first:?}");
+    ensure!(first[0].0.len() == 21, "not 21 places: {first:?}");
+    ensure!(first.iter().all(|(places, _)| *places == first[0].0), "the places differ: {first:?}");
     let leader = cluster.leader_of(&client, "t", 0).await?;
     cluster.kill(leader).await?;
     let survivor = &nodes[leader as usize % 3];

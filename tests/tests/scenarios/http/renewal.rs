@@ -12,7 +12,8 @@ const PULL: &str = r#"{"topics":["t"],"wait_ms":30000,"lease_ms":600000}"#;
 /// Pulls the first delivery of a record, and returns the body that settles it.
 async fn pull(worker: &Curl, group: &str, value: &str) -> anyhow::Result<String> {
     let delivery = worker.post(&format!("/v1/groups/{group}/pull"), &[], PULL).await?.json()?["deliveries"][0].take();
-    ensure!(delivery["record"]["value"] == value && delivery["attempt"] == 1, "{delivery}");
+    ensure!(delivery["record"]["value"] == value, "wrong value: {delivery}");
+    ensure!(delivery["attempt"] == 1, "attempt is not 1: {delivery}");
     Ok(json!({"receipts": [delivery["receipt"]]}).to_string())
 }
 

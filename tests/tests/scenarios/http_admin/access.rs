@@ -92,7 +92,8 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     let operations = paths.flat_map(|path| path.values()).filter(|it| TAGS.iter().any(|tag| it["tags"][0] == *tag));
     let documented: BTreeSet<_> = operations.filter_map(|operation| operation["operationId"].as_str()).collect();
     let missing: Vec<_> = documented.iter().filter(|id| ROWS.iter().all(|row| row.0 != **id)).collect();
-    assert!(missing.is_empty() && documented.len() >= 30, "operations without a row: {missing:?}");
+    assert!(missing.is_empty(), "operations without a row: {missing:?}");
+    assert!(documented.len() >= 30, "operations without a row: {missing:?}");
 
     for (_, rights, request) in ROWS {
         let request = request.replace("ID", &spare_rule.to_string());
@@ -164,7 +165,8 @@ async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Resul
         assert_eq!(column(&caller.get("/v1/transactions?all=true").await?["transactions"], "id"), ids);
     }
     let document = api.get("/asyncapi.json").await?;
-    assert!(document["channels"]["public"].is_object() && document["servers"]["node"]["protocol"] == "https");
+    assert!(document["channels"]["public"].is_object());
+    assert_eq!(document["servers"]["node"]["protocol"], "https");
     let top = Busbar::new(cluster.servers()).with(shop).run(&["top", "-o", "json"]).await?.success()?.json()?;
     assert_eq!((&top["cluster"], column(&top["topics"], "name")), (&Value::Null, json!(["public"])));
     cluster.finish().await

@@ -34,7 +34,8 @@ async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Res
 
     api.expect(201, r#"POST /v1/topics {"name":"s","replicas":1,"partitions":2,"raft_groups":1}"#).await?;
     let shared = api.get("/v1/topics/s/partitions").await?["partitions"].take();
-    assert!(shared[0]["raft_group"].is_u64() && shared[0]["raft_group"] == shared[1]["raft_group"], "{shared}");
+    assert!(shared[0]["raft_group"].is_u64(), "{shared}");
+    assert!(shared[0]["raft_group"] == shared[1]["raft_group"], "{shared}");
 
     let document = api.get("/asyncapi.json").await?;
     assert_eq!(document["channels"]["a"]["bindings"]["kafka"]["partitions"], 11);

@@ -133,9 +133,10 @@ async fn the_cluster_has_history_and_shows_a_frozen_and_a_killed_node() -> anyho
     let is_healthy = || async {
         producer.send("x").await?.await?;
         let state = api.get("/v1/cluster?history=300").await?;
+        ensure!(state["problems"] == json!([]), "there are problems: {state}");
         ensure!(
-            state["problems"] == json!([]) && column(&state["nodes"], "ready") == json!([true, true, true]),
-            "{state}"
+            column(&state["nodes"], "ready") == json!([true, true, true]),
+            "not all three nodes are ready: {state}"
         );
         let mut samples = state["nodes"].as_array().into_iter().flatten().flat_map(|node| node["history"].as_array());
         let is_busy = |sample: &Value| ensure_positive(sample, &["records_per_second", "latency_p99_ms"]).is_ok();

@@ -53,7 +53,8 @@ async fn sync(group: &Group, joined: &JoinGroupResponse) -> anyhow::Result<()> {
         ..Default::default()
     };
     let synced = group.call(4, request).await?;
-    ensure!(synced.error_code.is_ok() && synced.assignment == joined.member_id, "{synced:?}");
+    ensure!(synced.error_code.is_ok(), "an error code: {synced:?}");
+    ensure!(synced.assignment == joined.member_id, "wrong assignment: {synced:?}");
     Ok(())
 }
 
@@ -86,8 +87,10 @@ async fn a_rebalance_goes_on_under_the_next_coordinator() -> anyhow::Result<()> 
         group.call(9, join_request("workers", &first.member_id)).await
     };
     let (leader, follower) = tokio::try_join!(rejoin, join_new(&group, join_request("workers", "")))?;
-    ensure!(leader.members.len() == 2 && leader.members[1].metadata == "opaque", "{leader:?}");
-    ensure!(follower.members.is_empty() && follower.leader == first.member_id, "{follower:?}");
+    ensure!(leader.members.len() == 2, "number of members is not 2: {leader:?}");
+    ensure!(leader.members[1].metadata == "opaque", "metadata is not \"opaque\": {leader:?}");
+    ensure!(follower.members.is_empty(), "members is not empty: {follower:?}");
+    ensure!(follower.leader == first.member_id, "wrong leader: {follower:?}");
     ensure!([leader.generation_id, follower.generation_id] == [first.generation_id + 1; 2]);
     tokio::try_join!(sync(&group, &follower), sync(&group, &leader))?;
 
@@ -119,7 +122,8 @@ async fn members_that_are_silent_or_late_are_removed() -> anyhow::Result<()> {
     let request = JoinGroupRequest { rebalance_timeout_ms: 1_000, ..join_request("late", "") };
     let late = join_new(&group, request.clone()).await?;
     let next = join_new(&group, request).await?;
-    ensure!(next.leader == next.member_id && next.members.len() == 1, "{next:?}");
+    ensure!(next.leader == next.member_id, "wrong leader: {next:?}");
+    ensure!(next.members.len() == 1, "number of members is not 1: {next:?}");
     heartbeat_fails(&group, &late, ErrorCode::UNKNOWN_MEMBER_ID).await?;
     cluster.finish().await
 }

@@ -31,8 +31,11 @@ async fn settled(client: &Client, members: usize, offset: Option<u64>) -> anyhow
         let group = client.admin().describe_group(GROUP).await?;
         let owners: BTreeSet<u64> = group.partitions.iter().map(|partition| partition.member_id).collect();
         let mut offsets = group.partitions.iter().map(|it| it.committed.as_ref().map(|committed| committed.offset));
-        ensure!(group.partitions.len() == 4 && owners.len() == members && !owners.contains(&0), "{group:?}");
-        ensure!(group.members.len() == members && offsets.all(|committed| committed == offset), "{group:?}");
+        ensure!(group.partitions.len() == 4, "number of partitions is not 4: {group:?}");
+        ensure!(owners.len() == members, "wrong number of owners: {group:?}");
+        ensure!(!owners.contains(&0), "a partition has no owner: {group:?}");
+        ensure!(group.members.len() == members, "wrong number of members: {group:?}");
+        ensure!(offsets.all(|committed| committed == offset), "wrong committed offsets: {group:?}");
         ensure!(client.admin().describe_kafka_group(GROUP).await?.is_some_and(|group| group.state == "Stable"));
         Ok(owners)
     })

@@ -32,7 +32,8 @@ async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Re
     ensure!(refused.error_code == ErrorCode::INCONSISTENT_GROUP_PROTOCOL, "{refused:?}");
     let request = DescribeGroupsRequest { groups: vec![group.name.clone()], ..Default::default() };
     let described = group.call(5, request).await?.groups.remove(0);
-    ensure!(described.group_state == "Stable" && described.members.len() == 1, "{described:?}");
+    ensure!(described.group_state == "Stable", "group_state is not \"Stable\": {described:?}");
+    ensure!(described.members.len() == 1, "number of members is not 1: {described:?}");
 
     member.leave().await?;
     eventually(LIMIT, "a Kafka member joins", || async {
@@ -41,7 +42,8 @@ async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Re
     })
     .await?;
     let native = Busbar::new(cluster.servers()).run(&["sub", "orders", "--group", "billing"]).await?;
-    ensure!(native.code != Some(0) && native.stderr.contains("use Kafka's protocol"), "{native:?}");
+    ensure!(native.code != Some(0), "exit code is 0: {native:?}");
+    ensure!(native.stderr.contains("use Kafka's protocol"), "no \"use Kafka's protocol\" in: {native:?}");
     cluster.finish().await
 }
 
@@ -72,15 +74,20 @@ async fn operators_see_reset_and_delete_a_group_with_a_free_text_name() -> anyho
     .await?;
     let listed =
         group.call(5, ListGroupsRequest { types_filter: vec!["Consumer".into()], ..Default::default() }).await?;
-    ensure!(listed.groups.len() == 1 && listed.groups[0].group_id == NAME, "{listed:?}");
+    ensure!(listed.groups.len() == 1, "number of groups is not 1: {listed:?}");
+    ensure!(listed.groups[0].group_id == NAME, "wrong group_id: {listed:?}");
     let listed = busbar.run(&["group", "list", "-o", "json"]).await?.json()?;
-    ensure!(listed["groups"][0]["members"] == 1 && listed["groups"][0]["kafka"]["protocol"] == "consumer", "{listed}");
+    ensure!(listed["groups"][0]["members"] == 1, "members is not 1: {listed}");
+    ensure!(listed["groups"][0]["kafka"]["protocol"] == "consumer", "protocol is not \"consumer\": {listed}");
     let described = busbar.run(&["group", "describe", NAME, "-o", "json"]).await?.json()?;
     let kafka = json!({"protocol": "consumer", "protocol_type": "consumer", "state": "Stable", "assignor": "uniform"});
-    ensure!(described["kafka"] == kafka && described["members"][0]["partitions"] == 4, "{described}");
-    ensure!(described["partitions"][0]["lag"] == 4 && described["members"][0]["kafka"]["client_host"] == "/127.0.0.1");
+    ensure!(described["kafka"] == kafka, "wrong Kafka details: {described}");
+    ensure!(described["members"][0]["partitions"] == 4, "partitions is not 4: {described}");
+    ensure!(described["partitions"][0]["lag"] == 4);
+    ensure!(described["members"][0]["kafka"]["client_host"] == "/127.0.0.1");
     let text = busbar.text(&["group", "describe", NAME]).await?;
-    ensure!(text.contains(r"a\u{1b}[2J") && !text.contains('\u{1b}'), "{text}");
+    ensure!(text.contains(r"a\u{1b}[2J"), "no escaped control character: {text}");
+    ensure!(!text.contains('\u{1b}'), "a raw control character: {text}");
 
     let reset = ["group", "reset", NAME, "--to", "earliest"];
     for command in [&reset[..], &["group", "delete", NAME]] {

@@ -33,7 +33,8 @@ async fn store_window(cluster: &ProcessCluster, first: i32) -> anyhow::Result<()
         for sequence in first..first + WINDOW {
             let (code, offset) = outcome(&kafka.receive().await?);
             let retried = [ErrorCode::NOT_LEADER_OR_FOLLOWER, ErrorCode::REQUEST_TIMED_OUT];
-            ensure!(!retried.contains(&code) && code != ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "{code:?}");
+            ensure!(!retried.contains(&code), "a code that is retried: {code:?}");
+            ensure!(code != ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the partition is unknown: {code:?}");
             assert_eq!((code, offset), (ErrorCode::NONE, sequence.into()));
         }
         Ok(())
@@ -70,14 +71,16 @@ async fn retries_after_a_leader_kill_are_stored_once_and_epochs_end_where_they_d
     eventually(LIMIT, "one leader answers all requests", || async {
         let (mut kafka, _, epoch) = leader(&cluster).await?;
         let isr = describe(&mut kafka).await?.partitions.remove(0).isr_nodes;
-        ensure!(isr.len() == 2 && !isr.contains(&i32::try_from(killed)?), "the ISR is {isr:?}");
+        ensure!(isr.len() == 2, "not 2 members: the ISR is {isr:?}");
+        ensure!(!isr.contains(&i32::try_from(killed)?), "the killed node is in it: the ISR is {isr:?}");
         let under = |current_leader_epoch, offset| {
             let mut request = fetch_request([(0, offset)]);
             request.topics[0].partitions[0].current_leader_epoch = current_leader_epoch;
             request
         };
         let part = fetch(&mut kafka, under(epoch, 0)).await?;
-        ensure!(part.error_code.is_ok() && part.high_watermark == 15, "{part:?}");
+        ensure!(part.error_code.is_ok(), "an error code: {part:?}");
+        ensure!(part.high_watermark == 15, "high_watermark is not 15: {part:?}");
         ensure!(values(&part)? == (0..15).map(|sequence| sequence.to_string()).collect::<Vec<_>>(), "{part:?}");
         let epochs: Vec<i32> = batches(&part)?.iter().map(|(header, _)| header.leader_epoch).collect();
         let first_end = i64::try_from(epochs.iter().filter(|found| **found == epochs[0]).count())?;

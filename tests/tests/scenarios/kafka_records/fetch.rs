@@ -111,7 +111,8 @@ async fn a_session_sends_only_changes_and_starves_no_partition() -> anyhow::Resu
     };
     let opened = kafka.call(17, request(0, 0, &[(0, 0), (1, 0), (2, 0)])).await?;
     let id = opened.session_id;
-    assert!(id != 0 && parts(opened).len() == 3);
+    assert_ne!(id, 0);
+    assert_eq!(parts(opened).len(), 3);
     assert_eq!(contents(kafka.call(17, request(id, 1, &[])).await?)?, []);
 
     for (partition, value) in [(0, "a"), (0, "b"), (2, "x")] {

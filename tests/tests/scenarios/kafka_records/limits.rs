@@ -41,7 +41,8 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
         assert_eq!(outcome(&response).0, ErrorCode::NONE);
         throttled_ms += response.throttle_time_ms;
     }
-    assert!(throttled_ms > 0 && start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
+    assert!(throttled_ms > 0, "{throttled_ms} ms");
+    assert!(start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
 
     let start = Instant::now();
     let mut offset = 0;
@@ -53,7 +54,8 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
         throttled_ms += response.throttle_time_ms;
         offset += i64::try_from(values(&parts(response)[0])?.len())?;
     }
-    assert!(throttled_ms > 0 && start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
+    assert!(throttled_ms > 0, "{throttled_ms} ms");
+    assert!(start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
     cluster.finish().await
 }
 
@@ -112,7 +114,8 @@ async fn a_quota_limits_only_its_client() -> anyhow::Result<()> {
         slow.client_id = "slow".into();
         let response =
             slow.call(PRODUCE, ProduceRequest { timeout_ms: 1, ..produce_request(0, batch.clone()) }).await?;
-        ensure!(outcome(&response).0 == ErrorCode::NOT_ENOUGH_REPLICAS && response.throttle_time_ms > 0);
+        ensure!(outcome(&response).0 == ErrorCode::NOT_ENOUGH_REPLICAS);
+        ensure!(response.throttle_time_ms > 0);
         Ok(slow)
     })
     .await?;

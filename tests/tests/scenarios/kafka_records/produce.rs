@@ -152,7 +152,8 @@ async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
     assert_eq!(found.error_code, ErrorCode::CLUSTER_AUTHORIZATION_FAILED, "this level has no transactions");
     let init = || InitProducerIdRequest { transactional_id: None, ..Default::default() };
     let id = kafka.call(4, init()).await?.producer_id;
-    assert!(id >= 0 && kafka.call(4, init()).await?.producer_id != id);
+    assert!(id >= 0);
+    assert_ne!(kafka.call(4, init()).await?.producer_id, id);
     let batch = |epoch, sequence, records| {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         (0..records).for_each(|_| assert!(builder.push(1_000, None, None, NO_HEADERS).is_ok()));

@@ -80,7 +80,8 @@ async fn a_follower_serves_its_rack_and_never_resets_a_consumer() -> anyhow::Res
     let command = ["sub", TOPIC, "-n", "2", "--rack", &rack, "--server", &servers];
     let before = follower_bytes(&cluster).await?;
     assert_eq!(run(&command).await?.success()?.stdout, "a\nb\n");
-    assert!(before > 0.0 && follower_bytes(&cluster).await? > before);
+    assert!(before > 0.0);
+    assert!(follower_bytes(&cluster).await? > before);
 
     cluster.kill(follower).await?;
     assert_eq!(run(&command).await?.success()?.stdout, "a\nb\n");

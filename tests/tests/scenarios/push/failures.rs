@@ -31,7 +31,8 @@ async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_show
     }
     http::get(&setup.service, "/set/0").await?;
     assert_eq!(setup.responded(204, 3).await?[2]["body"], "third");
-    assert!(setup.dead_letters().await?.is_empty() && setup.log().iter().all(|request| request["url"] == "/events"));
+    assert!(setup.dead_letters().await?.is_empty());
+    assert!(setup.log().iter().all(|request| request["url"] == "/events"));
     setup.cluster.finish().await
 }
 

@@ -63,7 +63,8 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
     let structured = setup.responded(200, 3).await?.remove(2);
     assert_eq!(structured["content-type"], "application/cloudevents+json");
     assert_eq!((&structured["data"], &structured["event"]["partitionkey"]), (&json!({"b": 2}), &json!("Zoë")));
-    assert!(structured["event"]["id"] == structured["webhook-id"] && structured["ce-id"].is_null(), "{structured}");
+    assert!(structured["event"]["id"] == structured["webhook-id"], "{structured}");
+    assert!(structured["ce-id"].is_null(), "{structured}");
 
     let gateway = setup.cluster.http_addresses().remove(0);
     let header = format!(r#""traceparent","value":"{PARENT}""#);

@@ -52,9 +52,11 @@ async fn check_lists(bucket: &dyn Bucket) -> anyhow::Result<()> {
     ensure!(list("d", None).await? == first);
     ensure!(list("d", first.last().map(String::as_str)).await? == second);
     ensure!(list("", Some("d/x/a")).await? == ["d/x0", "d2/beside"]);
-    ensure!(bucket.list_dirs("d").await? == ["x", "x-y"] && bucket.list_dirs("").await? == ["d", "d2"]);
+    ensure!(bucket.list_dirs("d").await? == ["x", "x-y"]);
+    ensure!(bucket.list_dirs("").await? == ["d", "d2"]);
     bucket.delete(paths).await?;
-    ensure!(bucket.list("d", None).await?.is_empty() && bucket.list_dirs("").await?.is_empty());
+    ensure!(bucket.list("d", None).await?.is_empty());
+    ensure!(bucket.list_dirs("").await?.is_empty());
     Ok(())
 }
 

@@ -229,7 +229,8 @@ async fn it_outlives_kills_an_outage_and_the_loss_of_all_disks() -> anyhow::Resu
     wait_for(&cluster, "uploaded_end", END).await?;
     eventually(LIMIT, "the group's offsets are in the bucket", || async {
         let lags = Scrape::of(&cluster.http_addresses()).await?.values("busbar_remote_backup_lag_seconds");
-        ensure!(!lags.is_empty() && lags.iter().all(|lag| *lag == 0.0), "{lags:?}");
+        ensure!(!lags.is_empty(), "no lag is reported");
+        ensure!(lags.iter().all(|lag| *lag == 0.0), "a lag is not 0: {lags:?}");
         Ok(())
     })
     .await?;

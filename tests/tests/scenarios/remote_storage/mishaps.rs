@@ -115,7 +115,11 @@ async fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 async fn wait_until_stopped(busbar: &Busbar) -> anyhow::Result<()> {
     eventually(LIMIT, "the cluster meets the other history", || async {
         let output = busbar.run(&["cluster", "take-over-bucket"]).await?;
-        ensure!(output.code == Some(1) && output.stdout.contains("another history has written"), "{output:?}");
+        ensure!(output.code == Some(1), "exit code is not 1: {output:?}");
+        ensure!(
+            output.stdout.contains("another history has written"),
+            "no \"another history has written\" in: {output:?}"
+        );
         Ok(())
     })
     .await
@@ -211,7 +215,8 @@ async fn restore_elsewhere(minio: &Minio) -> anyhow::Result<()> {
     .await?;
     let busbar = Busbar::new(cluster.servers());
     let output = busbar.run(&["restore", BUCKET_URL, "--verify"]).await?;
-    ensure!(output.code == Some(1) && output.stdout.contains("--diverged"), "{output:?}");
+    ensure!(output.code == Some(1), "exit code is not 1: {output:?}");
+    ensure!(output.stdout.contains("--diverged"), "no \"--diverged\" in: {output:?}");
     check_records(&busbar, OFFLOADED, &lines([0..100, 1000..1300])).await?;
     check_records(&busbar, KEPT, &lines([0..100, 100..110])).await?;
     cluster.finish().await

@@ -50,13 +50,15 @@ fn idle_connections_are_evicted_and_active_ones_are_not() {
     clock.advance(10);
     silent.push(admit(&tracker));
     assert_eq!(silent.iter().filter(|permit| is_evicted(permit)).count(), 2, "two slots are kept free");
-    assert!(is_evicted(&silent[0]) && is_evicted(&silent[1]), "the longest silent go first");
+    assert!(is_evicted(&silent[0]), "the longest silent go first");
+    assert!(is_evicted(&silent[1]), "the longest silent go first");
     // A connection flood: each new connection is admitted as soon as an evicted one has closed.
     for _ in 0..1_000 {
         silent.retain(|permit| !is_evicted(permit));
         silent.push(admit(&tracker));
     }
-    assert!(!is_evicted(&active) && !is_evicted(&used));
+    assert!(!is_evicted(&active));
+    assert!(!is_evicted(&used));
     assert!(tracker.table.lock().open.len() <= 32);
 }
 
@@ -67,7 +69,8 @@ fn there_are_never_more_connections_than_slots() {
     let requests: Vec<_> = permits.iter().map(|permit| permit.tracked().try_start_request()).collect();
     permits.iter().for_each(|permit| permit.tracked().record_activity());
     clock.advance(IDLE_SCAN_DELAY_MS);
-    assert!(tracker.try_admit("late".to_owned()).is_err() && !permits.iter().any(is_evicted));
+    assert!(tracker.try_admit("late".to_owned()).is_err());
+    assert!(!permits.iter().any(is_evicted));
     drop(requests);
     clock.advance(IDLE_SCAN_DELAY_MS);
     assert!(tracker.try_admit("late".to_owned()).is_err(), "the slot is not free yet");
@@ -113,7 +116,8 @@ async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
     let taken = busy.tracked().reserve(PoolKind::Untaken, 200);
     let waiting = tokio::time::timeout(Duration::from_millis(500), busy.tracked().wait_for_memory()).await;
     assert!(waiting.is_err(), "the pool is over its limit");
-    assert!(is_evicted(&stalled) && !is_evicted(&busy));
+    assert!(is_evicted(&stalled));
+    assert!(!is_evicted(&busy));
     drop(kept);
     busy.tracked().wait_for_memory().await;
     drop(taken);
@@ -136,7 +140,8 @@ fn reading_a_little_does_not_count_as_progress() {
         waiting.push(slow.tracked().reserve(PoolKind::Untaken, 10));
     }
     tracker.evict_stalled(PoolKind::Untaken);
-    assert!(is_evicted(&stalled) && !is_evicted(&slow));
+    assert!(is_evicted(&stalled));
+    assert!(!is_evicted(&slow));
 }
 
 #[test]

@@ -319,7 +319,8 @@ mod tests {
                 ended += usize::from(cursor.advance(piece));
             }
             prop_assert_eq!(cursor.received, 0);
-            prop_assert!(ended > 0 && ended <= sizes.len());
+            prop_assert!(ended > 0);
+            prop_assert!(ended <= sizes.len());
             // Then an incomplete message.
             let unfinished = &message(&300)[..left + 1];
             unfinished.chunks(cut).for_each(|piece| assert!(!cursor.advance(piece)));

@@ -372,7 +372,8 @@ mod tests {
             if !sent.is_empty() {
                 // Truncate the last message, possibly within its prefix.
                 let (read_, ended) = read(&whole[..whole.len() - lost.min(whole.len() - 1)], cut);
-                prop_assert!(ended.is_err() && read_.len() < sent.len());
+                prop_assert!(ended.is_err());
+                prop_assert!(read_.len() < sent.len());
             }
         }
 
@@ -426,12 +427,14 @@ mod tests {
         assert!(tokio::time::timeout(2 * LATE_AFTER, decoder.next()).await.is_err());
         assert!(message.is_unique());
         send(message.slice(100..200));
-        assert!(decoder.next().now_or_never().is_none() && message.is_unique(), "the message stays late");
+        assert!(decoder.next().now_or_never().is_none(), "the message stays late");
+        assert!(message.is_unique(), "the message stays late");
 
         let (send, mut decoder) = stream();
         (0..message.len()).for_each(|at| send(message.slice(at..=at)));
         let DecodedPublish { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
-        assert!(batch.len() == 10_000 && batch.iter().count() <= EDGE_CHUNKS + 3);
+        assert_eq!(batch.len(), 10_000);
+        assert!(batch.iter().count() <= EDGE_CHUNKS + 3);
     }
 
     #[test]

@@ -189,13 +189,15 @@ mod tests {
             assert!(!sequences.is_earliest(&at(1), false), "{why}");
         }
         sequences.finish(&at(1), REFUSED, 60_100);
-        assert!(sequences.is_earliest(&at(1), false) && !sequences.is_earliest(&at(2), false));
+        assert!(sequences.is_earliest(&at(1), false));
+        assert!(!sequences.is_earliest(&at(2), false));
     }
 
     #[test]
     fn a_new_leader_takes_only_a_retry_for_the_earliest() {
         let mut sequences = Sequences::default();
-        assert!(sequences.is_earliest(&at(4), false) && !sequences.is_earliest(&at(4), true));
+        assert!(sequences.is_earliest(&at(4), false));
+        assert!(!sequences.is_earliest(&at(4), true));
         sequences.finish(&at(4), REFUSED, 0);
         assert!(sequences.is_earliest(&at(4), true));
     }

@@ -105,7 +105,8 @@ fn targets_follow_topics_that_appear_grow_and_go() {
     let _ = world.run(Command::UpdateTopics(world.topics.clone()));
     assert_eq!(world.heartbeat(beat("a", 3)), reply(3, &[]));
     world.heartbeat(owning("a", 3, &[])).unwrap();
-    assert!(world.consumer().is_stable() && world.consumer().slots.is_empty());
+    assert!(world.consumer().is_stable());
+    assert!(world.consumer().slots.is_empty());
 }
 
 #[test]

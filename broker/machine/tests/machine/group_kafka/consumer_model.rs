@@ -157,7 +157,8 @@ fn a_partition_moves_on_from_a_member_that_never_learnt_of_it() {
             model.revoke(index);
             model.heartbeat(index, false);
         }
-        assert!(model.read().len() == 7 && model.world.consumer().is_stable(), "{:#?}", model.clients);
+        assert!(model.read().len() == 7, "{:#?}", model.clients);
+        assert!(model.world.consumer().is_stable(), "{:#?}", model.clients);
     };
     settle(&mut model);
     model.world.heartbeat(beat("c", Heartbeat::LEAVE)).unwrap();

@@ -108,7 +108,8 @@ fn entries_before_the_limits_are_raised_keep_their_results() {
     assert!(!world.group().unwrap().is_assignment_due());
     assert_eq!(world.shard.encode()[0], 1, "the first release reads the checkpoint");
     assert_eq!(world.run(Command::RaiseLimits), Outcome::LimitsRaised);
-    assert!(joins(world, 600) && world.group().unwrap().is_assignment_due());
+    assert!(joins(world, 600));
+    assert!(world.group().unwrap().is_assignment_due());
     assert_eq!(GroupShard::decode(&world.shard.encode()).as_ref(), Ok(&world.shard));
 }
 

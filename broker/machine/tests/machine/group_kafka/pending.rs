@@ -148,7 +148,8 @@ fn a_new_holder_waits_for_the_transaction_of_the_last() {
         assert_eq!(commit_native(&mut world, held, Some(1), 6), Err(Reason::StaleClaim));
         let changes = world.shard.changes();
         assert_eq!(mark(&mut world, 1, outcome), offset);
-        assert!(world.shard.changes() > changes && world.group().unwrap().assignment(MEMBER).count() == 1);
+        assert!(world.shard.changes() > changes);
+        assert_eq!(world.group().unwrap().assignment(MEMBER).count(), 1);
     }
 }
 

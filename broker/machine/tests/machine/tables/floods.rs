@@ -41,11 +41,13 @@ fn abandoned_groups_keep_their_offsets_and_leave_room_for_others() {
     assert_eq!(flood("app", |name| world.commit(name)), limit);
     assert_eq!(world.alerts(), ["groups"]);
     assert_eq!(flood("other", |name| world.commit(name)), limit / 20);
-    assert!(world.commit("billing") && world.commit("app-0"));
+    assert!(world.commit("billing"));
+    assert!(world.commit("app-0"));
     assert_eq!(world.shard.groups().len(), limit + limit / 20 + 1);
     assert_eq!(world.shard.active_groups().count(), 0, "the coordinator's rounds skip them");
     world.propose(world.shard.idle_before(2).unwrap());
-    assert!(world.commit("app-1") && world.alerts().is_empty());
+    assert!(world.commit("app-1"));
+    assert!(world.alerts().is_empty());
 
     world.shard = GroupShard::new();
     assert_eq!(flood("app", |name| world.commit(name)), limits::GROUPS_PER_SHARD_MAX);
@@ -141,7 +143,8 @@ fn settings_leave_room_for_others_and_only_unchanged_ones_are_swept() {
         world.catalog.entity_configs().check_room_for(group).map(|()| world.configure(group, &text)).is_ok()
     };
     assert_eq!(flood("job", &mut configure), 105);
-    assert!(configure("billing") && configure("job-0"));
+    assert!(configure("billing"));
+    assert!(configure("job-0"));
     assert_eq!(world.alerts(), ["config_bytes"]);
     world.forget_settings("job-0", "what it had before");
     world.forget_settings("job-1", &text);

@@ -64,7 +64,8 @@ impl Told {
             }
             _ => {
                 let Ok(serial) = world.add(producer, action.into()) else { return };
-                assert!(owner == self.instance && !self.outcomes.contains_key(&producer), "an ended epoch writes");
+                assert!(owner == self.instance, "an ended epoch writes");
+                assert!(!self.outcomes.contains_key(&producer), "an ended epoch writes");
                 assert_eq!(*self.unmarked.get_or_insert(serial), serial, "a transaction began before the last markers");
                 assert_eq!(*self.producers.entry(serial).or_insert(producer), producer);
             }

@@ -37,7 +37,8 @@ fn a_producer_recovers_from_a_timeout_at_every_epoch_unless_it_is_fenced() {
     let mut producer = world.init(None, 0).unwrap();
     for _ in 0..4 {
         let serial = world.add(producer, 0).unwrap();
-        assert!(world.time_out(serial) && !world.time_out(serial));
+        assert!(world.time_out(serial));
+        assert!(!world.time_out(serial));
         let marker = world.deliver().unwrap();
         assert_eq!((marker.producer, marker.epoch.get()), (producer.id, producer.epoch.get() + 1));
         assert_eq!(world.add(producer, 1), Err("TRANSACTION_ABORTED"));
@@ -90,7 +91,8 @@ fn a_shard_that_lost_its_log_repeats_no_serial_or_producer_id() {
         let producer = world.init(None, 0).unwrap();
         (producer.id, world.add(producer, 0).unwrap())
     });
-    assert!(before.0 < after.0 && before.1 < after.1);
+    assert!(before.0 < after.0);
+    assert!(before.1 < after.1);
     assert_eq!(Producer::shard_of(after.0), Some(SHARD));
     for other in [i64::MIN, -1, 1, (1 << 61) - 1, 1 << 62] {
         assert_eq!(Producer::shard_of(ProducerId::new(other)), None);

@@ -145,7 +145,8 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     world.publish(4..9).await;
     let advises = |why: &String| why.contains("take-over-bucket");
     until("it has stopped", || is_stopped(&world) && world.status().failures.values().any(advises)).await;
-    assert!(*world.bucket.objects.lock() == before && world.replicas()[0].remote_only().end.get() == 4);
+    assert!(*world.bucket.objects.lock() == before);
+    assert!(world.replicas()[0].remote_only().end.get() == 4);
     until("readers are told", || world.status().awaits_take_over).await;
 
     assert!(!world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap().other_history.is_empty());
@@ -153,7 +154,8 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     until("it is swept", || world.paths("/manifests/").len() == 1).await;
     assert_has(&world.replicas()[0], 0..9).await;
     let [diverged] = &world.paths("/diverged/")[..] else { panic!("{:?}", world.paths("/")) };
-    assert!(world.bucket_has("lost record") && !is_stopped(&world));
+    assert!(world.bucket_has("lost record"));
+    assert!(!is_stopped(&world));
     world.bucket.objects.lock().remove(diverged);
     until("the lost record is swept", || !world.bucket_has("lost record")).await;
     world.node.shutdown().await;
@@ -237,7 +239,8 @@ async fn below_level_9_a_lost_history_is_set_aside_at_once_and_the_upgrade_needs
     world.wait_until_only_remote().await;
     assert_eq!(world.paths("/diverged/").len(), 1);
     let has_heartbeat = |world: &World| world.bucket.objects.lock().keys().any(|path| path.contains("/heartbeats/"));
-    assert!(!has_heartbeat(&world) && world.replicas()[0].read_state(|state| state.lineage().is_empty()));
+    assert!(!has_heartbeat(&world));
+    assert!(world.replicas()[0].read_state(|state| state.lineage().is_empty()));
 
     world.config.cluster.feature_level_max = None;
     let world = world.restart(|_| {}).await;
@@ -245,7 +248,8 @@ async fn below_level_9_a_lost_history_is_set_aside_at_once_and_the_upgrade_needs
     world.publish(6..8).await;
     world.wait_until_only_remote().await;
     assert_has(&world.replicas()[0], 0..8).await;
-    assert!(!is_stopped(&world) && !world.replicas()[0].read_state(|state| state.lineage().is_empty()));
+    assert!(!is_stopped(&world));
+    assert!(!world.replicas()[0].read_state(|state| state.lineage().is_empty()));
     world.node.shutdown().await;
 }
 

@@ -56,7 +56,8 @@ async fn a_deletion_uploads_the_last_records_and_a_restore_tells_if_it_has_not()
     let catalog = site.catalog();
     let (id, _) = catalog.deleted_topics().iter().max_by_key(|(_, version)| *version).unwrap();
     let report = undelete(&site, &id.to_string()).await.unwrap();
-    assert!(!report.is_complete && report.warnings[0].contains("deleted before its last records"), "{report:?}");
+    assert!(!report.is_complete, "{report:?}");
+    assert!(report.warnings[0].contains("deleted before its last records"), "{report:?}");
     site.node.shutdown().await;
 }
 
@@ -75,10 +76,8 @@ async fn records_that_are_newer_than_the_catalogs_backup_make_a_restore_incomple
 
     let second = Site::start(&buckets, None, 1).await;
     let report = second.restore(FIRST, &[]).await;
-    assert!(
-        !report.is_complete && report.warnings.iter().any(|it| it.contains("newer than the catalog")),
-        "{report:?}"
-    );
+    assert!(!report.is_complete, "{report:?}");
+    assert!(report.warnings.iter().any(|it| it.contains("newer than the catalog")), "{report:?}");
     second.node.shutdown().await;
 }
 

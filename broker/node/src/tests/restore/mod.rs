@@ -96,7 +96,9 @@ async fn a_restore_has_the_same_records_and_outlives_its_source() {
     let second = Site::start(&buckets, Some(SECOND), 3).await;
     let early_id = second.node.broker().producers.allocate(&CONTEXT).await.unwrap();
     let report = second.restore(FIRST, &[]).await;
-    assert!(report.is_complete && report.warnings.is_empty() && report.skipped.is_empty(), "{report:?}");
+    assert!(report.is_complete, "{report:?}");
+    assert!(report.warnings.is_empty(), "{report:?}");
+    assert!(report.skipped.is_empty(), "{report:?}");
     let clamped: Vec<_> = report.groups.iter().map(|it| (it.name.as_str(), it.clamped_partitions)).collect();
     assert_eq!(clamped, [("ahead", 1), ("behind", 1), ("reader", 0)]);
     assert_eq!((report.topics[1].name.as_str(), report.topics[1].status()), ("local", Status::Empty));
@@ -105,10 +107,14 @@ async fn a_restore_has_the_same_records_and_outlives_its_source() {
     let grown = second.topic("grown");
     let was = theirs.topics().by_name("grown").unwrap();
     assert_eq!((&grown.earlier_counts, &grown.properties), (&was.earlier_counts, &was.properties));
-    assert!(grown.id != was.id && grown.groups().count() == 3 && grown.config.remote.expires_from_ms.is_some());
+    assert_ne!(grown.id, was.id);
+    assert_eq!(grown.groups().count(), 3);
+    assert!(grown.config.remote.expires_from_ms.is_some());
     let id = second.node.broker().producers.allocate(&CONTEXT).await.unwrap();
     let floor = second.catalog().restores().producer_floor().unwrap();
-    assert!(early_id < floor && theirs.producers().next_id() < floor && floor <= id, "{early_id}, {floor}, {id}");
+    assert!(early_id < floor, "{early_id}, {floor}, {id}");
+    assert!(theirs.producers().next_id() < floor, "{early_id}, {floor}, {id}");
+    assert!(floor <= id, "{early_id}, {floor}, {id}");
 
     second.publish("plain", 2).await;
     let is_copied = |replica: &Arc<Replica>| {
@@ -173,8 +179,10 @@ async fn a_restore_that_still_reads_its_source_can_be_restored() {
     let third = Site::start(&buckets, Some(THIRD), 1).await;
     let refusal = third.start_restore(SECOND, &["grown"]).await.unwrap_err();
     let report = third.restore(SECOND, &[]).await;
-    assert!(refusal.message.contains(FIRST) && report.skipped[0].reason.contains(FIRST), "{refusal} {report:?}");
-    assert!(!report.is_complete && third.catalog().topics().iter().count() == 0);
+    assert!(refusal.message.contains(FIRST), "{refusal} {report:?}");
+    assert!(report.skipped[0].reason.contains(FIRST), "{refusal} {report:?}");
+    assert!(!report.is_complete);
+    assert_eq!(third.catalog().topics().iter().count(), 0);
     show_records();
     third.restore(SECOND, &[]).await;
     assert_eq!(third.records("grown").await, records);

@@ -151,7 +151,8 @@ async fn a_log_without_its_checkpoint_is_refused_with_advice() {
     fixture.fill_log().await;
     fixture.log().purge(Position { term: 1, index: 4 });
     let error = fixture.open().await.map(drop).unwrap_err().to_string();
-    assert!(error.contains("after entry 4") && error.contains("empty data directory"), "{error}");
+    assert!(error.contains("after entry 4"), "{error}");
+    assert!(error.contains("empty data directory"), "{error}");
 }
 
 fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
@@ -250,11 +251,12 @@ async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
     fixture.log().purge(Position { term: 1, index: 2 });
     save_row(&fixture, 1, 5, false);
     let checkpoints = fixture.open().await.unwrap().checkpoints();
-    assert!(
-        !checkpoints.take_checkpoint_miss() && checkpoints.can_seed_replica(2) && !checkpoints.take_checkpoint_miss()
-    );
+    assert!(!checkpoints.take_checkpoint_miss());
+    assert!(checkpoints.can_seed_replica(2));
+    assert!(!checkpoints.take_checkpoint_miss());
     assert!(!checkpoints.can_seed_replica(5), "entries 3 to 5 are retained");
-    assert!(checkpoints.take_checkpoint_miss() && !checkpoints.take_checkpoint_miss());
+    assert!(checkpoints.take_checkpoint_miss());
+    assert!(!checkpoints.take_checkpoint_miss());
     checkpoints.allow_purge_to(5);
     assert!(checkpoints.can_seed_replica(5), "retention has released them");
 }

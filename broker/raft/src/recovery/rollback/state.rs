@@ -277,7 +277,8 @@ mod tests {
 
     fn run_together(one: &mut Node, other: &mut Node) {
         for _ in 0..3 {
-            assert!(!one.hears(other) && !other.hears(one));
+            assert!(!one.hears(other));
+            assert!(!other.hears(one));
             one.work();
             other.work();
         }
@@ -337,7 +338,8 @@ mod tests {
         let new = GroupId::new(10);
         one.state.record_rollback(0);
         assert!(!one.state.set_phase(0, GROUP, Phase::Current), "concluded before the rollback");
-        assert!(one.state.set_phase(1, GROUP, Phase::CatchingUp(None)) && one.state.set_phase(1, done, Phase::Current));
+        assert!(one.state.set_phase(1, GROUP, Phase::CatchingUp(None)));
+        assert!(one.state.set_phase(1, done, Phase::Current));
         one.state.limit_to(1, gone, [GROUP, done]);
         one.work();
         one.restart();

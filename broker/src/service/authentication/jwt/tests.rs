@@ -199,7 +199,8 @@ fn a_token_file_is_read_however_it_was_saved_and_never_shown() {
     let utf16: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for file in ["secret".as_bytes(), "\u{feff} secret\r\n\r\n".as_bytes(), utf16.as_slice()] {
         let value = source::bearer(file).unwrap();
-        assert!(value == "Bearer secret" && !format!("{value:?}").contains("secret"));
+        assert_eq!(value, "Bearer secret");
+        assert!(!format!("{value:?}").contains("secret"));
     }
     for file in ["\n", "secret\nsecret", "Bearer secret", &"secret".repeat(3000)] {
         assert!(!source::bearer(file.as_bytes()).unwrap_err().contains("secret"));

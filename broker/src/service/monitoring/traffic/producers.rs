@@ -232,7 +232,8 @@ mod tests {
     fn producers_beyond_the_limit_share_counters_and_idle_ones_make_room() {
         let table = Producers::default();
         let all: Vec<_> = (0..EDGES_MAX + 3).map(|client| table.counters(TOPIC, &named(client))).collect();
-        assert!(Arc::ptr_eq(&all[EDGES_MAX], &all[EDGES_MAX + 2]) && table.0.lock().len() == EDGES_MAX + 1);
+        assert!(Arc::ptr_eq(&all[EDGES_MAX], &all[EDGES_MAX + 2]));
+        assert_eq!(table.0.lock().len(), EDGES_MAX + 1);
         for _ in 0..IDLE_SAMPLES_MAX {
             let count = BatchCount { counters: Some(all[0].clone()), records: 3, ..BatchCount::default() };
             count.finish(&Err(ErrorCode::Throttled.refusal("slow down")));
@@ -240,7 +241,8 @@ mod tests {
         }
         assert_eq!(table.0.lock().len(), 1);
         assert_eq!(table.by_topic()[&TOPIC], [0.0, 0.0, 3.0, 3.0]);
-        assert!(!all[0].is_forgotten.load(Relaxed) && all[1].is_forgotten.load(Relaxed));
+        assert!(!all[0].is_forgotten.load(Relaxed));
+        assert!(all[1].is_forgotten.load(Relaxed));
     }
 
     #[test]

@@ -107,7 +107,8 @@ fn a_group_may_be_removed_while_its_entries_move_into_segments() {
         chain: 0,
         promoted: false,
     });
-    assert!(inner.removed && inner.hard.segment.is_none());
+    assert!(inner.removed);
+    assert!(inner.hard.segment.is_none());
 }
 
 #[test]

@@ -39,7 +39,8 @@ fn a_small_ring_grows_early_and_slowly() {
     assert!(!ring.is_urgent());
     // The next roll is four seconds away, and freeing a file takes 0.2 seconds.
     ring.fill.store(bytes / 2 + 1, Ordering::Relaxed);
-    assert!(ring.is_under_pressure() && !ring.is_urgent());
+    assert!(ring.is_under_pressure());
+    assert!(!ring.is_urgent());
     ring.fill.store(bytes / 16 * 15, Ordering::Relaxed);
     assert!(ring.is_urgent());
 }
@@ -63,7 +64,8 @@ fn a_busy_ring_gets_files_that_suit_many_groups() {
     ring.simulate_load();
     assert_eq!(ring.set_size_factor(4, usual, |bytes| bytes < 4 * usual), usual, "the disk has no space");
     assert_eq!(ring.set_size_factor(4, usual, |_| true), 4 * usual);
-    assert!(ring.defers_zero_fill() && ring.file_bytes(usual) == 4 * usual);
+    assert!(ring.defers_zero_fill());
+    assert_eq!(ring.file_bytes(usual), 4 * usual);
     assert!(matches!(ring.need(&options), Need::File));
     ring.added(spare(6, 4 * usual));
 
@@ -164,7 +166,8 @@ fn an_oversized_ring_shrinks() {
         }
         emptied += 1;
     }
-    assert!(emptied < 8 && matches!(ring.need(&options), Need::Nothing));
+    assert!(emptied < 8);
+    assert!(matches!(ring.need(&options), Need::Nothing));
     // A retirement that relocates its entries does not shrink the ring.
     let ring =
         Ring::new((0..7).map(|slot| file(&vfs, slot, slot.into(), bytes)).collect(), [spare(8), spare(9)].into(), 10);
@@ -183,10 +186,13 @@ fn freeing_a_file_twice_frees_no_other() {
     let ring = Ring::new([of(0, 7), of(1, 8)].into(), VecDeque::new(), 2);
     ring.freed(7, 1 << 16);
     ring.freed(7, 1 << 16);
-    assert!(!ring.is_sealed(7) && ring.is_sealed(8) && ring.len() == 2);
+    assert!(!ring.is_sealed(7));
+    assert!(ring.is_sealed(8));
+    assert_eq!(ring.len(), 2);
     ring.freed(8, 1 << 16);
     ring.freed(8, 1 << 16);
-    assert!(!ring.is_sealed(8) && ring.len() == 2);
+    assert!(!ring.is_sealed(8));
+    assert_eq!(ring.len(), 2);
 }
 
 /// The writer syncs between taking a spare and making it active. An erasure that began then would skip that file, and

@@ -166,7 +166,8 @@ impl Model {
         let Some(delivery_id) = self.window.deliver(&self.clock, true) else { return };
         let offset = delivery_id.offset;
         let Kind { id, times } = self.kind(offset);
-        assert!(!self.is_done(offset) && !self.is_seen(offset), "{offset} was acknowledged before");
+        assert!(!self.is_done(offset), "{offset} was acknowledged before");
+        assert!(!self.is_seen(offset), "{offset} was acknowledged before");
         let out = |like: &dyn Fn(Offset) -> bool| self.out.iter().any(|out| like(out.offset));
         assert!(!out(&|other| other == offset), "{offset} is already leased");
         assert!(id.is_none() || !out(&|other| self.kind(other).id == id), "a duplicate of {offset} is leased");
@@ -174,7 +175,8 @@ impl Model {
             assert!(!out(&|other| other.get() % 3 == offset.get() % 3), "two records of one key are leased");
         }
         let now_ms = self.clock.shared_ms;
-        assert!(!times.is_early(now_ms) && times.expires_ms.is_none_or(|at| at > now_ms), "{offset} at {now_ms}");
+        assert!(!times.is_early(now_ms), "{offset} at {now_ms}");
+        assert!(times.expires_ms.is_none_or(|at| at > now_ms), "{offset} at {now_ms}");
         self.out.push(delivery_id);
     }
 

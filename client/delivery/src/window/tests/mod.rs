@@ -169,7 +169,8 @@ fn key_order_also_applies_to_records_inserted_earlier() {
     assert_eq!((fixture.deliver(), fixture.deliver()), (Some((3, 1)), None));
     assert_eq!(fixture.ack(0, 1), Ok(()));
     assert_eq!(fixture.deliver(), Some((2, 1)));
-    assert!(!fixture.take_of_key(3, Some(1)) && fixture.take_of_key(4, Some(0)));
+    assert!(!fixture.take_of_key(3, Some(1)));
+    assert!(fixture.take_of_key(4, Some(0)));
     assert_eq!(fixture.deliver(), None, "and 4 for 2");
 }
 
@@ -196,7 +197,8 @@ fn a_lease_expires_unless_extended_and_a_late_ack_counts_until_redelivery() {
 fn nothing_is_delivered_beyond_the_committed_bound() {
     let mut fixture = Fixture::new(Policy { records_max: 10_000, ..policy() }, 0, State::fresh(Offset::ZERO));
     fixture.take(0..300);
-    assert!(fixture.deliver().is_none() && fixture.window.is_urgent());
+    assert!(fixture.deliver().is_none());
+    assert!(fixture.window.is_urgent());
     fixture.commit();
     let first = std::iter::from_fn(|| fixture.deliver()).count() as u64;
     assert_eq!(first, LOOKAHEAD_MIN);
@@ -213,7 +215,8 @@ fn nothing_is_delivered_beyond_the_committed_bound() {
 fn an_offset_gap_beyond_the_committed_bound_does_not_stall_delivery() {
     let mut fixture = Fixture::fresh(policy());
     fixture.take(100_000..100_001);
-    assert!(fixture.deliver().is_none() && fixture.window.is_urgent());
+    assert!(fixture.deliver().is_none());
+    assert!(fixture.window.is_urgent());
     assert_eq!(fixture.commit().offset, Offset::new(100_000), "the gap holds no records");
     assert_eq!(fixture.deliver(), Some((100_000, 1)));
 }
@@ -260,7 +263,9 @@ fn after_a_crash_poison_candidates_are_committed_and_delivered_one_by_one() {
     end.take(0..4);
     assert_eq!(end.window.take_pending_dlq(9), [Offset::ZERO], "three deliveries, the last one never settled");
     let dlq_entry = end.window.dlq_entry(Offset::ZERO).expect("a pending dead letter");
-    assert!(dlq_entry.deliveries == 3 && dlq_entry.reason.contains("vanished") && dlq_entry.first_ms == 1000);
+    assert_eq!(dlq_entry.deliveries, 3);
+    assert!(dlq_entry.reason.contains("vanished"));
+    assert_eq!(dlq_entry.first_ms, 1000);
 }
 
 #[test]
@@ -367,8 +372,11 @@ fn a_canary_makes_no_dead_letters_and_uses_up_no_deliveries() {
     canary.window.set_canary(true);
     canary.take(0..2);
     assert_eq!([canary.deliver(), canary.deliver()], [Some((0, 1)), Some((1, 1))]);
-    assert!(canary.nack(0, 1).is_ok() && canary.window.reject(Offset::new(1), 1, "no".into(), &canary.clock).is_ok());
-    assert!(canary.window.has_withheld() && !canary.window.has_pending_dlq() && canary.window.unsettled() == 0);
+    assert!(canary.nack(0, 1).is_ok());
+    assert!(canary.window.reject(Offset::new(1), 1, "no".into(), &canary.clock).is_ok());
+    assert!(canary.window.has_withheld());
+    assert!(!canary.window.has_pending_dlq());
+    assert_eq!(canary.window.unsettled(), 0);
 
     // Each owner crashes during an isolated delivery.
     let mut snapshot = canary.commit();

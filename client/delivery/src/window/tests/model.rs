@@ -127,7 +127,8 @@ impl Model {
             assert_eq!(self.out.iter().find(same_key), None, "two records of one key are leased");
         }
         let expected = self.expected(offset).clone();
-        assert!(!expected.done && !expected.dead_lettered, "{offset} is done: {expected:?}");
+        assert!(!expected.done, "{offset} is done: {expected:?}");
+        assert!(!expected.dead_lettered, "{offset} is done: {expected:?}");
         assert_eq!(delivery, expected.failures + 1, "delivery of {offset}");
         assert!(delivery <= DELIVERIES_MAX);
         let state = State::decode(self.last_commit.offset, &self.last_commit.state).expect("the state decodes");

@@ -102,7 +102,8 @@ fn spilled_records_that_the_log_has_lost_free_their_keys() {
     // Retention has removed the first record, and compaction the second.
     assert_eq!(fixture.window.truncate(Offset::new(1)).map(|removed| removed.records), Some(1));
     assert_eq!(fixture.deliver(), Some((3, 1)));
-    assert!(fixture.ack(3, 1).is_ok() && fixture.take_of_key(2, log[2]));
+    assert!(fixture.ack(3, 1).is_ok());
+    assert!(fixture.take_of_key(2, log[2]));
     assert_eq!(work(&mut fixture, &log, |_| None), [(2, 2), (4, 1)]);
     assert_eq!(fixture.commit().offset, Offset::new(5));
 }

@@ -69,7 +69,8 @@ impl Partition {
         let passed = self.last_commit.offset.get() as usize..snapshot.offset.get() as usize;
         assert!(self.acked[passed].iter().all(|acked| *acked), "a member that ignores the state would skip a record");
         let window = &self.fixture.window;
-        assert!(window.entries.len() <= self.policy.records_max && window.ranges.as_slice().len() < 2 * RANGES_TARGET);
+        assert!(window.entries.len() <= self.policy.records_max);
+        assert!(window.ranges.as_slice().len() < 2 * RANGES_TARGET);
         self.last_commit = snapshot;
         self.uncommitted.clear();
     }
@@ -142,9 +143,11 @@ fn a_million_mixed_delays_block_nothing_and_fit_into_the_state() {
 
     partition.release();
     partition.reads = 0;
-    assert!(partition.work_until(START_MS).is_empty() && partition.reads == 0, "a new owner reads nothing again");
+    assert!(partition.work_until(START_MS).is_empty(), "a new owner reads nothing again");
+    assert!(partition.reads == 0, "a new owner reads nothing again");
     let due = partition.work_until(START_MS + 10_000).len() as u64;
-    assert!(due > 10 && partition.reads < due * 10_000, "{} reads for {due} records", partition.reads);
+    assert!(due > 10, "{} reads for {due} records", partition.reads);
+    assert!(partition.reads < due * 10_000, "{} reads for {due} records", partition.reads);
 
     // The partition changes its owner in the middle of a rescan.
     partition.fixture.advance(Duration::from_secs(100 * 3600));

@@ -172,7 +172,8 @@ fn an_expired_batch_is_removed_and_the_rest_needs_a_new_identity() {
     }
     assert_eq!(window.wake_at(TIMEOUT), Some(later));
     window.send(StreamId(1), now).expect("the first").batch.was_sent.set(true);
-    assert!(window.next_waiting(now).is_some() && window.next_waiting(later).is_none());
+    assert!(window.next_waiting(now).is_some());
+    assert!(window.next_waiting(later).is_none());
     let expired = window.expired(later);
     assert!(matches!(&expired[..], [only] if only.batch.number == 1 && !only.is_uncertain()));
     let third = window.send(StreamId(1), later).expect("the third").attempt_id();
@@ -186,7 +187,8 @@ fn an_expired_batch_is_removed_and_the_rest_needs_a_new_identity() {
     let deadlines = Deadlines { delivery: now + TIMEOUT, send_before: Some(later) };
     window.admit(1, deadlines, |producer| Batch { number: 0, producer, was_sent: Default::default() });
     window.send(StreamId(1), now).expect("in time");
-    assert!(window.expired(later).is_empty() && window.wake_at(TIMEOUT) == Some(now + TIMEOUT));
+    assert!(window.expired(later).is_empty());
+    assert_eq!(window.wake_at(TIMEOUT), Some(now + TIMEOUT));
     assert!(window.stream_lost(StreamId(1), later, 0));
     assert_eq!(window.expired(later).len(), 1, "but not sent again");
 }
@@ -196,9 +198,11 @@ fn an_acknowledgement_behind_a_hole_proves_that_there_was_none() {
     let now = Instant::now();
     let (mut window, attempts) = in_flight(3, now);
     let gone = window.refused(attempts[0], RefusalAction::Final { maybe_stored: true }, now, 0);
-    assert!(gone.is_some_and(|gone| gone.is_uncertain()) && !window.may_admit());
+    assert!(gone.is_some_and(|gone| gone.is_uncertain()));
+    assert!(!window.may_admit());
     assert!(window.acknowledged(attempts[1], now).is_some());
-    assert!(window.may_admit() && !window.needs_identity());
+    assert!(window.may_admit());
+    assert!(!window.needs_identity());
 }
 
 #[test]
@@ -207,7 +211,8 @@ fn sequences_of_batches_that_certainly_were_not_stored_are_used_again() {
     let (mut window, attempts) = in_flight(1, now);
     let gone = window.refused(attempts[0], refusal(Reason::CorruptBatch), now, 0);
     assert!(gone.is_some_and(|gone| !gone.is_uncertain()));
-    assert!(window.may_admit() && !window.needs_identity());
+    assert!(window.may_admit());
+    assert!(!window.needs_identity());
     window.admit(1, until(now + TIMEOUT), |producer| {
         assert_eq!(producer.sequence, Sequence::new(0));
         Batch { number: 1, producer, was_sent: Default::default() }
@@ -236,12 +241,15 @@ fn a_missing_response_is_detected() {
     let timeout = Duration::from_secs(10);
     assert_eq!(window.wake_at(timeout), Some(now + timeout));
     let nearly = now + timeout - Duration::from_millis(1);
-    assert!(!window.is_overdue(nearly, timeout) && !window.is_stream_silent(nearly, timeout));
-    assert!(window.is_overdue(now + timeout, timeout) && window.is_stream_silent(now + timeout, timeout));
+    assert!(!window.is_overdue(nearly, timeout));
+    assert!(!window.is_stream_silent(nearly, timeout));
+    assert!(window.is_overdue(now + timeout, timeout));
+    assert!(window.is_stream_silent(now + timeout, timeout));
     // The stream responded for other partitions meanwhile.
     let responded_at = now + Duration::from_secs(3);
     window.observe_response(responded_at);
-    assert!(window.is_overdue(now + timeout, timeout) && !window.is_stream_silent(now + timeout, timeout));
+    assert!(window.is_overdue(now + timeout, timeout));
+    assert!(!window.is_stream_silent(now + timeout, timeout));
     assert_eq!(window.wake_at(timeout), Some(responded_at + timeout));
     assert!(window.is_stream_silent(responded_at + timeout, timeout));
 }
@@ -251,10 +259,12 @@ fn a_batch_found_stored_is_not_renumbered() {
     let now = Instant::now();
     let (mut window, attempts) = in_flight(3, now);
     let gone = window.refused(attempts[0], refusal(Reason::CorruptBatch), now, 0);
-    assert!(gone.is_some() && window.stream_lost(StreamId(1), now, 0));
+    assert!(gone.is_some());
+    assert!(window.stream_lost(StreamId(1), now, 0));
     let again = window.send(StreamId(2), now).expect("the second again").attempt_id();
     window.refused(again, RefusalAction::Gap, now, 0);
-    assert!(window.needs_identity() && window.has_uncertain_entries(), "copies of both may be in transit");
+    assert!(window.needs_identity(), "copies of both may be in transit");
+    assert!(window.has_uncertain_entries(), "copies of both may be in transit");
     let ours = ProducerEpoch::new(0);
     let other = ProducerEpoch::new(1);
     assert!(window.take_stored(ours, Sequence::new(0)).is_empty(), "nothing of these");

@@ -220,7 +220,8 @@ impl Nodes for BusbarNodes {
                 if state.moving_to.is_empty() && state.replicas != wanted {
                     admin.move_partition(TOPIC, state.partition, wanted.clone()).await?;
                 }
-                ensure!(state.moving_to.is_empty() && state.in_sync.len() == wanted.len(), "{state:?}");
+                ensure!(state.moving_to.is_empty(), "it is still moving: {state:?}");
+                ensure!(state.in_sync.len() == wanted.len(), "wrong number of in_sync: {state:?}");
             }
             Ok(())
         })

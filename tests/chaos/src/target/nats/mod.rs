@@ -142,7 +142,9 @@ impl Nodes for NatsNodes {
                 let cluster = self.cluster_of(partition).await?;
                 let is_current = |peer: &stream::PeerInfo| peer.current && !peer.offline && peer.lag.unwrap_or(0) == 0;
                 let complete = cluster.replicas.len() as u64 + 1 == REPLICAS.min(self.ids().len() as u64);
-                ensure!(cluster.leader.is_some() && complete && cluster.replicas.iter().all(is_current), "{cluster:?}");
+                ensure!(cluster.leader.is_some(), "no leader: {cluster:?}");
+                ensure!(complete, "a replica is missing: {cluster:?}");
+                ensure!(cluster.replicas.iter().all(is_current), "a replica is not current: {cluster:?}");
                 Ok(())
             })
             .await?;
