@@ -4,6 +4,7 @@
 //!
 //! A new entry in an exception list needs a reason in the commit, and a stale entry fails.
 
+mod assertions;
 mod features;
 mod layers;
 mod links;
@@ -20,8 +21,6 @@ const LONG_FILES: &[&str] =
     &["broker/machine/src/group/mod.rs", "broker/storage/src/log.rs", "client/delivery/src/window/mod.rs"];
 /// Functions above the limit of lines: file, name, size today.
 const LONG_FUNCTIONS: &[(&str, &str, usize)] = &[];
-/// How many statements like `let (a, b) = (x, y);` there may be. Never raise it.
-const TUPLE_ASSIGNMENTS_MAX: usize = 2281;
 
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -55,9 +54,13 @@ fn exceptions_are_needed() {
 }
 
 #[test]
-fn tuple_assignments_do_not_increase() {
-    let count = sources().iter().map(tuples::count).sum();
-    assert_eq!(tuples::check_total(count, TUPLE_ASSIGNMENTS_MAX), Ok(()));
+fn names_are_not_paired_with_values_by_position() {
+    check(tuples::paired_by_position);
+}
+
+#[test]
+fn assertions_have_one_condition() {
+    check(assertions::joined_conditions);
 }
 
 #[test]

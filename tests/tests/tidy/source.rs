@@ -183,6 +183,15 @@ pub(crate) fn item_end(tokens: &[Token]) -> usize {
     at.saturating_sub(1)
 }
 
+/// The tokens outside of brackets. The opening delimiter stands for each group.
+pub(crate) fn outer_tokens(mut tokens: &[Token]) -> impl Iterator<Item = &Token> {
+    std::iter::from_fn(move || {
+        let token = tokens.first()?;
+        tokens = &tokens[token.to_close + 1..];
+        Some(token)
+    })
+}
+
 fn without_tests(mut tokens: &[Token]) -> Vec<Token> {
     const MARK: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
     let mut shipped = Vec::new();
