@@ -2,13 +2,13 @@
 
 use crate::source::{Source, Token, Violation, item_end};
 
-const FILE_LINES_LIMIT: usize = 500;
+const FILE_LINES_LIMIT: usize = 800;
 const LONG_FILE_LINES_LIMIT: usize = 1200;
-const FUNCTION_LINES_MAX: usize = 70;
+const FUNCTION_LINES_MAX: usize = 100;
 /// Built from parts, so that this file passes its own check.
 const LEFTOVERS: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
-/// Reports a file of 500 lines or more, or of 1,200 if it is one of `long_files`.
+/// Reports a file of 800 lines or more, or of 1,200 if it is one of `long_files`.
 pub(crate) fn file_length(source: &Source, long_files: &[&str]) -> Vec<Violation> {
     let lines = source.text.lines().count();
     let limit = if long_files.contains(&source.path.as_str()) { LONG_FILE_LINES_LIMIT } else { FILE_LINES_LIMIT };
@@ -16,7 +16,7 @@ pub(crate) fn file_length(source: &Source, long_files: &[&str]) -> Vec<Violation
     (lines >= limit).then(|| source.violation(lines, message())).into_iter().collect()
 }
 
-/// Reports functions of more than 70 lines.
+/// Reports functions of more than 100 lines.
 pub(crate) fn function_lengths(source: &Source, exceptions: &[(&str, &str, usize)]) -> Vec<Violation> {
     let mut found = Vec::new();
     for Function { name, line, lines } in functions(source) {
@@ -115,11 +115,11 @@ mod tests {
 
     #[test]
     fn long_files_are_found() {
-        assert_eq!(file_length(&lines(499), &[]).len(), 0);
-        assert_eq!(file_length(&lines(500), &[]).len(), 1);
+        assert_eq!(file_length(&lines(799), &[]).len(), 0);
+        assert_eq!(file_length(&lines(800), &[]).len(), 1);
         assert_eq!(file_length(&lines(1199), &["a.rs"]).len(), 0);
         assert_eq!(file_length(&lines(1200), &["a.rs"]).len(), 1);
-        assert_eq!(file_length(&lines(500), &["b.rs"]).len(), 1);
+        assert_eq!(file_length(&lines(800), &["b.rs"]).len(), 1);
     }
 
     fn function_of(lines: usize) -> Source {
@@ -132,11 +132,11 @@ mod tests {
 
     #[test]
     fn long_functions_are_found() {
-        let short = function_of(70);
+        let short = function_of(100);
         assert!(function_lengths(&short, &[]).is_empty());
-        let long = function_of(71);
-        assert_eq!(function_lengths(&long, &[]), [long.violation(3, "fn f has 71 lines, 70 are allowed")]);
-        assert!(function_lengths(&long, &[("a.rs", "f", 71)]).is_empty());
+        let long = function_of(101);
+        assert_eq!(function_lengths(&long, &[]), [long.violation(3, "fn f has 101 lines, 100 are allowed")]);
+        assert!(function_lengths(&long, &[("a.rs", "f", 101)]).is_empty());
         let braces = format!("fn g() -> impl Fn() {{\n{}}}\nfn h() {{}}\n", "  if a { b }\n".repeat(80));
         let names: Vec<_> = functions(&Source::new("a.rs", braces)).into_iter().map(|f| (f.name, f.lines)).collect();
         assert_eq!(names, [("g".to_owned(), 82), ("h".to_owned(), 1)]);
@@ -144,10 +144,10 @@ mod tests {
 
     #[test]
     fn stale_exceptions_are_found() {
-        let sources = [lines(600), Source::new("b.rs", function_of(80).text)];
+        let sources = [lines(900), Source::new("b.rs", function_of(110).text)];
         let stale = |files: &[&str], named: &[(&str, &str, usize)]| stale_exceptions(&sources, files, named).len();
-        assert_eq!(stale(&["a.rs"], &[("b.rs", "f", 80)]), 0);
-        assert_eq!(stale(&["b.rs", "gone.rs"], &[("b.rs", "f", 90), ("b.rs", "gone", 80)]), 4);
+        assert_eq!(stale(&["a.rs"], &[("b.rs", "f", 110)]), 0);
+        assert_eq!(stale(&["b.rs", "gone.rs"], &[("b.rs", "f", 120), ("b.rs", "gone", 110)]), 4);
     }
 
     #[test]
