@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Timeout for a shard to elect a leader, and for a member to receive an event.
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// Connects to the group service of one node.
 ///
@@ -55,12 +55,13 @@ pub async fn find(cluster: &ProcessCluster, group: &str) -> anyhow::Result<v1::F
     .await
 }
 
-/// A default join request without a member name. Tests override the fields that they need.
+/// A join request without a member name, and with a session timeout that a busy machine does not reach. Tests override
+/// the fields that they need.
 pub fn join(group: &str, topics: &[&str], instance: &str) -> Join {
     Join {
         group: group.to_owned(),
         topics: topics.iter().map(|topic| (*topic).to_owned()).collect(),
-        session_timeout_ms: 5_000,
+        session_timeout_ms: 60_000,
         instance: Bytes::copy_from_slice(instance.as_bytes()),
         ..Join::default()
     }

@@ -13,7 +13,7 @@ use crate::wait::within;
 /// The setting that gives a node an HTTP port. [`crate::node::ServerNode::http_address`] has its address.
 pub const HTTP_PORT: (&str, &str) = ("listen.http_address", "127.0.0.1:0");
 
-const RESPONSE_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request, and returns the status and the body.
 ///

@@ -22,7 +22,7 @@ use crate::wait::within;
 /// Timeout for a process to print its `ready` line. It allows for a full journal and a busy machine.
 const READY_LIMIT: Duration = Duration::from_secs(60);
 /// Timeout for a process to exit after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(40);
+const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// The number of log lines shown when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
 

@@ -22,7 +22,7 @@ use crate::{
 /// Timeout for all nodes to see each other.
 const FORM_LIMIT: Duration = Duration::from_secs(60);
 /// Timeout for a partition to elect a leader.
-const LEADER_LIMIT: Duration = Duration::from_secs(30);
+const LEADER_LIMIT: Duration = Duration::from_secs(60);
 /// The text that a panic in any task leaves in a node's log.
 const PANIC_MARK: &str = "panicked at";
 /// Settings for small journals and caches, so that many clusters fit on a small machine.

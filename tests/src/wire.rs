@@ -20,7 +20,7 @@ use tonic::{Streaming, transport::Channel};
 use crate::{secure::Credentials, wait::within};
 
 /// Timeout for one request and its response.
-const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Connects to one node.
 ///

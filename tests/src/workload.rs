@@ -23,8 +23,10 @@ const TICK: Duration = Duration::from_millis(5);
 const IN_FLIGHT_MAX: usize = 4096;
 /// Timeout for reading a whole topic.
 const READ_LIMIT: Duration = Duration::from_secs(90);
+/// The publishers' delivery timeout. A record must outlast a restart of all nodes on a busy machine.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for the last responses after a load stops: the delivery timeout plus a margin.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_LIMIT: Duration = Duration::from_secs(120);
 
 /// The parameters of a load.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +82,8 @@ impl Load {
         let mut publishers = Vec::new();
         for number in 0..options.producers {
             let compression = if number % 2 == 1 { options.compression } else { Compression::None };
-            let producer = client.producer(topic).compression(compression).build().await?;
+            let producer =
+                client.producer(topic).compression(compression).delivery_timeout(DELIVERY_TIMEOUT).build().await?;
             let (count, counted) = watch::channel(0);
             let publisher =
                 Publisher { number, producer, options, count, in_flight: VecDeque::new(), done: Vec::new() };

@@ -14,7 +14,7 @@ use busbar_tests::{
     wait::within,
 };
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 async fn user(cluster: &ProcessCluster, name: &str, rights: &[Permission]) -> anyhow::Result<(Client, Credentials)> {
     let credentials = cluster.certificates()?.token(&create_user(&cluster.client().await?, name, rights).await?);

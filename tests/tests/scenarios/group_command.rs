@@ -4,13 +4,11 @@ use anyhow::{Context, ensure};
 use busbar_client::TopicOptions;
 use busbar_tests::{
     cli::{CommandOutput, run},
-    groups::Member,
+    groups::{Member, join},
     process::ProcessCluster,
     wire,
 };
 use serde_json::{Value, json};
-
-use crate::groups::join;
 
 struct Busbar(String);
 

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, TopicOptions};
 use busbar_proto::v1;
 use busbar_tests::{
-    groups::{Member, commit, connect, find},
+    groups::{Member, commit, connect, find, join},
     process::ProcessCluster,
     wait::eventually,
     wire,
@@ -15,11 +15,6 @@ use busbar_tests::{
 
 const LIMIT: Duration = Duration::from_secs(60);
 const GROUP: &str = "billing";
-
-/// A join request with a session timeout that a busy machine does not reach.
-pub(crate) fn join(group: &str, topics: &[&str], instance: &str) -> v1::member_request::Join {
-    v1::member_request::Join { session_timeout_ms: 60_000, ..busbar_tests::groups::join(group, topics, instance) }
-}
 
 async fn cluster_with_topic(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start(3).await?;

@@ -11,14 +11,12 @@ use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupBuilder, GroupConsumer
 use busbar_proto::v1;
 use busbar_tests::{
     cli::run,
-    groups::{Member, connect, find},
+    groups::{Member, connect, find, join},
     process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
     wire,
 };
 use bytes::Bytes;
-
-use crate::groups::join;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";

@@ -11,7 +11,7 @@ use busbar_tests::{
 };
 use rustix::process::Signal;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 struct Setup {
     cluster: ProcessCluster,

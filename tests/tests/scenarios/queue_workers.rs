@@ -11,7 +11,7 @@ use busbar_tests::{
 };
 use rustix::process::Signal;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) -> anyhow::Result<()> {

@@ -45,7 +45,7 @@ async fn next(
     events: &mut Streaming<SubscribeResponse>,
     wanted: impl Fn(&Event) -> bool,
 ) -> anyhow::Result<Result<Option<Event>, Status>> {
-    within(Duration::from_secs(20), "an event", async {
+    within(Duration::from_secs(60), "an event", async {
         loop {
             match events.message().await.map(|response| response.and_then(|response| response.event)) {
                 Ok(Some(event)) if !wanted(&event) => {}

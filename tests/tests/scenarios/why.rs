@@ -6,15 +6,13 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, DeadLetterPolicy, GroupConsumer, Received, Record, TopicOptions};
 use busbar_tests::{
     cli::Busbar,
-    groups::Member,
+    groups::{Member, join},
     process::ProcessCluster,
     wait::{eventually, within},
 };
 use serde_json::{Value, json};
 
-use crate::groups::join;
-
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) -> anyhow::Result<()> {

@@ -20,7 +20,7 @@ async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Re
     for offset in [1_000, 3] {
         ensure!(group.commit(NO_MEMBER, offset).await?.is_ok(), "beyond the end, and backwards");
     }
-    let mut member = Member::join(&cluster, crate::groups::join("billing", &["orders"], "one")).await?;
+    let mut member = Member::join(&cluster, busbar_tests::groups::join("billing", &["orders"], "one")).await?;
     member.holds(4).await?;
     ensure!(member.committed(0) == Some(3));
     ensure!(member.commit(&member.claims()[0], 8).await?.is_none());
