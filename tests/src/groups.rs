@@ -17,6 +17,7 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::{
     process::ProcessCluster,
+    topic,
     wait::{eventually, within},
 };
 
@@ -53,6 +54,17 @@ pub async fn find(cluster: &ProcessCluster, group: &str) -> anyhow::Result<v1::F
         Err(last)
     })
     .await
+}
+
+/// Waits until a group has the coordinator that it keeps. A [`Member`] does not follow a change of the coordinator.
+///
+/// # Errors
+/// As [`find`] and [`topic::wait_for_preferred_leaders`].
+pub async fn wait_for_preferred_coordinator(cluster: &ProcessCluster, group: &str) -> anyhow::Result<()> {
+    // The first search creates the shards.
+    find(cluster, group).await?;
+
+    topic::wait_for_preferred_leaders(&cluster.client().await?, "__groups").await
 }
 
 /// A join request without a member name, and with a session timeout that a busy machine does not reach. Tests override

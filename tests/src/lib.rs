@@ -16,7 +16,7 @@
 //! | [`hostile`] | clients that never finish a request or never read a response |
 //! | [`http`] | requests to a node's HTTP port, and its metrics |
 //! | [`kafka`] | raw requests of Kafka's protocol |
-//! | [`topic`] | the offsets of a topic, from its leaders |
+//! | [`topic`] | the leaders of a topic, and their offsets |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
 //! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
 //! | [`verify`] | the records published and read, as a history for `busbar-checker` |

@@ -24,6 +24,23 @@ pub async fn partitions(client: &Client, topic: &str) -> anyhow::Result<Vec<v1::
     .await
 }
 
+/// Waits until each partition of a topic is led by its preferred replica, which must be running.
+///
+/// After a stall, another replica may have won the first election. That replica soon hands the leadership over, and
+/// then refuses raw requests, which are not retried.
+///
+/// # Errors
+/// The wait times out.
+pub async fn wait_for_preferred_leaders(client: &Client, topic: &str) -> anyhow::Result<()> {
+    eventually(LEADER_LIMIT, &format!("the preferred replicas lead {topic}"), || async {
+        for state in client.admin().describe_topic(topic).await?.partitions {
+            ensure!(state.replicas.first() == Some(&state.leader), "{state:?}");
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// The high watermark of a partition.
 ///
 /// # Errors

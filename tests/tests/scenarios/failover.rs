@@ -53,7 +53,9 @@ async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> any
         let mut first = None;
         for node in state.replicas {
             let address = &cluster.node(node)?.address;
-            let reading = wire::replica_bytes(address, &id, partition, end);
+            // An election ends the read of a follower.
+            let read = || wire::replica_bytes(address, &id, partition, end);
+            let reading = eventually(RESUME_LIMIT, "a replica is read", read);
             let bytes = reading.await.with_context(|| format!("partition {partition} on node {node}"))?;
             let first = first.get_or_insert_with(|| bytes.clone());
             ensure!(*first == bytes, "partition {partition} on node {node} differs from the first replica");
@@ -166,7 +168,12 @@ async fn writes_stop_without_a_quorum_and_resume_with_one() -> anyhow::Result<()
 /// Otherwise they would wait forever while a new leader accepts records.
 #[tokio::test(flavor = "multi_thread")]
 async fn subscriptions_end_when_the_leader_loses_its_quorum() -> anyhow::Result<()> {
-    let (mut cluster, client) = three_nodes(1).await?;
+    // No node takes over here, and an election would end the subscription for another reason.
+    let mut cluster = ProcessCluster::start(3).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
+    topic::wait_for_preferred_leaders(&client, TOPIC).await?;
+
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     let open = Open {
         topic_id: wire::topic_id(&client, TOPIC).await?,

@@ -4,9 +4,9 @@ use anyhow::{Context, ensure};
 use busbar_client::TopicOptions;
 use busbar_tests::{
     cli::{CommandOutput, run},
-    groups::{Member, join},
+    groups::{Member, join, wait_for_preferred_coordinator},
     process::ProcessCluster,
-    wire,
+    topic, wire,
 };
 use serde_json::{Value, json};
 
@@ -39,6 +39,8 @@ async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
+    topic::wait_for_preferred_leaders(&client, "orders").await?;
+
     let id = wire::topic_id(&client, "orders").await?;
     for partition in 0..2 {
         let leader = cluster.node(cluster.leader_of(&client, "orders", partition).await?)?.address.clone();
@@ -51,6 +53,7 @@ async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
     assert_eq!(busbar.json(&["list"]).await?, json!({ "groups": [], "unanswered_shards": [] }));
     busbar.refused(&["describe", "billing"], "UNKNOWN_GROUP").await?;
 
+    wait_for_preferred_coordinator(&cluster, "billing").await?;
     let mut member = Member::join(&cluster, join("billing", &["orders"], "one")).await?;
     member.holds(2).await?;
     let first = member.claims().into_iter().find(|claim| claim.partition == 0).context("partition 0")?;

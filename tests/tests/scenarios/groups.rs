@@ -7,8 +7,9 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, TopicOptions};
 use busbar_proto::v1;
 use busbar_tests::{
-    groups::{Member, commit, connect, find, join},
+    groups::{Member, commit, connect, find, join, wait_for_preferred_coordinator},
     process::ProcessCluster,
+    topic,
     wait::eventually,
     wire,
 };
@@ -20,6 +21,9 @@ async fn cluster_with_topic(partitions: u32) -> anyhow::Result<(ProcessCluster, 
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions, ..TopicOptions::default() }).await?;
+
+    topic::wait_for_preferred_leaders(&client, "orders").await?;
+    wait_for_preferred_coordinator(&cluster, GROUP).await?;
     Ok((cluster, client))
 }
 
@@ -38,7 +42,7 @@ async fn describe(cluster: &ProcessCluster, node: u64) -> anyhow::Result<v1::Des
     Ok(connect(&cluster.node(node)?.address).await?.describe_group(request).await?.into_inner())
 }
 
-/// Commits at the current coordinator, retrying while leadership moves back to the preferred node.
+/// Commits at the current coordinator, which need not be the node that the member has joined.
 async fn commit_at_leader(
     cluster: &ProcessCluster,
     member: &Member,
@@ -168,6 +172,8 @@ async fn claims_and_commits_survive_a_killed_coordinator() -> anyhow::Result<()>
     one.holds(2).await?;
     two.holds(2).await?;
     for round in 1..=2 {
+        // While the preferred node is dead, no transfer interrupts the members that rejoin.
+        wait_for_preferred_coordinator(&cluster, GROUP).await?;
         for member in [&one, &two] {
             for claim in member.claims() {
                 commit_at_leader(&cluster, member, &claim, round * 10).await?;
@@ -224,6 +230,7 @@ async fn shards_move_off_a_drained_node() -> anyhow::Result<()> {
     })
     .await?;
     client.admin().remove_node(leader).await?;
+    topic::wait_for_preferred_leaders(&client, "__groups").await?;
     let mut back = Member::join(&cluster, one.rejoin()).await?;
     back.holds(2).await?;
     ensure!(back.held() == one.held());

@@ -23,6 +23,7 @@ async fn hibernated_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
     let client = cluster.client().await?;
     let options = TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() };
     client.admin().placement().create_topic(TOPIC, options, PARTITIONS).await?;
+    topic::wait_for_preferred_leaders(&client, TOPIC).await?;
     asleep(&client).await?;
     Ok((cluster, client))
 }
@@ -78,9 +79,9 @@ async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::R
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_wakes_only_its_partition_without_a_retry() -> anyhow::Result<()> {
     let (cluster, client) = hibernated_cluster().await?;
-    let before = leaders(&partitions(&client).await?);
+    let before = leaders(&topic::partitions(&client, TOPIC).await?);
     ensure!(publish(&client, 0..3).await? == 0, "a record was retried");
-    let states = partitions(&client).await?;
+    let states = topic::partitions(&client, TOPIC).await?;
     let others_sleep = states.iter().filter(|state| state.partition >= 3).all(|state| state.asleep);
     ensure!(others_sleep, "others woke, too: {states:?}");
     ensure!(publish(&client, 3..PARTITIONS).await? == 0, "a record was retried");
@@ -100,12 +101,12 @@ async fn a_partition_wakes_without_a_retry_after_its_lease_expired() -> anyhow::
 #[tokio::test(flavor = "multi_thread")]
 async fn sleeping_partitions_of_a_killed_node_get_leaders_and_the_others_keep_theirs() -> anyhow::Result<()> {
     let (mut cluster, client) = hibernated_cluster().await?;
-    let before = leaders(&partitions(&client).await?);
+    let before = leaders(&topic::partitions(&client, TOPIC).await?);
     let lost = before[&0].0;
     cluster.kill(lost).await?;
     // The producer finds the new leaders.
     publish(&client, 0..PARTITIONS).await?;
-    let meanwhile = leaders(&partitions(&client).await?);
+    let meanwhile = leaders(&topic::partitions(&client, TOPIC).await?);
     for (partition, (leader, epoch)) in &before {
         let (now, epoch_now) = meanwhile[partition];
         let kept = *leader != lost && (now, epoch_now) == (*leader, *epoch);
@@ -138,7 +139,7 @@ async fn a_fast_restart_leaves_no_partition_leaderless() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_of_sleeping_partitions_is_replaced_and_steps_down() -> anyhow::Result<()> {
     let (cluster, client) = hibernated_cluster().await?;
-    let frozen = leaders(&partitions(&client).await?)[&0].0;
+    let frozen = leaders(&topic::partitions(&client, TOPIC).await?)[&0].0;
     cluster.pause(frozen)?;
     publish(&client, 0..PARTITIONS).await?;
     cluster.resume(frozen)?;

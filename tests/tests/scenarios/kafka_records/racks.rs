@@ -4,7 +4,7 @@ use busbar_tests::{
     cli::run,
     http::{HTTP_PORT, Scrape},
     process::{KAFKA, SLOW_FAILOVER, SMALL_LOG},
-    wire,
+    topic, wire,
 };
 
 use super::{failover::leader, *};
@@ -33,6 +33,7 @@ async fn start() -> anyhow::Result<(ProcessCluster, u64, u64)> {
     .await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 3, ..partitions(1) }).await?;
+    topic::wait_for_preferred_leaders(&client, TOPIC).await?;
     client.producer(TOPIC).build().await?.send("a").await?.await?;
     let (id, follower) = eventually(LIMIT, "a follower serves", || async {
         let (mut kafka, id, _) = leader(&cluster).await?;
