@@ -75,9 +75,26 @@ impl KafkaClient {
     /// # Errors
     /// The connection is closed.
     pub async fn send<R: ApiRequest>(&mut self, version: i16, request: R) -> anyhow::Result<()> {
-        self.send_unanswered(version, request).await?;
-        self.sent.push_back((R::KEY, version, self.last_correlation_id));
-        Ok(())
+        self.send_together(version, [request]).await
+    }
+
+    /// Sends several requests in one write. Between two writes, the node could respond to the first request, and would
+    /// then treat the second as one that was not pipelined.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn send_together<R: ApiRequest>(
+        &mut self,
+        version: i16,
+        requests: impl IntoIterator<Item = R>,
+    ) -> anyhow::Result<()> {
+        let mut frames = Vec::new();
+        for request in requests {
+            frames.extend_from_slice(&self.next_frame(version, request));
+            self.sent.push_back((R::KEY, version, self.last_correlation_id));
+        }
+
+        self.send_bytes(&frames).await
     }
 
     /// Sends a request that has no response: Produce with `acks=0`.
@@ -85,9 +102,14 @@ impl KafkaClient {
     /// # Errors
     /// The connection is closed.
     pub async fn send_unanswered<R: ApiRequest>(&mut self, version: i16, request: R) -> anyhow::Result<()> {
+        let frame = self.next_frame(version, request);
+        self.send_bytes(&frame).await
+    }
+
+    /// Encodes a request with the next correlation id.
+    fn next_frame<R: ApiRequest>(&mut self, version: i16, request: R) -> Bytes {
         self.last_correlation_id += 1;
-        let frame = request.into().encode(version, self.last_correlation_id, Some(&self.client_id));
-        self.send_bytes(&frame.into_bytes()).await
+        request.into().encode(version, self.last_correlation_id, Some(&self.client_id)).into_bytes()
     }
 
     /// Sends bytes as they are, without a length.

@@ -32,8 +32,7 @@ async fn aborts_and_lost_responses_keep_records_and_their_order() -> anyhow::Res
     assert_eq!(produce(&mut kafka, 0, second.clone()).await?, ABORTED, "it neither overtakes nor is told of a gap");
     assert_eq!(produce(&mut kafka, 0, first.clone()).await?, LOST);
     let mut plain = connect(&cluster).await?;
-    plain.send(PRODUCE, produce_request(0, wire::batch(&["plain"]))).await?;
-    plain.send(PRODUCE, produce_request(0, wire::batch(&["behind"]))).await?;
+    plain.send_together(PRODUCE, ["plain", "behind"].map(|value| produce_request(0, wire::batch(&[value])))).await?;
     assert_eq!((outcome(&plain.receive().await?), outcome(&plain.receive().await?)), (LOST, ABORTED));
 
     inject(&cluster, "principals: [another]", "abort_percent: 100, applies_to: both").await?;

@@ -135,14 +135,13 @@ async fn no_batch_overtakes_a_refused_one() -> anyhow::Result<()> {
     let refused = (ErrorCode::NOT_ENOUGH_REPLICAS, -1);
     let hasty = |batch| ProduceRequest { timeout_ms: 1, ..produce_request(0, batch) };
 
-    kafka.send(PRODUCE, hasty(wire::batch_from(7, 0, &many))).await?;
-    kafka.send(PRODUCE, produce_request(0, wire::batch_from(7, 30_000, &["behind"]))).await?;
+    let behind = produce_request(0, wire::batch_from(7, 30_000, &["behind"]));
+    kafka.send_together(PRODUCE, [hasty(wire::batch_from(7, 0, &many)), behind]).await?;
     assert_eq!(outcome(&kafka.receive().await?), refused);
     // No code for a gap: librdkafka would fail, or start a new epoch and so double batches in other partitions.
     assert_eq!(outcome(&kafka.receive().await?), refused);
 
-    kafka.send(PRODUCE, hasty(wire::batch(&many))).await?;
-    kafka.send(PRODUCE, produce_request(0, wire::batch(&["behind"]))).await?;
+    kafka.send_together(PRODUCE, [hasty(wire::batch(&many)), produce_request(0, wire::batch(&["behind"]))]).await?;
     assert_eq!((outcome(&kafka.receive().await?), outcome(&kafka.receive().await?)), (refused, refused));
     assert_eq!(kafka.receive_frame().await?, None);
 

@@ -18,9 +18,8 @@ fn damaged(batch: &Bytes) -> Bytes {
 
 /// Sends all batches before it reads a response.
 async fn pipeline(kafka: &mut KafkaClient, batches: &[Bytes]) -> anyhow::Result<Vec<(ErrorCode, i64)>> {
-    for batch in batches {
-        kafka.send(PRODUCE, produce_request(0, batch.clone())).await?;
-    }
+    kafka.send_together(PRODUCE, batches.iter().map(|batch| produce_request(0, batch.clone()))).await?;
+
     let mut outcomes = Vec::new();
     for _ in batches {
         outcomes.push(outcome(&kafka.receive().await?));
