@@ -151,12 +151,13 @@ async fn a_running_command_keeps_its_record_through_a_rebalance_up_to_the_limit(
     let node = Node::start(&[], TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
     node.publish([Record::new("slow").partition(1)].into_iter()).await?;
     let servers = node.cluster.servers();
-    let run = async |group: &str, limit: &str| {
+    let run = async |group: &str, limit: &str, seconds: u64| {
         let directory = tempfile::tempdir()?;
         let began = directory.path().join("began");
         let second = directory.path().join("second");
-        // The first command outlasts the revoke timeout of 10 s, unless the second member gets the record.
-        let slow = format!("touch {began:?}; for _ in $(seq 130); do test -e {second:?} && break; sleep 0.1; done");
+        // The first command runs for `seconds`, unless the second member gets the record.
+        let steps = 10 * seconds;
+        let slow = format!("touch {began:?}; for _ in $(seq {steps}); do test -e {second:?} && break; sleep 0.1; done");
         let member = |command: &str| {
             let sub = ["sub", "t", "--server", &servers, "--group", group, "--rebalance-timeout", limit];
             cli::command(&sub).args(["-n", "1", "--exec", command]).spawn()
@@ -170,7 +171,8 @@ async fn a_running_command_keeps_its_record_through_a_rebalance_up_to_the_limit(
         ensure!(exited.await??.success());
         anyhow::Ok(second.exists())
     };
-    let (patient, impatient) = tokio::try_join!(run("patient", "1m"), run("impatient", "500ms"))?;
+    // Both commands would outlast the revoke timeout of 10 s.
+    let (patient, impatient) = tokio::try_join!(run("patient", "1m", 13), run("impatient", "500ms", 60))?;
     assert_eq!((patient, impatient), (false, true), "whether the second member got the record");
     node.cluster.finish().await
 }

@@ -44,8 +44,15 @@ async fn relay(cluster: &ProcessCluster, client: &Client, topic_id: &Bytes) -> a
     Ok(())
 }
 
+/// The member has a name, so its next instance takes over at once, and no session needs to expire.
 fn member(client: &Client) -> GroupBuilder {
-    client.group(GROUP).topics([TOPIC]).dead_letter(DeadLetterPolicy::Off).dedup(Dedup::by_event())
+    client
+        .group(GROUP)
+        .topics([TOPIC])
+        .member_name("billing-1")
+        .session_timeout(LIMIT)
+        .dead_letter(DeadLetterPolicy::Off)
+        .dedup(Dedup::by_event())
 }
 
 /// How often each event was acknowledged.
@@ -85,7 +92,7 @@ async fn duplicate_events_are_dropped_across_crashes() -> anyhow::Result<()> {
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     relay(&cluster, &client, &topic_id).await?;
     let mut acks = Acks::new();
-    let mut first = member(&client).session_timeout(Duration::from_secs(5)).build().await?;
+    let mut first = member(&client).build().await?;
     while acks.len() < 250 {
         acknowledge(&mut first, &mut acks).await?;
     }

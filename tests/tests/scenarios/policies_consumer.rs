@@ -114,11 +114,19 @@ async fn a_breaker_pauses_a_failing_command_and_a_fault_opens_it_until_it_expire
         setup.why(offset, &["billing: done"]).await?;
     }
 
-    setup.apply("breaker: {failures: 2, open_for: 50ms}\nfault: {abort_percent: 100, expires_after: 5s}").await?;
+    let fault = |expires_after: &str| {
+        format!(
+            "breaker: {{failures: 2, open_for: 50ms}}\nfault: {{abort_percent: 100, expires_after: {expires_after}}}"
+        )
+    };
+    setup.apply(&fault("10m")).await?;
     sub.wait_for_stderr("injected faults (policy billing version 2)").await?;
     setup.publish(&["d"]).await?;
     sub.wait_for_stderr("orders/0/3: an injected fault aborted a delivery (policy billing version 2)").await?;
     sub.wait_for_stderr("until a probe succeeds (policy billing version 2)").await?;
+
+    // A fault that was short from the start could expire before the record arrives.
+    setup.apply(&fault("2s")).await?;
     setup.why(3, &["billing: done"]).await?;
     setup.finish(sub).await
 }

@@ -132,7 +132,7 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     run(&["sub", "orders", "--group", "billing", "--count", "2", "--server", &servers]).await?.success()?;
     let client = cluster.client().await?;
     client.queue("jobs").pull(&["orders"], busbar_client::PullOptions::default()).await?;
-    let mut producer = client.transactional_producer().id("slow \"one\"").timeout(LIMIT).build().await?;
+    let mut producer = client.transactional_producer().id("slow \"one\"").timeout(5 * LIMIT).build().await?;
     let mut transaction = producer.begin().await?;
     transaction.send("orders", "c").await?.await?;
 
@@ -152,7 +152,13 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     assert!(transaction.commit().await.is_committed());
     prometheus.wait_for(r#"busbar_transactions_total{outcome="committed"} == 1"#).await?;
     let firing = r#"ALERTS{alertstate="firing"}"#;
-    assert_eq!(prometheus.query(firing).await?, Vec::<Value>::new(), "the cluster is healthy");
+    // On a slow machine, the transaction has been open long enough for an alert, which ends with the next evaluation.
+    eventually(LIMIT, "no alert fires in a healthy cluster", || async {
+        let alerts = prometheus.query(firing).await?;
+        ensure!(alerts.is_empty(), "{alerts:?}");
+        Ok(())
+    })
+    .await?;
 
     cluster.kill(2).await?;
     prometheus.wait_for(r#"ALERTS{alertname="BusbarNodeDown",alertstate="firing",peer="2"}"#).await?;

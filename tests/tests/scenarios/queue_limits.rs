@@ -38,7 +38,8 @@ async fn workers_wait_for_a_rate_limit_before_their_leases_begin() -> anyhow::Re
         producer.send(Record::new("job")).await?.await?;
     }
     let queue = client.queue("q");
-    let lease = vec![("share.record.lock.duration.ms".to_owned(), Some("3000".to_owned()))];
+    // The lease outlasts a stall, but not the 5 s for which the last workers wait.
+    let lease = vec![("share.record.lock.duration.ms".to_owned(), Some("4000".to_owned()))];
     eventually(LIMIT, "the cluster has queues", || async { Ok(queue.configure(lease.clone()).await?) }).await?;
     let policy = r#"{"name": "slow", "topics": ["t"], "rate_limit": {"consume_records_per_second": 5}}"#;
     client.admin().policies().apply(policy).await?;

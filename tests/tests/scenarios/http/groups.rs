@@ -93,15 +93,15 @@ async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_the_node_with_the_leases_loses_no_record_and_repeats_no_acknowledged_one() -> anyhow::Result<()> {
-    let mut cluster =
-        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT, ("groups.session_timeout_ms", "3000")]].concat())
-            .await?;
+    // The test waits for the session of the killed node. The other sessions must outlast a stall.
+    let settings = [HTTP_PORT, ("groups.session_timeout_ms", "5000")];
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &settings].concat()).await?;
     let (_client, nodes) = prepare(&cluster, 2).await?;
     nodes[0].post(RECORDS, &[JSON_LINES], numbered(0..12)).await?.json()?;
     let mut acked = Vec::new();
     let mut delivered_again = Vec::new();
     let mut work = async |node: &Curl, acked: &mut Vec<Value>| {
-        let delivery = pull(node, 1, 5000).await?.remove(0);
+        let delivery = pull(node, 1, 30_000).await?.remove(0);
         delivered_again.extend(acked.iter().filter(|record| **record == delivery["record"]).cloned());
         let reply = call(node, "ack", json!({"receipts": [delivery["receipt"]]})).await?;
         ensure!(reply.status == 204, "{reply:?}");

@@ -17,8 +17,13 @@ async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_show
     let paused = r#""push":{"members":1,"paused":1,"concurrency":1,"failure":"no connection"#;
     shows(&setup.cluster.http_addresses()[0], "/v1/flow", paused).await?;
     shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 1"#).await?;
-    let why = setup.busbar.text(&["why", "orders/0/1"]).await?;
-    assert!(why.contains("busbar push waits for its service: no connection"), "{why}");
+    // The coordinator waits only briefly for the member's answer.
+    eventually(LIMIT, "why names the outage", || async {
+        let why = setup.busbar.text(&["why", "orders/0/1"]).await?;
+        ensure!(why.contains("busbar push waits for its service: no connection"), "{why}");
+        Ok(())
+    })
+    .await?;
 
     let _service = setup.serve().await?;
     let accepted = setup.responded(204, 2).await?;
