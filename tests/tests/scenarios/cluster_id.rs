@@ -88,11 +88,15 @@ async fn a_wiped_first_node_stops_and_stays_stopped() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_node_that_bootstrapped_while_its_peers_were_down_stops_when_they_return() -> anyhow::Result<()> {
     let (mut cluster, client) = grown_cluster().await?;
+    // A client tries its servers until its timeout.
+    let builder = Client::builder().servers(cluster.servers()).request_timeout(Duration::from_secs(5));
+    let impatient = builder.build().await?;
+
     cluster.kill_all().await?;
     wipe(&cluster, 1)?;
     cluster.restart(1).await?;
     ensure!(client_of(&cluster, 1).await?.cluster_id() != client.cluster_id());
-    let listed = client.admin().list_topics().await;
+    let listed = impatient.admin().list_topics().await;
     ensure!(listed.as_ref().is_err_and(|error| error.is_retryable()), "a running client got {listed:?}");
     for node in [2, 3] {
         cluster.restart(node).await?;
