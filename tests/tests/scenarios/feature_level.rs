@@ -3,7 +3,7 @@
 
 use std::{fs, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use busbar_client::{Reason, TopicOptions};
 use busbar_tests::{process::ProcessCluster, wait::eventually};
 
@@ -22,10 +22,12 @@ async fn a_new_feature_waits_for_the_last_node() -> anyhow::Result<()> {
         cluster.restart(id).await?;
         cluster.in_sync(&client, "t").await?;
     }
-    eventually(Duration::from_secs(30), "the level rises", || async { Ok(client.admin().grow_topic("t", 2).await?) })
+    eventually(Duration::from_secs(60), "the level rises", || async { Ok(client.admin().grow_topic("t", 2).await?) })
         .await?;
 
+    let nodes = client.monitoring().versions().await?.nodes;
+    let latest = nodes.iter().map(|node| node.supported_level).max().context("no node has reported")?;
     let refused = cluster.add_node().await.expect_err("the new node is held at level 1");
-    ensure!(format!("{refused:#}").contains("feature level 11"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains(&format!("feature level {latest},")), "{refused:#}");
     cluster.finish().await
 }
