@@ -32,7 +32,7 @@ async fn assert_all_serve(cluster: &TestCluster, prefix: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_serve_while_one_link_is_cut_one_way_or_both_or_flaps() {
-    let mut cluster = TestCluster::start_with_three_voters().await;
+    let mut cluster = TestCluster::start_with_fast_failover().await;
     let relayed = |cluster: &TestCluster| [0, 1].map(|node| cluster.broker(node).node().routes.relayed_count());
     cluster.network.cut(&[(0, 1)]);
     until("both ends use the third node", || relayed(&cluster) == [1, 1]).await;
@@ -83,7 +83,7 @@ async fn kafka_session(broker: &Broker) -> impl Future<Output = Vec<u8>> + use<>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_node_sends_its_clients_to_the_others() {
-    let mut cluster = TestCluster::start_with_three_voters().await;
+    let mut cluster = TestCluster::start_with_fast_failover().await;
     let isolated = cluster.broker(0);
     let other = cluster.broker(1);
     until("all nodes have reported", || isolated.metadata.kafka_nodes(&CONTEXT).len() == 3).await;

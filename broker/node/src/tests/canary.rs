@@ -1,6 +1,6 @@
 //! Tests of a canary whose group loses its stable members or its coordinator.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use busbar_broker::{
     groups::canary::Report,
@@ -13,22 +13,10 @@ use busbar_env::state::MemoryState;
 use busbar_machine::catalog::FeatureLevel;
 use busbar_proto::GroupName;
 
-use super::{ANY_PORTS, CONTEXT, Node, TIMEOUT, TOPIC, TestDisk, create, start};
+use super::{ANY_PORTS, CONTEXT, Node, TIMEOUT, TOPIC, TestDisk, create, eventually, start};
 
 fn group() -> GroupName {
     "billing".parse().unwrap()
-}
-
-async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let poll = async {
-        loop {
-            match attempt().await {
-                Some(value) => return value,
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, poll).await.expect(what)
 }
 
 async fn set_share(broker: &Broker, percent: u32) {

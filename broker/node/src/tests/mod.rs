@@ -35,7 +35,7 @@ use std::{
 };
 
 use busbar_broker::{
-    config::{Config, HostPort},
+    config::{Config, HostPort, Millis},
     partition::{PublishBatch, PublishResult, Replica},
     service::{Broker, ClientProtocol, RequestContext},
 };
@@ -128,9 +128,17 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.listen.kafka_address = Some(HostPort::new("127.0.0.1", 0));
     config.kafka.sendfile = true;
+    // A stall of the machine must cause no election.
+    config.raft.election_min_ms = Millis::new(3_000);
+    config.raft.election_max_ms = Millis::new(3_100);
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
     (disk.configure)(&mut config);
     Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
+}
+
+/// Restores the default failure timeout, for a test that waits for failovers and works with any leader.
+fn fast_failover(config: &mut Config) {
+    config.raft = Config::default().raft;
 }
 
 /// Waits until the first node has registered and the feature level has risen, which happens in either order.
@@ -197,11 +205,22 @@ async fn publish_keyed(brokers: &[&Broker], topic: TopicId, key: Option<&[u8]>, 
     unreachable!("there is a broker");
 }
 
-/// Waits until a replica leads or, if `wanted` is false, does not lead.
-async fn wait_for_leadership(replica: &Replica, wanted: bool) {
-    let mut leadership = replica.group().watch_leadership();
-    let reached = async { while leadership.current().is_self != wanted && leadership.changed().await {} };
-    assert!(tokio::time::timeout(TIMEOUT, reached).await.is_ok(), "timed out waiting for is_leader == {wanted}");
+/// Waits until a replica leads.
+async fn wait_for_leadership(replica: &Replica) {
+    until("the replica leads", || replica.group().leadership().is_self).await;
+}
+
+/// Repeats an attempt until it has a result.
+async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
+    let poll = async {
+        loop {
+            match attempt().await {
+                Some(value) => return value,
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, poll).await.expect(what)
 }
 
 /// Polls a condition that has no change notification.
@@ -250,18 +269,32 @@ impl TestCluster {
         for broker in cluster.brokers() {
             assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(TOPIC).is_some()).await);
         }
+
+        // After a stall another replica may lead first. A publish that meets the transfer could be stored twice.
+        let preferred = cluster.preferred();
+        let leads = || cluster.replica(preferred).is_some_and(|replica| replica.require_leading().is_ok());
+        until("the preferred replica leads", leads).await;
+
         cluster.publish_keyed(key, Some(b"the first")).await;
         cluster.catch_up().await;
         cluster
     }
 
     async fn start_with_three_voters() -> Self {
-        let cluster = Self::start().await;
-        for broker in cluster.brokers() {
+        Self::start().await.with_three_voters().await
+    }
+
+    /// Like [`Self::start_with_three_voters`], with [`fast_failover`].
+    async fn start_with_fast_failover() -> Self {
+        Self::start_with(TopicConfig::default(), fast_failover).await.with_three_voters().await
+    }
+
+    async fn with_three_voters(self) -> Self {
+        for broker in self.brokers() {
             let group = broker.catalog().group();
             until("all nodes vote", || group.members().0.len() == 3 && !group.is_joint_consensus()).await;
         }
-        cluster
+        self
     }
 
     fn broker(&self, node: usize) -> &Broker {

@@ -6,7 +6,7 @@ use busbar_broker::{
 };
 use busbar_proto::TopicId;
 
-use super::{CONTEXT, TestCluster, create};
+use super::{CONTEXT, TestCluster, create, eventually};
 
 const MISSED: TopicId = TopicId::from_bytes([2; 16]);
 
@@ -16,7 +16,7 @@ async fn lists(broker: &Broker, topic: TopicId) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() {
-    let mut cluster = TestCluster::start_with_three_voters().await;
+    let mut cluster = TestCluster::start_with_fast_failover().await;
     cluster.stop(2).await;
     create(cluster.brokers().next().expect("it runs"), MISSED).await;
     cluster.stop(1).await;
@@ -34,9 +34,13 @@ async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() 
 
     cluster.restart(0).await;
     cluster.restart(1).await;
-    assert!(lagging.catalog().catch_up().await);
+    // The barrier gives up early while the node still counts as isolated.
+    eventually("the barrier is passed", async || lagging.catalog().catch_up().await.then_some(())).await;
     assert!(lists(&lagging, MISSED).await);
-    assert_eq!(lagging.before_read(ReadWait::ThroughElection).await, Freshness::Current);
+
+    // A read waits for only two seconds, which a stall can use up.
+    let is_current = async || lagging.before_read(ReadWait::ThroughElection).await == Freshness::Current;
+    eventually("a read is current", async || is_current().await.then_some(())).await;
     drop(lagging);
     cluster.shutdown().await;
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use busbar_storage::sim::entries::{EntryLocation, closed, entries};
 
-use super::{TestCluster, wait_for_leadership};
+use super::{TestCluster, until, wait_for_leadership};
 
 /// Publishes enough to close several files.
 pub(super) async fn fill(cluster: &TestCluster) {
@@ -41,11 +41,16 @@ async fn a_new_leader_serves_although_it_cannot_read_entries_that_followers_purg
     damage(&cluster, damaged);
 
     // An established leader already knows its followers' positions, so force a new term.
-    wait_for_leadership(&replica, true).await;
+    wait_for_leadership(&replica).await;
     let other = cluster.replica((damaged + 1) % 3).expect("it is open").group().node();
+    let old_term = replica.group().leadership().term;
     replica.group().transfer_leader(other).await.unwrap();
-    wait_for_leadership(&replica, false).await;
-    wait_for_leadership(&replica, true).await;
+    let leads_again = || {
+        let leadership = replica.group().leadership();
+        leadership.is_self && leadership.term > old_term
+    };
+    until("the replica leads in a new term", leads_again).await;
+
     let term = replica.group().leadership().term;
     cluster.publish(b"after the election").await;
     cluster.catch_up().await;
@@ -56,11 +61,11 @@ async fn a_new_leader_serves_although_it_cannot_read_entries_that_followers_purg
 /// The quorum makes progress here. Only the replica that must catch up is stalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_catches_up_when_its_leader_cannot_read_entries_purged_elsewhere() {
-    let mut cluster = TestCluster::start().await;
+    let mut cluster = TestCluster::start_with_fast_failover().await;
     let leader = cluster.preferred();
     let trimmed = (leader + 1) % 3;
     let behind = (leader + 2) % 3;
-    wait_for_leadership(&cluster.replica(leader).expect("it is open"), true).await;
+    wait_for_leadership(&cluster.replica(leader).expect("it is open")).await;
     cluster.stop(behind).await;
     fill(&cluster).await;
     cluster.trim(trimmed).await;

@@ -7,7 +7,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, publish, until, wait_for_leadership};
@@ -82,7 +82,7 @@ async fn only_a_confirmed_leader_tells_a_consumer_where_the_log_ends() {
     let node = cluster.preferred();
     let old = cluster.broker(node);
     let replica = cluster.replica(node).unwrap();
-    wait_for_leadership(&replica, true).await;
+    wait_for_leadership(&replica).await;
     let end = cluster.publish(b"before").await.get() as i64 + 1;
     let epoch = replica.group().leadership().term.get() as i32;
     assert_eq!(ask_leader(&[old], epoch, end + 1).await, ((0, end), (0, -1), OFFSET_OUT_OF_RANGE));
@@ -99,13 +99,30 @@ async fn only_a_confirmed_leader_tells_a_consumer_where_the_log_ends() {
     cluster.shutdown().await;
 }
 
+/// Sleeps until `time` has passed without a stall. Right after a stall, one peer may have reported again and the other
+/// not, which looks like a failure of the second.
+async fn sleep_without_stall(time: Duration) {
+    const STALL: Duration = Duration::from_millis(500);
+
+    let mut calm_since = Instant::now();
+    let mut checked_at = calm_since;
+    while checked_at - calm_since < time {
+        sleep(STALL / 10).await;
+        let now = Instant::now();
+        if now - checked_at > STALL {
+            calm_since = now;
+        }
+        checked_at = now;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_cut_off_never_leaves_out_a_peer() {
     let cluster = TestCluster::start_with_three_voters().await;
     let metadata = &cluster.broker(0).metadata;
     until("all nodes have reported", || metadata.kafka_nodes(&CONTEXT).len() == 3).await;
     // The last reports of the peers are a while apart, and so are their timeouts.
-    sleep(Duration::from_secs(2)).await;
+    timeout(TIMEOUT, sleep_without_stall(Duration::from_secs(2))).await.expect("the machine runs evenly");
     isolate(&cluster, 0);
     let watched = async {
         loop {

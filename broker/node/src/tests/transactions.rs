@@ -262,8 +262,12 @@ async fn retention_stops_at_an_open_transaction_and_aborts_it_for_a_full_disk() 
     let replica = replica_of(TOPIC);
     assert_eq!(replica.bounds().0.get(), 1);
 
-    replica.set().set_quorum_disk_low(true);
-    until("the record and its marker are removed", || replica.bounds().0.get() == 3).await;
+    let are_removed = || {
+        // The node's scan of its disks may clear the flag before retention has seen it.
+        replica.set().set_quorum_disk_low(true);
+        replica.bounds().0.get() == 3
+    };
+    until("the record and its marker are removed", are_removed).await;
     let commit = brokers[0].transactions.end(&CONTEXT, &writer.id, writer.producer, Outcome::Commit).await;
     assert_eq!(commit.unwrap_err().error_code(), Some(ErrorCode::TransactionAborted));
     node.shutdown().await;
