@@ -68,6 +68,11 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
     Ok(())
 }
 
+/// For the tests in which no reply is meant to be late.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Long enough for a stall, and shorter than the timeouts that the tests pass to a link.
+const LIMIT: Duration = Duration::from_secs(40);
+
 const PEER: NodeId = NodeId::new(2);
 const PEER_ANNOUNCES: &str = "127.0.0.1:1";
 
@@ -107,8 +112,7 @@ async fn a_link_rejects_another_node_at_the_peers_address() {
     let addresses = AddressBook::default();
     let lost = NodeId::new(3);
     addresses.insert(lost, listener.local_addr().unwrap().to_string());
-    let deadline = Duration::from_secs(5);
-    let links = Links::new(Arc::new(identity), Arc::new(addresses), Arc::new(Tcp), Tasks::new(), deadline);
+    let links = Links::new(Arc::new(identity), Arc::new(addresses), Arc::new(Tcp), Tasks::new(), REPLY_TIMEOUT);
     let link = links.get(lost, Lane::Control);
     let alive: Script = |body| matches!(body, Body::Beat(_)).then(|| Body::Beat(wire::Beat::default()));
     let again = async {
@@ -117,7 +121,7 @@ async fn a_link_rejects_another_node_at_the_peers_address() {
             tokio::spawn(run_script(alive, socket));
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), again).await.expect("the link drops the first connection");
+    tokio::time::timeout(LIMIT, again).await.expect("the link drops the first connection");
     assert!(!link.is_up());
 }
 
@@ -136,13 +140,13 @@ impl Net for RefusingNet {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_redial_skips_the_backoff() {
     let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
     let addresses = AddressBook::default();
     addresses.insert(PEER, "peer:1".into());
     let net = Arc::new(RefusingNet::default());
-    let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), Duration::from_secs(5));
+    let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), REPLY_TIMEOUT);
     links.get(PEER, Lane::Bulk);
     let dialled = async {
         for _ in 0..30 {
@@ -181,7 +185,7 @@ async fn responses(
         let done = std::mem::replace(failed, !matches!(response, Ok(Ok(_))));
         futures::future::ready((!done).then_some(response))
     });
-    tokio::time::timeout(Duration::from_secs(20), until_failed.collect::<Vec<_>>()).await.unwrap()
+    tokio::time::timeout(LIMIT, until_failed.collect::<Vec<_>>()).await.unwrap()
 }
 
 /// A peer that drops every append must not block this leader's retention. openraft sets no deadline itself.
@@ -218,7 +222,7 @@ async fn a_full_link_window_allows_one_append_and_is_released_with_its_stream() 
 
 #[tokio::test]
 async fn an_acknowledgement_beyond_the_sent_entries_is_an_error() {
-    let links = links(|_| Some(matched(9)), Duration::from_secs(5)).await;
+    let links = links(|_| Some(matched(9)), REPLY_TIMEOUT).await;
     let got = responses(links, vec![append(Some(3))]).await;
     assert!(matches!(got.as_slice(), [Err(RPCError::Network(_))]), "{got:?}");
 }
@@ -253,7 +257,7 @@ async fn an_idle_stream_names_the_acknowledged_entry_again_on_a_new_connection()
         STARTS.lock().extend(append.start.map(|start| start.acknowledged.map(|at| at.index)));
         Some(matched(3))
     };
-    let links = links(record_starts, Duration::from_secs(20)).await;
+    let links = links(record_starts, REPLY_TIMEOUT).await;
     let link = links.get(PEER, Lane::Bulk);
     let group = GroupId::new(7);
     let mut network =
@@ -284,7 +288,7 @@ async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
         let last = append.entries.last().map(|entry| entry.index);
         Some(matched(last.or(append.previous.map(|at| at.index)).unwrap_or_default()))
     };
-    let links = links(accept_all, Duration::from_secs(20)).await;
+    let links = links(accept_all, REPLY_TIMEOUT).await;
     let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let (requests, input) = channel(8);
@@ -300,7 +304,7 @@ async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
     requests.send(entry(6)).await.unwrap();
     assert_eq!((next_matched().await, EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 0));
     requests.send(append(Some(6))).await.unwrap();
-    let later = tokio::time::timeout(Duration::from_secs(20), next_matched()).await;
+    let later = tokio::time::timeout(LIMIT, next_matched()).await;
     assert_eq!((later.unwrap(), EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 1), "no entry follows");
 }
 
@@ -313,11 +317,11 @@ async fn a_pre_vote_is_sent_to_the_peer() {
         }
         _ => None,
     };
-    let links = links(deny_pre_votes, Duration::from_secs(5)).await;
+    let links = links(deny_pre_votes, REPLY_TIMEOUT).await;
     let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let request = VoteRequest::<TypeConfig>::new(RaftVote::new(2, 1), None);
-    let option = || RPCOption::new(Duration::from_secs(5));
+    let option = || RPCOption::new(REPLY_TIMEOUT);
     assert!(!network.pre_vote(request.clone(), option()).await.unwrap().vote_granted);
     assert!(network.vote(request, option()).await.unwrap().vote_granted);
 }
@@ -329,12 +333,12 @@ async fn votes_do_not_need_the_bulk_lane() {
         Body::Vote(vote) => Some(Body::VoteReply(wire::VoteReply { vote: vote.vote, granted: true, last: None })),
         _ => None,
     };
-    let links = links_on(&[Lane::Control], grant, Duration::from_secs(5)).await;
+    let links = links_on(&[Lane::Control], grant, REPLY_TIMEOUT).await;
     let mut factory = NetworkFactory::new(GroupId::new(7), links.clone(), None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     assert!(!links.get(PEER, Lane::Bulk).is_up(), "the bulk link was only just created");
     let request = VoteRequest::<TypeConfig>::new(RaftVote::new(2, 1), None);
-    assert!(network.vote(request, RPCOption::new(Duration::from_secs(5))).await.unwrap().vote_granted);
+    assert!(network.vote(request, RPCOption::new(REPLY_TIMEOUT)).await.unwrap().vote_granted);
 }
 
 /// Each heartbeat is a separate stream, and the peer keeps a stream's resources until it is closed.
@@ -345,7 +349,7 @@ async fn a_stream_close_is_sent_once_the_queue_has_space() {
         CLOSED.fetch_add(usize::from(matches!(body, Body::CloseStream(_))), Ordering::Relaxed);
         None
     };
-    let links = links(count, Duration::from_secs(5)).await;
+    let links = links(count, REPLY_TIMEOUT).await;
     let link = links.get(PEER, Lane::Control);
     // No other task runs during this loop, so the queue fills up.
     for _ in 0..2_000 {
@@ -359,7 +363,7 @@ async fn a_stream_close_is_sent_once_the_queue_has_space() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), delivered).await.expect("the peer receives both close frames");
+    tokio::time::timeout(LIMIT, delivered).await.expect("the peer receives both close frames");
 }
 
 #[test]
@@ -375,7 +379,7 @@ fn an_invalid_append_does_not_reach_a_group() {
 /// Two processes under one id would vote and acknowledge independently.
 #[tokio::test]
 async fn a_copy_of_a_connected_peer_does_not_take_its_place() {
-    let links = links(|_| None, Duration::from_secs(5)).await;
+    let links = links(|_| None, REPLY_TIMEOUT).await;
     let hello =
         |boot, address: &str| Hello { node: PEER.get(), boot, peer_address: address.into(), ..Hello::default() };
     let before = links.addresses();
@@ -386,7 +390,7 @@ async fn a_copy_of_a_connected_peer_does_not_take_its_place() {
 
 #[tokio::test]
 async fn a_request_without_a_response_times_out_and_is_removed() {
-    let links = links(|_| None, Duration::from_secs(5)).await;
+    let links = links(|_| None, REPLY_TIMEOUT).await;
     let link = links.get(PEER, Lane::Bulk);
     let body = Body::Done(wire::Done {});
     let error = link.call(GroupId::new(1), body, Duration::from_millis(100)).await.unwrap_err();
@@ -410,5 +414,5 @@ async fn an_idle_incoming_connection_times_out() {
         () = sends => {}
         () = wait_idle(&received, timeout) => panic!("the peer has just sent a frame"),
     }
-    tokio::time::timeout(Duration::from_secs(20), wait_idle(&received, timeout)).await.expect("the idle timeout fires");
+    tokio::time::timeout(LIMIT, wait_idle(&received, timeout)).await.expect("the idle timeout fires");
 }

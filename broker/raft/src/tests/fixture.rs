@@ -25,6 +25,8 @@ use crate::{
 };
 
 pub(crate) const NODE: NodeId = NodeId::new(1);
+/// Long enough that only a hang reaches it.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Fixture {
     pub(crate) engine: LogEngine,

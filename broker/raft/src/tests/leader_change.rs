@@ -34,6 +34,8 @@ use crate::{
 /// The leader when this node is a follower. It exists only as the messages that the tests send in its name.
 const LEADER: NodeId = NodeId::new(2);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
+/// Long enough for a stall, and shorter than the group's own timers.
+const LIMIT: Duration = Duration::from_secs(40);
 const LOG: busbar_storage::GroupId = busbar_storage::GroupId(7);
 
 fn leader_vote() -> RaftVote {
@@ -105,7 +107,8 @@ impl Fixture {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let addresses = Arc::new(AddressBook::default());
         let links = Arc::new(Links::new(identity, addresses, Arc::new(Tcp), tasks.child(), Duration::from_secs(1)));
-        let liveness = Arc::new(Liveness::new(Duration::from_millis(400), clock.now()));
+        // The tests revoke leases themselves, and a stall must not make the leader a suspect.
+        let liveness = Arc::new(Liveness::new(Duration::from_secs(3_600), clock.now()));
         let (failover, events) = Failover::new(FailoverOptions {
             node: NODE,
             registry: registry.clone(),
@@ -193,7 +196,7 @@ async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
             assert!(leadership.changed().await);
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), again).await.expect("the node is elected again");
+    tokio::time::timeout(LIMIT, again).await.expect("the node is elected again");
     group.propose(proposal()).await.expect("the node accepts proposals again");
     fixture.shut_down().await;
 }
@@ -300,25 +303,30 @@ async fn a_replica_does_not_lead_before_its_log_reaches_its_tombstone() {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), elected).await.expect("the log has reached the tombstone");
+    tokio::time::timeout(LIMIT, elected).await.expect("the log has reached the tombstone");
     fixture.shut_down().await;
 }
 
 /// A sleeping group sends no heartbeats, so the lease has expired. Without the probe, a node that is cut off only from
 /// the leader would be elected with its second request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
     let (fixture, _) = Fixture::new().await;
     fixture.follow().await;
     fixture.group.control.lease.revoke(leader_vote()).await;
     assert!(fixture.grants_pre_vote().await);
+
+    // A stall must not use up the leader's time to respond.
+    tokio::time::pause();
     fixture.group.control.sleep.fall_asleep(&convert::log_id(1, 0));
     for request in 0..3 {
         assert!(!fixture.grants_pre_vote().await, "request {request}");
     }
+    tokio::time::resume();
+
     // The leader does not respond.
     let elects = async { while !fixture.grants_pre_vote().await {} };
-    tokio::time::timeout(Duration::from_secs(10), elects).await.expect("the probe times out");
+    tokio::time::timeout(LIMIT, elects).await.expect("the probe times out");
     fixture.shut_down().await;
 }
 

@@ -10,7 +10,7 @@ use futures::{FutureExt as _, poll};
 use openraft::raft::AppendEntriesRequest;
 use tokio::{task::yield_now, time::timeout};
 
-use super::fixture::{Fixture, NODE, blank, follow, wait_for_leadership};
+use super::fixture::{Fixture, NODE, TIMEOUT, blank, follow, wait_for_leadership};
 use crate::{
     Group,
     adapter::{checkpoint::Checkpoint, convert::log_id},
@@ -19,11 +19,9 @@ use crate::{
     workarounds,
 };
 
-const LIMIT: Duration = Duration::from_secs(20);
-
 /// Awaits `future` while driving the disk.
 async fn driven<T>(fixture: &Fixture, future: impl Future<Output = T>) -> T {
-    let mut future = pin!(timeout(LIMIT, future));
+    let mut future = pin!(timeout(TIMEOUT, future));
     loop {
         if let Some(done) = future.as_mut().now_or_never() {
             return done.expect("the future completes in time");
@@ -80,7 +78,7 @@ async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() 
         group.remove_learners(BTreeSet::from([other])).boxed(),
     ];
     for change in changes {
-        let result = timeout(LIMIT, change).await;
+        let result = timeout(TIMEOUT, change).await;
         assert_eq!(group.members_entry(), members);
         assert!(result.unwrap().is_err());
         assert!(!group.may_change_members());

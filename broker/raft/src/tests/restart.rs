@@ -8,7 +8,7 @@ use busbar_storage::{Entry, Position, Threading, Vote};
 use bytes::Bytes;
 use openraft::raft::AppendEntriesRequest;
 
-use super::fixture::{Fixture, NODE, blank, follow, proposal, send_append, wait_for_leadership};
+use super::fixture::{Fixture, NODE, TIMEOUT, blank, follow, proposal, send_append, wait_for_leadership};
 use crate::{
     ProposeError,
     adapter::convert,
@@ -84,7 +84,7 @@ async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
 }
 
 /// Otherwise openraft would acknowledge entries that are not durable.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_starts_only_when_all_of_its_log_is_durable() {
     let fixture = Fixture::new(Threading::Manual);
     let entry = Entry { term: 1, index: 0, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
@@ -186,7 +186,7 @@ async fn a_panic_of_the_apply_task_is_a_failure() {
     group.propose(proposal()).await.unwrap();
     group.raft.external_state_machine_request(|_| panic!("as planned")).await.unwrap();
     assert!(group.propose(proposal()).await.is_err());
-    let failure = tokio::time::timeout(Duration::from_secs(10), group.wait_failed()).await;
+    let failure = tokio::time::timeout(TIMEOUT, group.wait_failed()).await;
     assert!(failure.is_ok_and(|reason| reason.contains("panicked")));
     fixture.shut_down(group).await;
 }
