@@ -184,7 +184,20 @@ mod tests {
     use busbar_proto::LogPosition;
 
     use super::*;
-    use crate::env::SystemClock;
+    use crate::env::{SystemClock, clock::timer_now};
+
+    /// The runtime's time, which a test can pause.
+    struct TimerClock;
+
+    impl Clock for TimerClock {
+        fn now(&self) -> Instant {
+            timer_now().into_std()
+        }
+
+        fn unix_ms(&self) -> i64 {
+            0
+        }
+    }
 
     #[test]
     fn blocking_waits_grow_and_take_a_third_of_the_time() {
@@ -211,9 +224,9 @@ mod tests {
     }
 
     /// A producer's publishes to other partitions use the same stream.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_slow_partition_blocks_a_shared_stream_only_briefly() {
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let clock: Arc<dyn Clock> = Arc::new(TimerClock);
         let budget = ByteBudget::new(100, clock.clone());
         let applied = watch::Sender::new(AppliedState::default());
         let held = budget.take(100, true, || applied.subscribe()).await.expect("the budget is free");

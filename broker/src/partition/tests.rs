@@ -316,7 +316,11 @@ async fn publishes_to_a_stalled_partition_are_refused_without_a_wait() {
             assert_eq!(world.publish(&[7; 8 << 10]).await.await.unwrap().unwrap_err().reason, Reason::Overloaded);
         }
     };
+    // On paused time only waits count, however slow the machine is.
+    tokio::time::pause();
     tokio::time::timeout(Duration::from_secs(4), more).await.expect("none of them waits");
+    tokio::time::resume();
+
     for response in in_flight {
         assert!(world.driven(response).await.unwrap().is_ok(), "admitted publishes are stored");
     }

@@ -42,20 +42,26 @@ impl RepairBackoff {
 mod tests {
     use super::*;
 
+    /// Records a failure whose delay starts in the future, so that a stall can't end the delay.
+    fn fail(backoff: &mut RepairBackoff, attempted: Range<u64>) {
+        backoff.record(attempted, false);
+        backoff.0.last_mut().unwrap().at += Duration::from_secs(3_600);
+    }
+
     #[test]
     fn a_failed_repair_delays_only_its_own_range() {
         let mut backoff = RepairBackoff::default();
-        backoff.record(5..6, false);
-        backoff.record(20..40, false);
+        fail(&mut backoff, 5..6);
+        fail(&mut backoff, 20..40);
         assert_eq!(
             [4, 5, 6, 20, 39, 40].map(|index| backoff.is_too_soon(index)),
             [false, true, false, true, true, false]
         );
-        backoff.record(20..40, false);
+        fail(&mut backoff, 20..40);
         backoff.record(30..31, true);
         assert!(!backoff.is_too_soon(20));
         assert!(backoff.is_too_soon(5));
-        backoff.record(5..6, false);
+        fail(&mut backoff, 5..6);
         assert_eq!(backoff.0.iter().map(|failed| failed.delay).collect::<Vec<_>>(), [2 * DELAY_MIN]);
     }
 }

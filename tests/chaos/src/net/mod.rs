@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
+    const RESPONSE_LIMIT: Duration = Duration::from_secs(60);
     /// How long to watch for a response that must not arrive.
     const SILENCE: Duration = Duration::from_millis(100);
 

@@ -274,7 +274,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn partial_and_overdue_messages_time_out() {
         let limits = ConnectionLimits::new(1, 1_000, 1_000);
         let permit =

@@ -60,7 +60,8 @@ mod tests {
     #[test]
     fn the_rate_rises_at_once_decays_slowly_and_resets_when_idle() {
         let mut fill = FillRate::default();
-        let mut now = Instant::now();
+        // `is_quiet` reads the real clock, on which no window in the future is forgotten.
+        let mut now = Instant::now() + Duration::from_secs(3_600);
         assert!(fill.is_quiet());
         let mut pass = |fill: &mut FillRate, took: Duration, bytes: u64| {
             now += took;
