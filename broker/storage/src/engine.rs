@@ -39,7 +39,7 @@ use crate::shared::Core;
 use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::{Vfs, VfsLock};
 
-/// Upper bound of the free space below which the disk counts as full, however large the reserve is.
+/// The upper limit of the free-space threshold in `is_disk_full`, however large the reserve is.
 const FULL_BELOW: u64 = 64 << 20;
 
 /// The journal writer and the maintenance worker, on their own threads or driven by the caller.
@@ -53,7 +53,7 @@ enum Workers {
 struct Owner {
     core: Arc<Core>,
     workers: Mutex<Workers>,
-    /// Released last.
+    /// The directory's lock, which `close` releases last.
     lock: Mutex<Option<Box<dyn VfsLock>>>,
 }
 
@@ -77,20 +77,24 @@ impl LogEngine {
     /// on disk is changed then), and I/O errors.
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
         options.validate()?;
+
         let journal = dir.join("journal");
         let groups = dir.join("groups");
         for path in [&journal, &groups] {
             vfs.create_dir_all(path).map_err(OpenError::io("create", path))?;
         }
+
         let lock_path = dir.join("LOCK");
         let lock = vfs.lock(&lock_path).map_err(OpenError::io("lock", &lock_path))?;
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
+
         // A killed process may have left directory entries and the end of a file in the page cache only. This run
         // builds on them and reports them as durable, so they must be synced.
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         for path in parent.into_iter().chain([dir, journal.as_path()]) {
             vfs.sync_dir(path).map_err(OpenError::io("sync", path))?;
         }
+
         let group_dirs = vfs.list(&groups).map_err(OpenError::io("list", &groups))?;
         let mut found = recover(&*vfs, &journal, options.file_bytes, !group_dirs.is_empty())?;
         let full = found.active.as_ref().is_none_or(|active| active.is_full());
@@ -100,10 +104,12 @@ impl LogEngine {
             found.next_slot += 1;
         }
         found.report.orphans = orphans(&groups, &group_dirs, &found.written);
+
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
         }
+
         let threading = options.threading;
         let opened = found.opened.saturating_add(1);
         let file_systems = FileSystems::find(&*vfs, [&journal, &groups], &group_dirs, &options)?;
@@ -111,10 +117,12 @@ impl LogEngine {
         core.file_systems = file_systems;
         let core = Arc::new(core);
         core.restore(found.groups, &found.written);
+
         let known = (found.written, found.next_superblock);
         let mut writer = Writer::new(Arc::clone(&core), found.active, found.generation, opened, known);
         writer.begin().map_err(OpenError::io("write the journal in", &journal))?;
         let workers = start(&core, writer, threading).map_err(OpenError::io("start threads for", dir))?;
+
         let owner = Owner { core, workers: Mutex::new(workers), lock: Mutex::new(Some(lock)) };
         Ok((LogEngine { owner: Arc::new(owner) }, found.report))
     }
@@ -133,15 +141,18 @@ impl LogEngine {
         if let Some(text) = core.stopped() {
             return Err(OpenError::Stopped(text.to_owned()));
         }
+
         let mut groups = core.groups.write();
         if let Some(group) = groups.get(&id) {
             return Ok(GroupLog::new(Arc::clone(core), Arc::clone(group)));
         }
+
         let removed = core.removed.lock();
         let tombstones = core.tombstones.lock();
         if removed.contains(&id) {
             return Err(OpenError::Removed(id));
         }
+
         // A group whose removal is not written yet still takes its full space in the snapshot.
         let known = groups.len() + 1 + core.removing.lock().len();
         let states = Snapshot::size_of(known, removed.len(), tombstones.len());
@@ -149,6 +160,7 @@ impl LogEngine {
         if FileHeader::data_start(states) + largest > core.options.file_bytes {
             return Err(OpenError::TooManyGroups { groups: groups.len() + 1 });
         }
+
         let group = core.make_group(id, GroupState::new(tombstones.get(&id)));
         groups.insert(id, Arc::clone(&group));
         Ok(GroupLog::new(Arc::clone(core), group))
@@ -203,6 +215,7 @@ impl LogEngine {
     fn remove(&self, id: GroupId, keep_tombstone: bool) -> io::Result<()> {
         let core = self.core();
         let Some(group) = self.begin_removal(id, keep_tombstone)? else { return Ok(()) };
+
         let (sender, receiver) = std::sync::mpsc::channel();
         {
             let mut inner = group.inner.lock();
@@ -214,6 +227,7 @@ impl LogEngine {
             }
         }
         group.changed.notify_waiters();
+
         let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log engine closed during the removal");
         if core.options.threading == Threading::Manual {
             self.drive();
@@ -230,6 +244,7 @@ impl LogEngine {
         let mut groups = core.groups.write();
         let mut removed = core.removed.lock();
         let mut tombstones = core.tombstones.lock();
+
         let group = match groups.remove(&id) {
             Some(group) => group,
             None if keep_tombstone || !tombstones.contains_key(&id) => return Ok(None),
@@ -239,11 +254,13 @@ impl LogEngine {
             }
             None => core.make_group(id, GroupState::default()), // only its tombstone is left
         };
+
         let mut inner = group.inner.lock();
         match ReplicaTombstone::of(&inner.hard, inner.replica_tombstone).filter(|_| keep_tombstone) {
             Some(replica_tombstone) => drop(tombstones.insert(id, replica_tombstone)),
             None => drop(tombstones.remove(&id)),
         }
+
         removed.insert(id);
         // From here on, no file with the group's entries is recycled until the removal is durable.
         inner.drops += 1;
@@ -272,8 +289,8 @@ impl LogEngine {
         }
     }
 
-    /// Where `bytes` are in a file, if they are a long slice of a recent read from a sealed segment that is still open.
-    /// Does no I/O.
+    /// The file range that holds `bytes`, if `bytes` is a long slice of a recent read from a sealed segment that is
+    /// still open. Does no I/O.
     pub fn file_range(&self, bytes: &[u8]) -> Option<FileRange> {
         self.core().file_ranges.find(bytes, std::time::Instant::now)
     }
@@ -352,6 +369,7 @@ impl Owner {
         let Workers::Manual(both) = &mut *workers else { return };
         let (writer, maintenance) = &mut **both;
         writer.honors_deadlines = honors_deadlines;
+
         loop {
             let wrote = match writer.step(false) {
                 Ok(Step::Closed) => return,
@@ -370,6 +388,7 @@ impl Owner {
     fn close(&self) {
         self.core.queue.close();
         self.drive(false);
+
         let workers = {
             let mut held = self.workers.lock();
             std::mem::replace(&mut *held, Workers::None)
@@ -389,6 +408,7 @@ impl Owner {
                 let _ = maintenance.join();
             }
         }
+
         self.core.rewrites.close();
         let closed = io::Error::new(io::ErrorKind::BrokenPipe, "closed");
         let _ = self.core.stopped.set(("it was closed".to_owned(), closed));

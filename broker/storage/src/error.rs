@@ -94,7 +94,7 @@ pub enum AppendError {
         index: u64,
         /// The previous entry's mark.
         before: u64,
-        /// Its mark.
+        /// The mark of the rejected entry.
         found: u64,
     },
     /// A truncation would remove committed entries.
@@ -114,9 +114,9 @@ pub enum AppendError {
         group: GroupId,
         /// Entry.
         index: u64,
-        /// Its size.
+        /// The size of the entry's payload.
         bytes: usize,
-        /// Largest allowed.
+        /// The largest payload size allowed.
         limit: usize,
     },
     /// The journal's queue stayed at its hard cap for `append_wait`.
@@ -238,7 +238,7 @@ pub enum RewriteError {
         group: GroupId,
         /// Entry.
         index: u64,
-        /// Its size.
+        /// The size of the new payload.
         bytes: usize,
     },
     /// An I/O error, usually a full disk.

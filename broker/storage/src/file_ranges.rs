@@ -5,7 +5,7 @@
 //!   sealed segment ─▶ bytes ─▶ verified, selected, cut to limits ─▶ a slice ─▶ its file range ─▶ socket
 //!                       └─ tracked by their address until the last slice is dropped ─┘
 //! ```
-//! So readers handle only ordinary bytes, and a sender that gets no range writes those.
+//! Readers therefore handle only ordinary `Bytes`. A sender that gets no file range writes those bytes instead.
 //!
 //! Invariants:
 //! - Only files whose entries never change are tracked, because a socket holds their pages for an unknown time.
@@ -27,20 +27,21 @@ use crate::segment::origin::Origin;
 use crate::shared::Core;
 use crate::vfs::VfsFile;
 
-/// After this time the kernel may have evicted the pages that were verified, and loaded them again.
+/// How long a read's file range stays usable. Later, the kernel may have evicted the verified pages and loaded
+/// unverified ones from the disk.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes of a file. It keeps the file open, so don't hold it while waiting.
+/// A range of bytes in a file. A `FileRange` keeps the file open, so don't hold one while waiting.
 #[derive(Debug)]
 pub struct FileRange {
     /// The file.
     pub file: Arc<dyn VfsFile>,
-    /// The positions in it.
+    /// The byte offsets in `file`.
     pub bytes: Range<u64>,
 }
 
 impl FileRange {
-    /// Whether sending it is not expected to wait for the disk.
+    /// Whether the range seems to be in the page cache, so that sending it should not wait for the disk.
     pub fn is_cached(&self) -> bool {
         self.file.seems_cached(self.bytes.clone())
     }
@@ -54,7 +55,7 @@ struct Source {
     read_at: Instant,
 }
 
-/// By the address of the first byte.
+/// The source of each tracked buffer, by the address of the buffer's first byte.
 type Sources = Arc<Mutex<BTreeMap<usize, Source>>>;
 
 /// The sources of the tracked bytes.
@@ -68,8 +69,8 @@ impl FileRanges {
         FileRanges { sources: Sources::default(), bytes_min: bytes_min.max(1) }
     }
 
-    /// Returns the same bytes, which were just read at `pos` of the segment's `file`. They are tracked if they are long
-    /// enough, and [`note_if_sealed`] has accepted the segment.
+    /// Returns `bytes`, which were just read at `pos` of the segment's `file`. The bytes are tracked if they are long
+    /// enough and [`note_if_sealed`] has accepted the segment.
     pub(crate) fn track(&self, segment: &Segment, file: &Arc<dyn VfsFile>, pos: u64, bytes: Bytes) -> Bytes {
         if bytes.len() < self.bytes_min || !segment.is_immutable.load(Relaxed) {
             return bytes;
@@ -84,6 +85,7 @@ impl FileRanges {
         if bytes.len() < self.bytes_min {
             return None;
         }
+
         let address = bytes.as_ptr().addr();
         let sources = self.sources.lock();
         let (first, source) = sources.range(..=address).next_back()?;
@@ -91,6 +93,7 @@ impl FileRanges {
         if skipped + bytes.len() > source.len || now() > source.read_at + AGE_MAX {
             return None;
         }
+
         let start = source.pos + skipped as u64;
         Some(FileRange { file: source.file.upgrade()?, bytes: start..start + bytes.len() as u64 })
     }
@@ -103,7 +106,8 @@ pub(crate) fn note_if_sealed(core: &Core, group: &Group, segment: &Arc<Segment>)
     }
     let is_sealed = match segment.origin {
         Origin::Written => group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(segment.first)),
-        // A promoted file is recycled if its segments are deleted before it leaves the ring. So check in this order.
+        // A promoted file is recycled if its segments are deleted before the file leaves the ring. So check first that
+        // the file has left the ring, and then that the segment still exists.
         Origin::Journal { generation, .. } => {
             core.ring.find(generation as u32).is_none() && group.segments.contains(segment)
         }

@@ -19,7 +19,8 @@ pub(crate) struct FileSystems {
 }
 
 impl FileSystems {
-    /// Finds the file systems of the journal, of `groups`, of its entries `names`, and of `other_dirs`.
+    /// Finds the file systems of `journal`, of `groups`, of the directories `names` in `groups`, and of
+    /// `options.other_dirs`.
     pub(crate) fn find(
         vfs: &dyn Vfs,
         [journal, groups]: [&Path; 2],
@@ -35,6 +36,7 @@ impl FileSystems {
                 dirs.entry(device).or_insert_with(|| dir.to_owned());
             }
         }
+
         let is_reliable = options.syncfs && vfs.prepare_sync_all(groups).map_err(OpenError::io("open", groups))?;
         let synced_whole = vfs.device(groups).ok().filter(|_| is_reliable);
         tracing::debug!(file_systems = dirs.len(), syncfs = synced_whole.is_some(), "found the log's file systems");
@@ -46,7 +48,7 @@ impl FileSystems {
         self.synced_whole.is_some_and(|whole| vfs.device(path).is_ok_and(|device| device == whole))
     }
 
-    /// The free bytes on the fullest file system. One that can't be measured counts as full.
+    /// The free bytes on the fullest file system. A file system that can't be measured counts as full.
     pub(crate) fn free_bytes(&self, vfs: &dyn Vfs) -> u64 {
         let free = |dir: &PathBuf| match vfs.available_bytes(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => u64::MAX, // its group was removed

@@ -1,8 +1,8 @@
 //! The hard state: the durable state of a group, other than its entries, at one position of the journal.
 //!
-//! It is a pure function of the frames written so far. The writer calls [`HardState::apply`] for each frame that it
-//! encodes, and recovery calls it for each frame that it reads. Both reach the same state, and recovery checks that.
-//! Every journal file starts with the hard state of all groups, which is why older files can be recycled.
+//! The hard state is a pure function of the frames written so far. The writer calls [`HardState::apply`] for each frame
+//! that it encodes, and recovery does so for each frame that it reads. Both reach the same state, and recovery checks
+//! that. Every journal file starts with the hard state of all groups, which is why older files can be recycled.
 //!
 //! Invariants: `first <= next`; `purged < next`; a segment end at or below `purged` is dropped; a log that has not
 //! started is empty.
@@ -29,15 +29,15 @@ pub(crate) struct SegmentEnd {
     pub(crate) first: u64,
     /// Valid length of the file.
     pub(crate) bytes: u64,
-    /// Last entry in it.
+    /// The segment's last entry.
     pub(crate) last: Position,
     /// Mark of the last entry.
     pub(crate) mark: u64,
-    /// Mark of its first entry.
+    /// The mark of the segment's first entry.
     pub(crate) first_mark: u64,
-    /// Largest time in it.
+    /// The largest `time_ms` of the segment's entries.
     pub(crate) max_time_ms: i64,
-    /// Header crc of its last frame.
+    /// The header checksum of the segment's last frame.
     pub(crate) chain: u32,
     /// These fields describe a promoted journal file. A rewrite of that segment ends elsewhere and has its own footer.
     pub(crate) promoted: bool,
@@ -192,6 +192,7 @@ impl HardState {
         if self.started && (first < self.first || (first == self.first && self.purged.is_some())) {
             return Some(());
         }
+
         self.purged = Some(upto);
         self.first = first;
         self.next = if self.started { self.next.max(first) } else { first };
@@ -211,6 +212,7 @@ impl HardState {
             self.segment.is_some(),
         ];
         let flags = flags.iter().enumerate().fold(0, |sum, (bit, on)| sum | u64::from(*on) << bit);
+
         let committed = self.committed.unwrap_or_default();
         let purged = self.purged.unwrap_or_default();
         let numbers = [
@@ -255,7 +257,8 @@ pub(crate) struct Snapshot {
     pub(crate) groups: BTreeMap<GroupId, HardState>,
     /// Removed groups whose files may still exist.
     pub(crate) removed: BTreeSet<GroupId>,
-    /// The tombstones of groups that left this node. Each is kept until a new log of the group reaches its position.
+    /// The tombstones of groups that left this node. A tombstone is kept until a new log of its group reaches the
+    /// tombstone's position.
     pub(crate) tombstones: ReplicaTombstones,
 }
 
@@ -327,6 +330,7 @@ impl Snapshot {
         if tombstones.len() != (u32_at(counts, 12) as usize).checked_mul(TOMBSTONE_BYTES)? {
             return None;
         }
+
         let states = records.chunks_exact(RECORD).map(HardState::decode);
         let groups = states.map(|state| state.filter(|(_, state)| state.is_valid())).collect::<Option<_>>()?;
         let removed = ids.chunks_exact(8).map(|b| GroupId(u64_at(b, 0))).collect();

@@ -41,7 +41,7 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// Opens and locks a log directory. No node can start on it until this is dropped.
+    /// Opens and locks a log directory. No node can start in the directory until the `Inspection` is dropped.
     ///
     /// # Errors
     /// [`OpenError::Locked`] while a node uses the directory; otherwise the error that the node would get at startup.
@@ -51,10 +51,12 @@ impl Inspection {
         let lock_path = dir.join("LOCK");
         let lock = vfs.lock(&lock_path).map_err(OpenError::io("lock", &lock_path))?;
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
+
         let vfs: Arc<dyn Vfs> = Arc::new(ReadOnlyVfs(vfs));
         let has_segments = vfs.list(&dir.join("groups")).is_ok_and(|names| !names.is_empty());
         let options = LogOptions { threading: Threading::Manual, ..LogOptions::default() };
         let found = recover(&*vfs, &journal, options.file_bytes, has_segments)?;
+
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
@@ -86,7 +88,7 @@ impl Inspection {
 pub struct InspectedLog(GroupLog);
 
 impl InspectedLog {
-    /// Its group.
+    /// The id of the log's group.
     pub fn id(&self) -> GroupId {
         self.0.id()
     }
@@ -130,6 +132,7 @@ impl InspectedLog {
             Ok(found) => found,
             Err(error) => return vec![Corruption { entries: 0..0, location: error.to_string() }],
         };
+
         for at in 0..=view.segments.len() {
             match gap_before(core, group, &view, at) {
                 Ok(Some(gap)) => {
@@ -148,6 +151,7 @@ impl InspectedLog {
                 }
             }
         }
+
         for damaged in self.0.damaged() {
             let index = damaged.at.index;
             corruptions.push(Corruption { entries: index..index + 1, location: "the journal".to_owned() });
@@ -168,6 +172,7 @@ impl InspectedLog {
         for damage in verify_header_and_footer(segment, &*file, &end, sealed)? {
             corruptions.push(Corruption { entries: 0..0, location: location(damage.at.pos) });
         }
+
         let mut at = segment.start();
         while at.pos < end.bytes {
             let VerifyProgress { next, damage, .. } = verify(&*file, segment, at, &end, STEP)?;

@@ -18,7 +18,7 @@ use crate::types::{Entry, RewriteFn, RewriteReport};
 /// A maintenance task that does not concern the ring.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// A purge became durable: delete the segments below it.
+    /// A purge became durable: delete the segments below the log's new start.
     Unlink(Arc<Group>),
     /// A removal became durable: delete all of the group's files.
     Remove(Arc<Group>),
@@ -56,10 +56,11 @@ pub(crate) struct NewSegment {
     pub(crate) done: oneshot::Sender<io::Result<()>>,
 }
 
-/// Neighbouring segments that become one.
+/// Neighbouring segments that are merged into one segment.
 pub(crate) struct Merge {
     pub(crate) inputs: Vec<Arc<Segment>>,
-    /// The request holds the lock, because a merge that is cancelled may still complete.
+    /// The write lock on the group's segment boundaries. The request holds the lock, and not the caller, because a
+    /// merge may still complete after its caller was cancelled.
     pub(crate) _boundaries: OwnedRwLockWriteGuard<()>,
 }
 
@@ -70,10 +71,10 @@ pub(crate) struct RewriteRequest {
     pub(crate) decide: RewriteFn,
     /// Replacements for unreadable entries.
     pub(crate) copies: BTreeMap<u64, Entry>,
-    /// This is an unchanged copy out of a promoted file. It is written although no payload changes.
+    /// The request copies a segment out of a promoted file. The copy is written although no payload changes.
     pub(crate) is_copy_out: bool,
     pub(crate) merge: Option<Merge>,
-    /// `None` if no caller waits for it.
+    /// Receives the result. `None` if no caller waits for the rewrite.
     pub(crate) reply: Option<oneshot::Sender<Result<RewriteReport, RewriteError>>>,
 }
 

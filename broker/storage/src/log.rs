@@ -1,5 +1,5 @@
-//! The handle to one group's log, with all of its methods. They call `read`, `parts`, `search`, `merge` and `repair`
-//! for the algorithms.
+//! The handle to one group's log, with all of its methods. The algorithms behind the methods are in `read`, `parts`,
+//! `search`, `merge` and `repair`.
 //!
 //! Every change takes effect in memory immediately, in call order, and is queued for the journal in the same order.
 //! Callbacks, [`GroupLog::durable_index`] and [`GroupLog::wait_durable`] report durability.
@@ -55,7 +55,7 @@ impl GroupLog {
         GroupLog { core, group }
     }
 
-    /// Its group.
+    /// The id of the log's group.
     pub fn id(&self) -> GroupId {
         self.group.id
     }
@@ -66,7 +66,7 @@ impl GroupLog {
     }
 
     /// Bytes of the log on disk, journal and segments together. A purged segment does not count, even while its file
-    /// exists: retention would delete as many live bytes in its place.
+    /// exists. Otherwise retention would delete that many live bytes as well.
     pub fn size_bytes(&self) -> u64 {
         let (journal, first, newest) = {
             let inner = self.group.inner.lock();
@@ -133,8 +133,8 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Small appends have a
-    /// sixteenth more, so that they can overtake a full queue. Cancel safe.
+    /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. For a small append the
+    /// limit is a sixteenth higher, so that the append can overtake a full queue. Cancel safe.
     pub async fn wait_for_capacity(&self, entries: &[Entry]) {
         let options = &self.core.options;
         let is_small = overtaking::is_small(entries.iter().map(Entry::cost).sum(), options.turn_bytes());
@@ -169,14 +169,17 @@ impl GroupLog {
         if next >= inner.hard.next {
             return Ok(());
         }
+
         if let Some(committed) = inner.hard.committed.filter(|at| at.index >= next && at.index >= inner.hard.first) {
             let group = self.group.id;
             let committed = committed.index;
             return Err(AppendError::BelowCommitted { group, after: last, committed });
         }
+
         let (freed, tail) = inner.truncate(next);
         self.core.cache.dropped(freed);
         inner.drops += 1;
+
         let pending = Pending::new(&self.group, Op::Truncate(last, tail), inner.epoch);
         let queued = self.enqueue(Pending { sync: true, ..pending });
         drop(inner);
@@ -194,6 +197,7 @@ impl GroupLog {
         if self.check_alive(inner.removed).is_err() {
             return;
         }
+
         let was_durable = upto.index < inner.durable_next;
         let Some(freed) = inner.purge(upto) else { return };
         self.core.cache.dropped(freed);
@@ -315,6 +319,7 @@ impl GroupLog {
                     return Err(io::Error::new(io::ErrorKind::NotFound, format!("entry {index} is not in the log")));
                 }
             }
+
             if let Some(error) = self.core.stopped_error() {
                 return Err(error);
             }
@@ -322,7 +327,7 @@ impl GroupLog {
         }
     }
 
-    /// The index at which the log would start after a crash. It lags a purge until that is durable.
+    /// The index at which the log would start after a crash. A purge moves this index only once the purge is durable.
     pub fn durable_start(&self) -> u64 {
         self.group.inner.lock().first_durable
     }
@@ -403,9 +408,11 @@ impl GroupLog {
             }
             inner.term_at(index)
         };
+
         if let Some(term) = known {
             return Ok(term);
         }
+
         let read = || {
             let core = Arc::clone(&self.core);
             let group = Arc::clone(&self.group);
@@ -418,7 +425,7 @@ impl GroupLog {
     }
 
     /// Reads byte ranges of entries' payloads, and returns one result for each part. Parts should ascend by index, so
-    /// that neighbours share a read. If all entries are cached, it returns without awaiting. Cancel safe.
+    /// that neighbours share a read. If all entries are cached, the call returns without awaiting. Cancel safe.
     ///
     /// **The bytes are not verified.** They may be wrong or short if the entry is damaged, was rewritten, or has just
     /// moved. The caller checks them, and uses [`GroupLog::read`] if that fails.
@@ -429,8 +436,9 @@ impl GroupLog {
         self.open_parts(parts, Vec::new(), |found| found).await
     }
 
-    /// Like [`GroupLog::read_parts`], and passes the bytes to `open` on the thread that has read them. If they come from
-    /// files, the disk also starts on the `next` parts, so that it works while the caller sends these. Cancel safe.
+    /// Like [`GroupLog::read_parts`], and passes the bytes to `open` on the thread that has read them. If that needed a
+    /// blocking read, the `next` parts are prefetched, so that the disk works while the caller sends `parts`. Cancel
+    /// safe.
     pub async fn open_parts<T: Send + 'static>(
         &self,
         parts: Vec<Part>,
@@ -441,6 +449,7 @@ impl GroupLog {
         if parts::read_inline(&self.core, &mut wanted) {
             return Ok(open(parts::found_bytes(wanted)));
         }
+
         let core = Arc::clone(&self.core);
         let group = Arc::clone(&self.group);
         self.run_blocking(move || parts::open_from_disk(core, group, wanted, next, open)).await
@@ -549,14 +558,16 @@ impl GroupLog {
         self.run_rewrite(request).await
     }
 
-    /// Waits for a running merge, and prevents others. Call it before listing segments in order to rewrite them:
-    /// otherwise one that was merged meanwhile would look deleted. Cancel safe.
+    /// Waits for a running merge, and prevents further merges until the result is dropped. Call this before listing
+    /// segments in order to rewrite them: otherwise a segment that was merged meanwhile would look deleted. Cancel
+    /// safe.
     pub async fn pause_merges(&self) -> MergePause {
         MergePause { _boundaries: Arc::clone(&self.group.segments.boundaries).read_owned().await }
     }
 
-    /// Merges small segments, unless merges are paused, and returns by how many the segments fell. Another call may
-    /// merge the results. It does no I/O if nothing has changed since a call that found no work. Cancel safe.
+    /// Merges small segments, unless merges are paused, and returns how many fewer segments the log has now. Another
+    /// call may merge the results further. Does no I/O if nothing has changed since a call that found no work. Cancel
+    /// safe.
     ///
     /// # Errors
     /// The first failure, such as a full disk or a damaged segment. The other segments are merged nevertheless.
@@ -565,9 +576,11 @@ impl GroupLog {
         if self.group.segments.merged_below.load(Relaxed) == newest {
             return Ok(0);
         }
+
         let core = Arc::clone(&self.core);
         let group = Arc::clone(&self.group);
         let planned = self.run_blocking(move || Ok(merge::plan(&core, &group, newest))).await??;
+
         let mut removed = 0;
         let mut result = Ok(());
         for inputs in planned {
@@ -628,6 +641,7 @@ impl GroupLog {
         if backoff.is_too_soon(index) && self.core.options.threading != Threading::Manual {
             return Err(RepairError::BackingOff(self.id()));
         }
+
         let (seen, mut repaired) = match repair::attempt(self, index).await {
             Ok(done) => done,
             Err(error) => {
@@ -635,9 +649,11 @@ impl GroupLog {
                 return Err(error);
             }
         };
+
         if let Some(missing) = repaired.missing.first() {
             repaired.replaced = repair::first_replaced(self, missing.start).await;
         }
+
         repair::note_repaired(self, index, repaired.entries);
         self.group.inner.lock().note_missing(&seen, &repaired.missing);
         backoff.record(seen, repaired.missing.is_empty());

@@ -37,7 +37,7 @@ pub struct LogOptions {
     pub tail_cache_bytes: usize,
     /// Bytes of new segments that stay in the page cache, for the groups that expect readers. Default 1 GiB.
     pub page_cache_bytes: u64,
-    /// Fewer bytes get no [`crate::LogEngine::file_range`], because a copy is cheaper. Default 32 KiB.
+    /// A slice shorter than this gets no [`crate::LogEngine::file_range`], because a copy is cheaper. Default 32 KiB.
     pub file_range_bytes_min: usize,
     /// Hard cap on bytes queued for the journal. Default 64 MiB. See [`crate::GroupLog::append`].
     pub queue_bytes: usize,
@@ -47,10 +47,10 @@ pub struct LogOptions {
     pub batch_bytes: usize,
     /// [`crate::LogEngine::is_disk_low`] is true below this much free space. Default 256 MiB.
     pub reserve_disk_bytes: u64,
-    /// The caller's own directories, whose file systems need that free space too. Default none.
+    /// The caller's own directories, whose file systems also need `reserve_disk_bytes` of free space. Default none.
     pub other_dirs: Vec<PathBuf>,
-    /// Sync many segments with one `syncfs` where that is reliable. It also fails for another program's failed write on
-    /// the same file system, which stops the engine. Default true.
+    /// Sync many segments with one `syncfs` where that is reliable. `syncfs` also reports another program's failed
+    /// write on the same file system, which then stops the engine. Default true.
     pub syncfs: bool,
     /// Write small batches with `O_DIRECT | O_DSYNC` where the file system allows it. Default false.
     pub direct_io: bool,
@@ -58,7 +58,7 @@ pub struct LogOptions {
     pub direct_run_bytes: u64,
     /// Writes that no caller waits for (lazy appends, purges) become durable within this time. Default 50 ms.
     pub flush_interval: Duration,
-    /// Bytes moved into a segment between two syncs. Default 4 MiB, at least 64 KiB.
+    /// Bytes moved into a segment between two syncs. Default 4 MiB, at least 4 KiB.
     pub retire_step_bytes: usize,
     /// Promote a journal file that a few groups nearly fill: hard-link it as their segment instead of copying the
     /// entries. Needs hard links and `segment_bytes >= file_bytes`. Default true.
@@ -121,12 +121,13 @@ impl LogOptions {
         if errors.is_empty() { Ok(()) } else { Err(OpenError::Options(errors.join("; "))) }
     }
 
-    /// The target number of spare files. They absorb a burst of writes while older files are retired.
+    /// The target number of spare files. Spares absorb a burst of writes while older files are retired.
     pub(crate) fn spares_wanted(&self) -> usize {
         (self.files_max / 4).max(2)
     }
 
-    /// A longer queue is a backlog, which light groups [overtake](crate::overtaking). No batch is limited to less.
+    /// The size of one turn of the journal's queue. A longer queue is a backlog, which light groups
+    /// [overtake](crate::overtaking). No batch is limited to less than a turn.
     pub(crate) fn turn_bytes(&self) -> usize {
         self.batch_bytes.min(256 << 10).min((self.file_bytes / 8) as usize)
     }

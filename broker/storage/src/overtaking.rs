@@ -11,11 +11,11 @@ const BULK_TURNS: u64 = 64;
 
 /// An item of a queue that all groups share.
 pub trait Queued {
-    /// The id of its group.
+    /// The id of the item's group.
     fn group(&self) -> u64;
-    /// About how much is written for it.
+    /// The approximate number of bytes that are written for the item.
     fn bytes(&self) -> usize;
-    /// Only appends overtake.
+    /// Whether the item is an append. Only appends overtake.
     fn is_append(&self) -> bool;
 }
 
@@ -33,7 +33,7 @@ impl Queued for Pending {
     }
 }
 
-/// Whether so many bytes are light beside any backlog.
+/// Whether an append of `bytes` is small enough to count as light beside any backlog.
 pub(crate) fn is_small(bytes: usize, turn_bytes: usize) -> bool {
     bytes <= turn_bytes / 8
 }
@@ -42,7 +42,7 @@ pub(crate) fn is_small(bytes: usize, turn_bytes: usize) -> bool {
 #[derive(Debug)]
 pub struct Overtaking {
     turn_bytes: usize,
-    /// Light groups took all of the last turn.
+    /// Light groups took all of the last turn, so the next turn keeps the queue's order.
     is_backlog_due: bool,
     turn: u64,
     /// The groups of the bulk load, with the last turn in which each had too much queued to be light.
@@ -55,18 +55,21 @@ impl Overtaking {
         Self { turn_bytes, is_backlog_due: false, turn: 0, bulk: BTreeMap::new() }
     }
 
-    /// Prepares a turn. Returns whether it has a few small appends beside a backlog. If there are more than fit, they
-    /// are the load themselves. So are those of a group that has just had a backlog.
+    /// Prepares a turn: moves the appends of light groups to the front of `queue`. Returns whether the turn has a few
+    /// small appends beside a backlog. Light appends that fill a whole turn do not count, because they are the load
+    /// themselves. Nor do the appends of a group that recently had a backlog.
     pub fn reorder<T: Queued>(&mut self, queue: &mut VecDeque<T>) -> bool {
         self.turn += 1;
         let is_backlog_due = std::mem::take(&mut self.is_backlog_due);
         if is_backlog_due || queue.iter().map(T::bytes).sum::<usize>() <= self.turn_bytes {
             return false;
         }
+
         let items = queue.make_contiguous();
         let queued = bytes_by_group(items);
         self.note_bulk(&queued);
         let mut light = self.light_groups(queued);
+
         let mut ahead = 0;
         let mut bytes = 0;
         for at in 0..items.len() {
@@ -82,6 +85,7 @@ impl Overtaking {
                 return false;
             }
         }
+
         items[..ahead]
             .iter()
             .any(|item| is_small(item.bytes(), self.turn_bytes) && !self.bulk.contains_key(&item.group()))
@@ -100,7 +104,8 @@ impl Overtaking {
         }
     }
 
-    /// The limit is relative: a light group's batches grow while it waits, and beyond a fixed one it would wait for good.
+    /// The light groups among `queued`. The limit is relative to the heaviest group, because a light group's batches
+    /// grow while they wait: once past a small fixed limit, the group would never overtake again.
     fn light_groups(&self, mut queued: BTreeMap<u64, usize>) -> BTreeMap<u64, usize> {
         let heaviest = queued.values().copied().max().unwrap_or(0);
         let limit = (heaviest / 4).min(self.light_bytes_max());

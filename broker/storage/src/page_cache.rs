@@ -1,6 +1,6 @@
-//! Decides which bytes of new segments stay in the kernel's page cache: the newest ones of groups that expect readers,
-//! up to a budget. Dropping the others lets the journal reuse their pages, which is cheaper than getting new ones
-//! (docs/internals/decisions/0009). All of it is a hint to the kernel, and no data depends on it.
+//! Decides which bytes of new segments stay in the kernel's page cache: the newest bytes of groups that expect readers,
+//! up to a budget. Dropping all other bytes lets the journal reuse their pages, which is cheaper than allocating new
+//! pages (docs/internals/decisions/0009). These are only hints to the kernel, and no data depends on them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::group::Group;
 use crate::vfs::{Open, Vfs};
 
-/// A shorter range is not worth a system call.
+/// A shorter range stays cached, because dropping it is not worth a system call.
 const DROPPED_BYTES_MIN: u64 = 256 << 10;
 
 /// The segments that have cached bytes, oldest first.
@@ -21,10 +21,10 @@ pub(crate) struct PageCache {
     kept: Mutex<VecDeque<Kept>>,
 }
 
-/// Cached bytes of one file. It is not held open, because that would delay its deletion.
+/// The cached bytes of one file. The file is not held open, because that would delay its deletion.
 pub(crate) struct Kept {
     pub(crate) path: PathBuf,
-    /// They are all below this offset.
+    /// All of the cached bytes are below this offset.
     pub(crate) end: u64,
     pub(crate) bytes: u64,
 }
@@ -48,7 +48,7 @@ impl PageCache {
         }
     }
 
-    /// Returns what no longer fits.
+    /// Adds `new`, and removes and returns the oldest items that exceed the budget.
     fn push(&self, new: Kept) -> Vec<Kept> {
         let mut kept = self.kept.lock();
         kept.push_back(new);
@@ -61,7 +61,8 @@ impl PageCache {
     }
 }
 
-/// What to drop of a file of `len` bytes, so that the `wanted` ranges stay. They must not overlap.
+/// The ranges to drop from the page cache for a file of `len` bytes, so that the `wanted` ranges stay. The `wanted`
+/// ranges must not overlap.
 pub(crate) fn unwanted(mut wanted: Vec<Range<u64>>, len: u64) -> Vec<Range<u64>> {
     wanted.sort_unstable_by_key(|range| range.start);
     let starts = std::iter::once(0).chain(wanted.iter().map(|range| range.end));

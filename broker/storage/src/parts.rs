@@ -41,7 +41,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// Whether both are in the same journal file, or both in segments.
+    /// Whether `self` and `other` are in the same journal file, or both in segments.
     fn is_beside(&self, other: &Source) -> bool {
         match (self, other) {
             (Source::Journal(a), Source::Journal(b)) => a.tag == b.tag,
@@ -54,7 +54,7 @@ impl Source {
 /// A part and its source.
 pub(crate) type Wanted = (Part, Source);
 
-/// Reads the parts that are not found yet, passes all to `open`, and starts the disk on the `next` parts. Blocks.
+/// Reads the parts that are not found yet, passes all parts to `open`, and prefetches the `next` parts. Blocks.
 pub(crate) fn open_from_disk<T>(
     core: Arc<Core>,
     group: Arc<Group>,
@@ -65,10 +65,11 @@ pub(crate) fn open_from_disk<T>(
     let reader = PartReader { core, group, only_prefetches: false };
     reader.read(&mut wanted)?;
     let opened = open(found_bytes(wanted));
+
     let cache_base = reader.group.inner.lock().cache_base();
     next.retain(|part| part.index < cache_base);
     let reader = PartReader { only_prefetches: true, ..reader };
-    // The read of these parts will report a failure.
+    // A failed prefetch is ignored: the later read of the `next` parts reports the failure.
     let _ = plan(&reader.core, &reader.group, next).and_then(|mut next| reader.read_files(&mut next));
     Ok(opened)
 }
@@ -78,12 +79,14 @@ pub(crate) fn found_bytes(wanted: Vec<Wanted>) -> Vec<Bytes> {
     wanted.into_iter().map(bytes).collect()
 }
 
-/// Takes short parts that have just left the tail cache from the page cache. Returns whether all parts are found.
+/// Reads short parts of journal entries from the page cache, without blocking. Such entries have just left the tail
+/// cache. Returns whether all parts are now found.
 pub(crate) fn read_inline(core: &Core, wanted: &mut [Wanted]) -> bool {
     let missing = wanted.iter().filter(|(_, source)| !matches!(source, Source::Found(_)));
     if missing.map(|(part, _)| part.range.len()).sum::<usize>() > INLINE_BYTES {
         return false;
     }
+
     for (part, source) in wanted {
         let slot = match source {
             Source::Found(_) => continue,
@@ -101,7 +104,7 @@ fn journal_range(part: &Part, slot: &Slot) -> Range<u64> {
     range_at(part, slot.pos() + HEADER as u64, slot.len.into())
 }
 
-/// Finds each part's source, and takes the cached ones.
+/// Finds each part's source, and takes the bytes of the parts that are in the tail cache.
 pub(crate) fn plan(core: &Core, group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
     let mut wanted = Vec::with_capacity(parts.len());
     let inner = group.inner.lock();
@@ -116,6 +119,7 @@ pub(crate) fn plan(core: &Core, group: &Group, parts: Vec<Part>) -> Result<Vec<W
         wanted.push((part, source));
     }
     drop(inner);
+
     for (part, source) in &mut wanted {
         if let Source::Found(payload) = source {
             *payload = cut(core, payload, part);
@@ -137,11 +141,11 @@ fn cut(core: &Core, payload: &Bytes, part: &Part) -> Bytes {
     if range.len() < payload.len() / 2 { core.buffers.copy(&payload[range]) } else { payload.slice(range) }
 }
 
-/// Reads the parts that are not cached. Its methods block.
+/// Reads the parts that are not cached. All methods block.
 struct PartReader {
     core: Arc<Core>,
     group: Arc<Group>,
-    /// It only starts to load the parts into the page cache.
+    /// The reader only starts to load the parts into the page cache, and returns no bytes.
     only_prefetches: bool,
 }
 
@@ -169,7 +173,7 @@ impl PartReader {
         Ok(())
     }
 
-    /// Reads from one journal file, unless it has left the ring.
+    /// Reads parts from the journal file `tag`. Does nothing if that file has left the ring.
     fn read_journal(&self, tag: u32, wanted: &mut [Wanted]) -> Result<(), ReadError> {
         let Some(file) = self.core.ring.find(tag) else { return Ok(()) };
         let place = |(part, source): &Wanted| match source {
@@ -196,6 +200,7 @@ impl PartReader {
     fn read_segment(&self, segment: &Arc<Segment>, wanted: &mut [Wanted]) -> Result<(), ReadError> {
         let store = &self.core.store;
         let (Ok(opened), Ok(end)) = (segment.opened(store), segment.end(store)) else { return Ok(()) };
+
         let frames = positions::read(&self.core, segment, wanted.iter().map(|(part, _)| part.index));
         let place = |((part, _), frame): (&Wanted, Option<u64>)| {
             let start = frame.filter(|_| part.index <= end.last.index)? + HEADER as u64;
@@ -203,6 +208,7 @@ impl PartReader {
             Some(range_at(part, start, len))
         };
         let places = wanted.iter().zip(frames).map(place).collect();
+
         note_if_sealed(&self.core, &self.group, segment);
         let track = |pos, bytes| self.core.file_ranges.track(segment, &opened.file, pos, bytes);
         self.read_places(&*opened.file, wanted, places, track)
@@ -222,6 +228,7 @@ impl PartReader {
             prefetch_ranges(file, &ranges);
             return Ok(());
         }
+
         let failed = |source: io::Error| ReadError::Io { group: self.group.id, source };
         let found = read_ranges(&self.core.buffers, file, &ranges).map_err(failed)?;
         for ((source, range), bytes) in sources.into_iter().zip(&ranges).zip(found) {
@@ -230,7 +237,7 @@ impl PartReader {
         Ok(())
     }
 
-    /// An entry's whole payload. Empty if it is damaged: the caller's next read repairs it.
+    /// An entry's whole payload. Empty if the entry is damaged: the caller's next full read repairs the entry.
     fn read_entry(&self, index: u64) -> Result<Bytes, ReadError> {
         let range = ReadRange::new(index..index + 1, 0, ReadMode::Full);
         match read_disk(&self.core, &self.group, range) {

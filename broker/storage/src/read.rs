@@ -5,8 +5,9 @@
 //!                                            └▶ journal run / segment ─▶ blocking pool ─▶ verify ─▶ entries
 //! ```
 //!
-//! A journal file may be recycled between the plan and the read. Its frames then fail their checks and the read is
-//! planned again. Only a second failure at the same location counts as damage. Entries are slices of the read buffer.
+//! A journal file may be recycled between the plan and the read. The file's frames then fail their checks, and the read
+//! is planned again. Only a second failure at the same location counts as damage. Entries are slices of the read
+//! buffer.
 
 use std::sync::Arc;
 
@@ -55,9 +56,11 @@ pub(crate) fn check_readable(group: &Group, inner: &GroupState, index: u64) -> R
 fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError> {
     let inner = group.inner.lock();
     check_readable(group, &inner, range.from)?;
+
     if range.from >= inner.cache_base() {
         return Ok(Plan::Memory(cached(&inner, range)));
     }
+
     if range.from >= inner.slots.base {
         if inner.slots.get(range.from).is_some_and(Slot::is_lost) {
             let location = "an unknown location (no journal file holds it)".to_owned();
@@ -70,6 +73,7 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
         let to = range.to.min(inner.cache_base());
         return Ok(Run::plan(core, &inner, range.from, to, disk_bytes(range)).map_or(Plan::Moved, Plan::Journal));
     }
+
     Ok(Plan::Segments)
 }
 
@@ -113,10 +117,12 @@ impl PartialRead {
             Err(_) if !self.entries.is_empty() => return Ok(()),
             part => part?,
         };
+
         let size: usize = part.iter().map(|entry| entry.payload.len()).sum();
         if !self.entries.is_empty() && (part.is_empty() || size > self.rest.bytes) {
             return Ok(()); // its first entry alone exceeds the remaining budget
         }
+
         self.rest.from += part.len() as u64;
         self.rest.bytes = self.rest.bytes.saturating_sub(size);
         self.entries.extend(part);
@@ -148,8 +154,8 @@ pub(crate) async fn read_with_repair<T, F: Future<Output = Result<T, ReadError>>
             other => return other,
         };
         let ReadError::Corrupt { index, .. } = error else { return Err(error) };
-        // An entry that is still damaged after its repair means that the disk loses writes there.
-        // Boxed, so that the future of every read has no space reserved for a repair.
+        // An entry that is still damaged after its repair means that the disk loses writes there, so give up. The
+        // repair's future is boxed, so that ordinary reads reserve no space for it.
         if repaired == Some(index) || !Box::pin(try_repair(log, index)).await {
             return Err(error);
         }
@@ -206,6 +212,7 @@ pub(crate) fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) 
             }
             Plan::Journal(run) => run,
         };
+
         match run.read(group) {
             Ok(frames) => return Ok(take(frames, range)),
             Err(RunError::Io(source)) => return Err(ReadError::Io { group: group.id, source }),
@@ -243,11 +250,13 @@ fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Op
     if range.from < first {
         return Ok(None);
     }
+
     let at = segments.partition_point(|segment| segment.first <= range.from);
     let Some(segment) = at.checked_sub(1).and_then(|at| segments.get(at)) else {
         return Err(gone(group, range.from));
     };
     let next = segments.get(at).map_or(u64::MAX, |next| next.first);
+
     note_if_sealed(core, group, segment);
     match read_segment(core, segment, ReadRange { to: range.to.min(next), ..range }) {
         Ok(entries) => Ok(Some(entries)),

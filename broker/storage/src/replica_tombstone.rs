@@ -1,8 +1,8 @@
 //! The tombstone of a removed replica whose group still exists on other nodes: its last log position and its vote.
 //!
-//! Both were promises to the other replicas. The group may return to this node, and another replica may have missed
-//! everything committed meanwhile. With the vote of a replica that forgot its state, that stale replica could become a
-//! second leader.
+//! The position and the vote were promises to the other replicas. The group may return to this node, and another
+//! replica may have missed everything committed meanwhile. If this node had forgotten its promises, its vote could make
+//! that stale replica a second leader.
 //!
 //! ```text
 //!   log ── Remove frame, subtype 1 ──▶ tombstone ── group returns ──▶ log + vote + tombstone ── caught up ──▶ log
@@ -62,7 +62,7 @@ impl ReplicaTombstone {
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
     }
 
-    /// The caller has checked the length of `b`.
+    /// Decodes one tombstone. The caller has checked that `b` has `TOMBSTONE_BYTES`.
     pub(crate) fn decode(b: &[u8]) -> (GroupId, ReplicaTombstone) {
         let on = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
         let last = on(0).then(|| Position { term: u64_at(b, 16), index: u64_at(b, 24) });

@@ -52,7 +52,7 @@ pub(crate) struct Scanner<'a> {
     corrected: Option<(u64, [u8; HEADER])>,
     /// If set, only this group's entries are returned.
     only: Option<GroupId>,
-    /// The offsets of that group's entries. Like any index, it is only a hint.
+    /// Looks up the offsets of the entries of the group `only`. An offset is only a hint, and is verified before use.
     offsets: Option<OffsetLookup<'a>>,
     /// The index of the group's next entry.
     next: Option<u64>,
@@ -147,6 +147,7 @@ impl<'a> Scanner<'a> {
         if self.chunk.is_empty() {
             self.skip_to_next_entry()?;
         }
+
         loop {
             self.found_at = self.pos;
             self.found_prev = self.prev;
@@ -158,6 +159,7 @@ impl<'a> Scanner<'a> {
                 self.next = read.head.index.checked_add(1);
                 return Ok(Some(read));
             }
+
             self.corrected = None;
             self.pos += read.head.size();
             self.prev = Some(read.crc);
@@ -176,6 +178,7 @@ impl<'a> Scanner<'a> {
         let range = HEADER..HEADER + read.head.len as usize;
         // The file may end inside its last payload. That frame is stepped over too.
         let good = whole.get(range.clone()).is_some_and(|payload| crc32fast::hash(payload) == read.head.payload_crc);
+
         self.pos += read.head.size();
         self.prev = Some(read.crc);
         Ok(if good { Found::Frame(read, whole.slice(range)) } else { Found::BadPayload(read) })
@@ -186,9 +189,11 @@ impl<'a> Scanner<'a> {
         if self.only.is_none() || self.pos < self.chunk_pos + self.chunk.len() as u64 {
             return Ok(());
         }
+
         self.stride = CHUNK_MIN;
         let Some((next, offsets)) = self.next.zip(self.offsets.as_ref()) else { return Ok(()) };
         let Some(at) = offsets(next).filter(|at| (self.pos + 1..self.end).contains(at)) else { return Ok(()) };
+
         let head = read_vec(self.file, at, HEADER)?;
         match decode(&head, &self.salt, at).filter(|read| !self.is_foreign(&read.head) && read.head.index == next) {
             Some(read) => {
@@ -209,6 +214,7 @@ impl<'a> Scanner<'a> {
                 found => break found,
             }
         };
+
         self.pos = found.map_or(self.end, |(pos, _)| pos);
         self.prev = None;
         Ok(found.map(|(_, read)| read))
@@ -236,6 +242,7 @@ impl<'a> Scanner<'a> {
             if len < self.stride {
                 self.stride = (self.stride * 2).min(self.chunk_bytes);
             }
+
             let known = self.pos.checked_sub(self.chunk_pos).and_then(|from| self.chunk.get(from as usize..));
             let known = known.unwrap_or_default();
             let behind = self.pos + known.len() as u64;
@@ -244,10 +251,12 @@ impl<'a> Scanner<'a> {
                 Some(buffers) => buffers.read_with_prefix(self.file, known, behind, left)?,
                 None => read_with_prefix(self.file, known, behind, left)?.into(),
             };
+
             self.read_bytes += (chunk.len() - known.len()) as u64;
             self.chunk = chunk;
             self.chunk_pos = self.pos;
         }
+
         let from = (self.pos - self.chunk_pos) as usize;
         let to = (from + len as usize).min(self.chunk.len());
         Ok(self.chunk.slice(from.min(to)..to))
@@ -283,6 +292,7 @@ impl<'a> Search<'a> {
                     break;
                 }
             }
+
             let pos = self.pos;
             let bytes = &self.chunk[at..];
             self.pos += ALIGN as u64;

@@ -46,6 +46,7 @@ pub(crate) fn segment_mark(
     let view = segment_view(core, group)?;
     let segments = &view.segments;
     let first = view.first;
+
     let mut low = 0;
     let mut high = segments.len();
     while low < high {
@@ -53,6 +54,7 @@ pub(crate) fn segment_mark(
         let end = segments[middle].end(&core.store).map_err(|error| corrupt(group, segments[middle].first, error))?;
         if end.mark <= mark || end.last.index < first { low = middle + 1 } else { high = middle }
     }
+
     // The marks of entries in a gap are unknown, so a search must not skip the gap.
     let begins_behind = match segments.get(low) {
         _ if damage == OnDamage::Skip => false,
@@ -62,6 +64,7 @@ pub(crate) fn segment_mark(
     if begins_behind && let Some(gap) = gap_before(core, group, &view, low)? {
         return Err(gone(group, gap.start));
     }
+
     for segment in &segments[low..] {
         let found = find_mark(core, segment, first, mark, damage).map_err(|f| corrupt(group, segment.first, f))?;
         if found.is_some() {

@@ -91,10 +91,10 @@ pub(crate) struct Core {
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
     pub(crate) groups: RwLock<HashMap<GroupId, Arc<Group>>>,
-    /// Removed groups whose files may still exist. Lock order: `groups`, then this.
+    /// Removed groups whose files may still exist. Lock order: `groups`, then `removed`.
     pub(crate) removed: Mutex<BTreeSet<GroupId>>,
     /// The tombstones of groups that left this node. A group that returned stays listed, to reserve its space in the
-    /// snapshot, but tracks its tombstone in its own state. Lock order: `removed`, then this.
+    /// snapshot, but tracks its tombstone in its own state. Lock order: `removed`, then `tombstones`.
     pub(crate) tombstones: Mutex<ReplicaTombstones>,
     /// Removed groups whose removal is not yet durable.
     pub(crate) removing: Mutex<Vec<Arc<Group>>>,
@@ -170,6 +170,7 @@ impl Core {
         if urgent || self.options.threading == Threading::Manual {
             return;
         }
+
         let duty = self.options.retire_duty_percent;
         let pace = QUIET_BYTES_PER_SECOND.max(2 * self.ring.fill_rate());
         let spread = Duration::from_secs_f64(bytes as f64 / pace as f64).saturating_sub(took);
@@ -230,13 +231,16 @@ impl Core {
         if self.stopped.set((text, clone_error(error))).is_err() {
             return;
         }
+
         let text = self.stopped().unwrap_or_default();
         tracing::error!(error = text, "the log engine has stopped permanently; restart the process");
+
         self.queue.close();
         self.rewrites.close();
         self.cancel_jobs();
         self.ring.wake();
         self.groups.read().values().for_each(|group| group.changed.notify_waiters());
+
         if let Some(hook) = self.hook.get() {
             hook(text);
         }

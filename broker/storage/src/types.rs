@@ -76,7 +76,7 @@ pub struct Vote {
     pub term: u64,
     /// Node voted for.
     pub node: u64,
-    /// True once a quorum granted it.
+    /// True once a quorum granted the vote.
     pub committed: bool,
 }
 
@@ -114,21 +114,21 @@ pub struct Part {
 /// One segment of a group's log, for retention decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Index of its first entry.
+    /// The index of the segment's first entry.
     pub first_index: u64,
-    /// Index of its last entry.
+    /// The index of the segment's last entry.
     pub last_index: u64,
-    /// Term of its last entry.
+    /// The term of the segment's last entry.
     pub last_term: u64,
-    /// Mark of its first entry.
+    /// The mark of the segment's first entry.
     pub first_mark: u64,
-    /// Mark of its last entry.
+    /// The mark of the segment's last entry.
     pub last_mark: u64,
     /// Bytes on disk.
     pub bytes: u64,
-    /// The largest `time_ms` of its entries.
+    /// The largest `time_ms` of the segment's entries.
     pub last_time_ms: i64,
-    /// True when nothing will be added to it.
+    /// True when no more entries will be added to the segment.
     pub sealed: bool,
 }
 
@@ -156,8 +156,8 @@ pub struct RewriteReport {
     pub bytes_after: u64,
 }
 
-/// Called exactly once, on the journal thread, when its operation is durable or has failed permanently. It must be
-/// short and must not block, because every group's next write waits for it.
+/// A callback that is called exactly once, on the journal thread, when its operation is durable or has failed
+/// permanently. The callback must be short and must not block, because every group's next write waits for it.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), std::io::Error>) + Send>;
 
 /// Counters of one engine since it was opened. Bytes and counts, times in microseconds.
@@ -169,7 +169,7 @@ pub struct EngineStats {
     pub direct_writes: u64,
     /// Bytes written to the journal.
     pub journal_bytes: u64,
-    /// Of those, bytes of new entries.
+    /// The part of `journal_bytes` that holds new entries.
     pub entry_bytes: u64,
     /// Frames written to the journal.
     pub frames: u64,
@@ -206,9 +206,10 @@ pub struct EngineStats {
 pub struct RepairRequest {
     /// The group.
     pub group: GroupId,
-    /// Their indexes.
+    /// The indexes of the damaged entries.
     pub indexes: Range<u64>,
-    /// Their term, or `None` if it is lost too. In that case only committed entries are accepted.
+    /// The term of the damaged entries, or `None` if the term is lost too. In that case only committed entries are
+    /// accepted.
     pub term: Option<u64>,
 }
 

@@ -33,16 +33,16 @@ use crate::types::{Entry, GroupId, NewPayload};
 
 mod promoted;
 
-/// After reading a promoted file, a run pauses this many times as long.
+/// After reading a promoted file, an erasure pauses for this multiple of the time that the read took.
 const PAUSE_FACTOR: u32 = 3;
 
 /// How a group's payloads are deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// By purges only.
+    /// Payloads are deleted by purges only.
     Purges,
-    /// By [`GroupLog::rewrite_segment`] too. A run leaves all committed entries in sealed segments and nowhere else, so
-    /// that the next rewrite removes the only copy.
+    /// Payloads are also deleted by [`GroupLog::rewrite_segment`]. An erasure leaves all committed entries in sealed
+    /// segments and nowhere else, so that the next rewrite removes the only copy.
     Rewrites,
     /// Like `Rewrites` for the entries up to this index, and like `Purges` for later ones.
     RewritesTo(u64),
@@ -64,11 +64,12 @@ type PromotedFile = (u32, u64);
 /// The segments in one promoted file.
 type Shares = Vec<(Arc<Group>, Arc<Segment>)>;
 
-/// What decides whether erasing the journal again would remove anything.
+/// The state that decides whether erasing the journal again would remove anything.
 #[derive(PartialEq, Eq)]
 struct JournalState {
     entry_bytes: u64,
-    /// For each group, how far its entries may move to segments. An erasure leaves the later ones in the journal.
+    /// For each group, the committed index and `movable`: how far its entries may move to segments. An erasure leaves
+    /// later entries in the journal.
     movable: BTreeMap<GroupId, (Option<u64>, u64)>,
 }
 
@@ -83,7 +84,8 @@ impl JournalState {
     }
 }
 
-/// Erases the deleted entries of one engine. It remembers its work, so a run costs little if nothing has changed.
+/// Erases the deleted entries of one engine. An `Eraser` remembers its work, so a run costs little if nothing has
+/// changed.
 pub struct Eraser {
     core: Arc<Core>,
     /// The state before the journal was last erased.
@@ -142,11 +144,13 @@ impl Eraser {
         };
         let open = logs.iter().filter(must_close).map(|log| Arc::clone(&log.group)).collect();
         let mut result = self.run_job(|done| Job::CloseSegments(open, done)).await;
+
         let files = self.run_blocking(promoted_files).await?;
         self.promoted.retain(|file, _| files.contains_key(file));
         for (file, shares) in files {
             result = result.and(self.erase_promoted(file, shares, groups).await);
         }
+
         self.erased_below.retain(|id, _| self.core.groups.read().contains_key(id));
         for log in &logs {
             result = result.and(self.erase_purged(log).await);
@@ -168,6 +172,7 @@ impl Eraser {
                 found => drop(self.promoted.insert(file, found?)),
             }
         }
+
         let is_deleted = |(id, lowest): &(GroupId, u64)| match (self.log(*id), groups.get(id)) {
             (None, _) => true,
             (Some(log), Some(removal)) => removal.rewrites(*lowest) || *lowest < log.group.inner.lock().hard.first,
@@ -176,6 +181,7 @@ impl Eraser {
         if self.promoted.get(&file).and_then(Option::as_ref).is_some_and(|known| !known.iter().any(is_deleted)) {
             return Ok(());
         }
+
         let mut result = Ok(());
         for (group, segment) in shares {
             let log = GroupLog::new(Arc::clone(&self.core), Arc::clone(&group));
@@ -190,6 +196,7 @@ impl Eraser {
         if self.erased_below.get(&log.id()).copied().unwrap_or(0) >= first {
             return Ok(());
         }
+
         let _pause = log.pause_merges().await;
         let segments = log.segments().await;
         if let Some(segment) = segments.first().filter(|segment| segment.first_index < first) {
@@ -202,6 +209,7 @@ impl Eraser {
                 failed => return unless_deleted(failed),
             }
         }
+
         self.erased_below.insert(log.id(), first);
         Ok(())
     }
@@ -210,7 +218,7 @@ impl Eraser {
         self.core.groups.read().get(&id).map(|group| GroupLog::new(Arc::clone(&self.core), Arc::clone(group)))
     }
 
-    /// Has the maintenance thread run a job, and waits for it.
+    /// Queues a job for the maintenance thread, and waits until the job is done.
     async fn run_job(&self, job: impl FnOnce(oneshot::Sender<()>) -> Job) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
         self.core.add_job(job(done));

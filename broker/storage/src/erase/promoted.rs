@@ -22,6 +22,7 @@ pub(super) type Contents = Option<Vec<(GroupId, u64)>>;
 pub(super) fn contents(vfs: &dyn Vfs, segment: &Segment) -> io::Result<Contents> {
     let file = vfs.open(&segment.path, Open::Existing)?;
     let Parsed::Header(header) = FileHeader::parse(&read_vec(&*file, 0, BLOCK as usize)?) else { return Ok(None) };
+
     let mut lowest = BTreeMap::new();
     let mut pos = FileHeader::data_start(header.snapshot_bytes.into());
     while let Some(read) = decode(&read_vec(&*file, pos, HEADER)?, &segment.salt, pos) {
@@ -32,6 +33,7 @@ pub(super) fn contents(vfs: &dyn Vfs, segment: &Segment) -> io::Result<Contents>
             *index = head.index.min(*index);
         }
     }
+
     Ok(is_zero_from(&*file, pos)?.then(|| lowest.into_iter().collect()))
 }
 

@@ -5,8 +5,8 @@
 //!
 //! A header is corrected only if its checksum, the file's tag and the link to the previous frame all match afterwards.
 //! That is too unlikely to happen by chance, so the result is the original header. A payload has only its checksum. If
-//! one flipped bit *could* explain a mismatch, the payload counts as bit rot and not as a torn write, but it is not
-//! corrected. Its correct bytes come from another replica.
+//! one flipped bit *could* explain a mismatch, the payload counts as bit rot and not as a torn write, but is not
+//! corrected. The correct payload comes from another replica.
 
 use super::{FileSalt, HEADER, decode, u32_at};
 

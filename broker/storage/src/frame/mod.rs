@@ -61,13 +61,14 @@ pub(crate) enum Kind {
     Forget = 9,
     /// Journal files up to generation `index` can be recycled.
     Freed = 10,
-    /// The engine was opened for the `index`-th time.
+    /// The engine was opened for the `index`-th time. Subtype 1 marks the clean shutdown of that run.
     Opened = 11,
     /// Last frame of a journal file.
     Seal = 12,
     /// Last frame of a sealed segment.
     Footer = 13,
-    /// Filler up to a block boundary, for direct I/O.
+    /// Filler up to a block boundary, for direct I/O. The writer also uses an empty Pad frame to confirm the last
+    /// batch.
     Pad = 14,
 }
 
@@ -141,10 +142,10 @@ pub(crate) struct FrameHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DecodedHeader {
     pub(crate) head: FrameHeader,
-    /// Header crc of this frame: the next one's `prev`.
+    /// The header checksum of this frame, which is the next frame's `prev`.
     pub(crate) crc: u32,
     pub(crate) prev: u32,
-    /// How far the file was durable when this was written.
+    /// How far the file was durable when this frame was written.
     pub(crate) synced: u64,
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// The first delay after a failed repair. It doubles up to [`DELAY_MAX`].
+/// The first delay after a failed repair. The delay doubles with each failure, up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const DELAY_MAX: Duration = Duration::from_secs(60);

@@ -92,8 +92,8 @@ impl Slots {
     }
 
     pub(super) fn push(&mut self, slot: Slot) {
-        // Lost entries at the log's end have no upper bound on their time until this entry gives them one. Without it,
-        // retention would never delete their segment.
+        // Lost entries at the log's end have no upper bound on their time, so `slot`'s time becomes that bound. Without
+        // a bound, retention would never delete their segment.
         let lost = self.run.iter_mut().rev().take_while(|before| before.is_lost() && before.time_ms == i64::MAX);
         lost.for_each(|before| before.time_ms = slot.time_ms);
         self.bytes += slot.size();

@@ -16,17 +16,17 @@ pub(crate) struct Active {
     pub(crate) salt: FileSalt,
     /// Where the next frame goes.
     pub(crate) pos: u64,
-    /// Header crc of the last frame.
+    /// The header checksum of the last frame. The next frame repeats this checksum, which chains the frames.
     pub(crate) prev: u32,
-    /// Everything below is durable.
+    /// The file is durable below this offset.
     pub(crate) synced: u64,
     /// Direct I/O for small batches, if the file system supports it.
     pub(crate) direct: Option<Direct>,
 }
 
 impl Active {
-    /// The Pad frame that fills the current block, if direct I/O is on and the position is unaligned. It never takes
-    /// the space that the seal needs.
+    /// The Pad frame that fills the current block, if direct I/O is on and `pos` is unaligned. Padding never takes the
+    /// space that the Seal frame needs.
     pub(crate) fn padding(&self) -> Option<(FrameHeader, Bytes)> {
         self.direct.as_ref()?;
         let end = (self.pos + size_of(0)).next_multiple_of(BLOCK);

@@ -11,7 +11,7 @@ use crate::group::slots::Slot;
 use crate::hard_state::SegmentEnd;
 use crate::types::FlushCallback;
 
-/// Payloads below this are copied next to their header: cheaper than two more slices.
+/// Payloads shorter than this are copied next to their header, which is cheaper than writing two more slices.
 const GATHER_BELOW: usize = 4096;
 
 enum Piece {
@@ -33,7 +33,7 @@ pub(crate) struct Placed {
 pub(crate) struct Moved {
     pub(crate) group: Arc<Group>,
     pub(crate) index: u64,
-    /// Tag of the file it left.
+    /// The tag (the low 32 bits of the generation) of the file that the entry leaves.
     pub(crate) from: u32,
     pub(crate) slot: Slot,
     /// The entry was damaged, and this copy is intact.

@@ -1,26 +1,27 @@
-//! Keeps batches short while light groups write beside a backlog: their appends wait for the batch in progress, and
-//! then for their own.
+//! Keeps batches short while groups with little traffic ("light" groups) write beside a backlog. A light append waits
+//! for the batch in progress and then for its own batch, so the batch size sets its latency.
 
 use std::time::Duration;
 
 /// How long a short batch should take.
 const SHORT_TIME: Duration = Duration::from_millis(8);
-/// On a disk with slow syncs it takes this many of them instead, so that syncs cost little throughput.
+/// On a disk with slow syncs, a short batch takes as long as this many syncs, so that syncs cost little throughput.
 const SYNCS_PER_BATCH: u32 = 10;
 const SHORT_BYTES_MIN: usize = 512 << 10;
-/// Batches stay short for at most this many after a light append.
+/// The most batches that stay short after a light append.
 const SHORT_BATCHES: u32 = 64;
-/// A lone light append, such as an entry of the catalog, shortens only its own batch, because no other would gain. Each
-/// that follows within [`SHORT_BATCHES`] shortens this many times as many.
+/// A lone light append, such as an entry of the catalog, shortens only its own batch, because no other append would
+/// gain. Each light append that follows within [`SHORT_BATCHES`] batches multiplies the number of short batches by this
+/// factor.
 const GROWTH: u32 = 4;
-/// The time of a batch up to this size is that of a sync.
+/// A batch up to this size takes about as long as a bare sync, so its duration is a sample for `sync_time`.
 const SYNC_SAMPLE_BYTES: usize = 64 << 10;
 
 /// The size at which the writer ends a batch.
 pub(super) struct BatchLimit {
     full_bytes: usize,
     short_bytes: usize,
-    /// How many batches the last light append shortens, and how many were written since.
+    /// The number of batches that the last light append shortens. `batches_since` counts the batches since that append.
     short_batches: u32,
     batches_since: u32,
     /// The time of a sync on an idle disk.
@@ -54,8 +55,9 @@ impl BatchLimit {
     /// Learns from a batch that was written and synced.
     pub(super) fn record(&mut self, bytes: usize, took: Duration) {
         self.batches_since = self.batches_since.saturating_add(1);
+
         if bytes <= SYNC_SAMPLE_BYTES {
-            // It rises only slowly, because most slow samples come from other writes to the disk.
+            // The estimate rises only slowly, because most slow samples come from other writes to the disk.
             self.sync_time = Some(self.sync_time.map_or(took, |known| took.min(known + known / 256)));
         } else if bytes >= SHORT_BYTES_MIN {
             let wanted = SHORT_TIME.max(self.sync_time.unwrap_or_default() * SYNCS_PER_BATCH);

@@ -17,13 +17,13 @@ pub(crate) struct JournalFile {
     pub(crate) slot: u32,
     pub(crate) generation: u64,
     pub(crate) bytes: u64,
-    /// Where its frames begin.
+    /// The offset of the file's first frame.
     pub(crate) start: u64,
     pub(crate) file: Arc<dyn VfsFile>,
-    /// Groups that have entries in it.
+    /// The groups that have entries in this file.
     pub(crate) groups: Mutex<HashSet<GroupId>>,
     /// Groups with a Truncate or Relocated frame in this file, whose entries here may be obsolete or out of order.
-    /// `None` if frames of the file are lost, so that this may apply to any group.
+    /// `None` if frames of the file are lost, because any group may then be fragmented.
     pub(crate) fragmented: Mutex<Option<HashSet<GroupId>>>,
     /// The file is hard-linked as a segment and must not be written again. Set just before the file is freed.
     pub(crate) is_shared: AtomicBool,

@@ -5,10 +5,10 @@
 
 /// The largest multiple of the configured file size.
 pub(crate) const SIZE_FACTOR_MAX: u64 = 4;
-/// Largest file.
+/// The size beyond which `scaled_size` does not enlarge a file.
 const BYTES_MAX: u64 = 4 << 30;
 
-/// The size of a file that is `times` as large as `usual`.
+/// The size of a file that is `size_factor` times as large as `usual`, within the limits above.
 pub(crate) fn scaled_size(usual: u64, size_factor: u64) -> u64 {
     (usual * size_factor.clamp(1, SIZE_FACTOR_MAX)).min(BYTES_MAX.max(usual))
 }

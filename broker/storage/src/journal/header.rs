@@ -55,7 +55,7 @@ pub(crate) enum Parsed {
     Invalid,
     /// Valid, but written by another version.
     Version(u32),
-    /// Valid.
+    /// A header with a valid checksum and the current version.
     Header(FileHeader),
 }
 
@@ -110,18 +110,20 @@ impl FileHeader {
         out
     }
 
-    /// Reads one block.
+    /// Parses one of the two header blocks.
     pub(crate) fn parse(block: &[u8]) -> Parsed {
         let Some(b) = block.get(..64) else { return Parsed::Invalid };
         if block.iter().all(|byte| *byte == 0) {
             return Parsed::Blank;
         }
+
         if &b[..8] != MAGIC || u32_at(b, 60) != crc32fast::hash(&b[..60]) {
             return Parsed::Invalid;
         }
         if u32_at(b, 8) != VERSION {
             return Parsed::Version(u32_at(b, 8));
         }
+
         Parsed::Header(FileHeader {
             slot: u32_at(b, 12),
             generation: u64_at(b, 16),

@@ -58,6 +58,7 @@ impl JournalOutput {
             // A direct write must follow durable data, or the frame chain could get a gap.
             let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
+
             match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&self.batch, start)) {
                 Some(Ok(())) => {
                     active.synced = active.pos;
@@ -75,6 +76,7 @@ impl JournalOutput {
                     overwrite(&*active.file.file, &slices, start, true)?;
                 }
             }
+
             let stats = &self.core.stats;
             stats.journal_bytes.fetch_add(self.batch.bytes as u64, Relaxed);
             stats.frames.fetch_add(self.batch.frames, Relaxed);
@@ -82,10 +84,12 @@ impl JournalOutput {
             let now = (self.core.options.threading == Threading::Threads).then(Instant::now);
             self.core.ring.set_fill(active.pos, now);
         }
+
         let pos = active.pos;
         self.unsynced.append(&mut self.batch.finished);
         self.record_slots();
         self.batch.restart(pos);
+
         if sync {
             self.sync()?;
         } else if !self.unsynced.is_empty() && self.deadline.is_none() {
@@ -102,6 +106,7 @@ impl JournalOutput {
             active.synced = active.pos;
             self.core.stats.note_sync(began.elapsed());
         }
+
         self.deadline = None;
         for finished in self.unsynced.drain(..) {
             on_durable(&self.core, &finished.group, finished.epoch, &finished.effect);
@@ -119,12 +124,14 @@ impl JournalOutput {
             placed.group.inner.lock().set_slots(placed.epoch, placed.from, &placed.slots);
             self.core.cache.mark_evictable(placed.group, last, placed.cost);
         }
+
         for moved in self.batch.moved.drain(..) {
             let mut inner = moved.group.inner.lock();
             if inner.slots.moved(moved.index, moved.from, moved.slot) && moved.repaired {
                 inner.damaged.remove(&moved.index);
             }
         }
+
         self.core.cache.trim();
         if self.batch.released > 0 {
             self.core.queue.release(std::mem::take(&mut self.batch.released));

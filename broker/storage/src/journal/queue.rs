@@ -29,7 +29,7 @@ pub(crate) struct Relocated {
     /// damage stays detectable.
     pub(crate) head: FrameHeader,
     pub(crate) payload: Bytes,
-    /// Tag of the file it is leaving.
+    /// The tag (the low 32 bits of the generation) of the file that the entry leaves.
     pub(crate) from: u32,
     /// This is an intact copy that replaces a damaged entry.
     pub(crate) repaired: bool,
@@ -39,12 +39,13 @@ pub(crate) struct Relocated {
 #[derive(Debug)]
 pub(crate) enum Op {
     Entries(Vec<Entry>),
-    /// The last index kept, and that entry's term and mark.
+    /// Truncates the log. Holds the last index that is kept, and that entry's term and mark.
     Truncate(Option<u64>, (u64, u64)),
     Vote(Vote),
-    /// The last position purged, and whether the log was durable up to it when the purge was requested.
+    /// Purges the log's start. Holds the last position purged, and whether the log was durable up to that position when
+    /// the purge was requested.
     Purge(Position, bool),
-    /// Whether to keep a replica tombstone.
+    /// Removes the group. The flag says whether to keep a replica tombstone.
     Remove(bool),
     Forget,
     Relocate(Vec<Relocated>),
@@ -63,7 +64,7 @@ pub(crate) struct Pending {
     pub(crate) sync: bool,
     /// The group's truncation epoch when the operation was queued.
     pub(crate) epoch: u64,
-    /// How many of its entries are written.
+    /// The number of the operation's entries that are already encoded as frames.
     pub(crate) written: usize,
     pub(crate) bytes: usize,
 }
@@ -129,9 +130,11 @@ pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pendi
             // Other removals and purges depend on their group's earlier writes.
             _ => is_final_removal || before.is_empty(),
         };
+
         if !may_pass {
             continue;
         }
+
         let Some(mut pending) = lane.remove(found) else { break };
         at = found;
         if is_final_removal {
@@ -140,6 +143,7 @@ pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pendi
             }
             at -= before.len();
         }
+
         freeing.push_back(pending);
     }
     freeing
@@ -181,7 +185,7 @@ pub(crate) struct Queue {
     lanes: Mutex<Lanes>,
     work: Condvar,
     space: Condvar,
-    /// Like `space`, for async waiters. One waiter is woken at a time, and it wakes the next.
+    /// Like `space`, for async waiters. One waiter is woken at a time, and that waiter wakes the next.
     capacity: Notify,
     limit: usize,
 }
@@ -198,6 +202,7 @@ impl Queue {
         if lanes.bytes < self.limit || lanes.writer == Some(std::thread::current().id()) {
             return Ok(());
         }
+
         let deadline = Instant::now() + wait;
         while lanes.bytes >= self.limit && !lanes.closed {
             if self.space.wait_until(&mut lanes, deadline).timed_out() {
@@ -245,6 +250,7 @@ impl Queue {
         if lanes.writer_exited || (lanes.closed && !urgent) {
             return Err(pending);
         }
+
         lanes.bytes += pending.bytes;
         let lane = if urgent { &mut lanes.urgent } else { &mut lanes.normal };
         lane.push_back(pending);
@@ -269,6 +275,7 @@ impl Queue {
                 Some(_) => {}
             }
         }
+
         let idle = lanes.urgent.is_empty() && lanes.normal.is_empty() && !lanes.closed;
         if !idle {
             taken.urgent.append(&mut lanes.urgent);

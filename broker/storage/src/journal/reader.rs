@@ -15,7 +15,7 @@ use crate::vfs::read_vec;
 /// Maximum size of one disk read.
 pub(crate) const RUN_MAX: u64 = 4 << 20;
 
-/// Maximum gap of other groups' bytes between two entries of a run.
+/// The most bytes of other frames that may lie between two entries of a run.
 const GAP_MAX: u64 = 16 << 10;
 
 /// Consecutive entries in one journal file.
@@ -42,6 +42,7 @@ impl Run {
         let file = core.ring.find(first.tag)?;
         let mut slots = vec![first];
         let mut end = first.pos() + first.size();
+
         for index in from + 1..to.min(inner.slots.end()) {
             let Some(slot) = inner.slots.get(index) else { break };
             let near = slot.tag == first.tag && slot.pos() >= end && slot.pos() - end <= GAP_MAX;
@@ -51,6 +52,7 @@ impl Run {
             end = slot.pos() + slot.size();
             slots.push(*slot);
         }
+
         Some(Run { file, first: from, slots })
     }
 
@@ -62,6 +64,7 @@ impl Run {
         let bytes = read_vec(&*self.file.file, start, (end - start) as usize).map_err(RunError::Io)?;
         let bytes = Bytes::from(bytes);
         let salt = self.file.salt();
+
         let mut frames = Vec::with_capacity(self.slots.len());
         for (index, slot) in (self.first..).zip(&self.slots) {
             let at = (slot.pos() - start) as usize;

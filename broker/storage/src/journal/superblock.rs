@@ -35,9 +35,9 @@ const MAGIC: &[u8; 8] = b"BUSBARW1";
 const VERSION: u32 = 1;
 /// Bytes before the snapshot.
 const HEAD: usize = 128;
-/// A superblock is due after `1 / DUE_AT_PART` of a journal file was written,
+/// A superblock is due after `1 / DUE_AT_PART` of a journal file was written.
 const DUE_AT_PART: u64 = 4;
-/// but not before the journal has grown by this multiple of the snapshot's size.
+/// A superblock is not due before the journal has grown by this multiple of the snapshot's size.
 const DUE_AT_TIMES: u64 = 8;
 
 /// The contents of a superblock file.
@@ -67,6 +67,7 @@ impl Superblock {
         b[16..24].copy_from_slice(&self.pos.to_le_bytes());
         b[24..28].copy_from_slice(&(snapshot.len() as u32).to_le_bytes());
         b[28..32].copy_from_slice(&crc32fast::hash(&snapshot).to_le_bytes());
+
         let crc = crc32fast::hash(&b[..60]);
         b[60..64].copy_from_slice(&crc.to_le_bytes());
         b[64..].copy_from_slice(&self.header.block());
@@ -80,6 +81,7 @@ impl Superblock {
         if &b[..8] != MAGIC || u32_at(b, 60) != crc32fast::hash(&b[..60]) || u32_at(b, 8) != VERSION {
             return None;
         }
+
         let Parsed::Header(header) = FileHeader::parse(&b[64..]) else { return None };
         let snapshot = rest.get(..u32_at(b, 24) as usize).filter(|s| crc32fast::hash(s) == u32_at(b, 28))?;
         let pos = u64_at(b, 16);
@@ -99,9 +101,11 @@ pub(super) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<(Option<Superblock>, usi
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file.map_err(OpenError::io("open", &path))?,
         };
+
         let len = file.len().map_err(OpenError::io("get the size of", &path))?;
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(HEAD + u32::MAX as usize);
         let bytes = read_vec(&*file, 0, len).map_err(OpenError::io("read", &path))?;
+
         let at = |superblock: &Superblock| (superblock.header.generation, superblock.pos);
         if let Some(superblock) = Superblock::decode(&bytes)
             && found.0.as_ref().is_none_or(|known| at(known) < at(&superblock))
@@ -137,15 +141,18 @@ impl SuperblockWriter {
         if active.synced != active.pos || active.pos <= last || (!force && active.pos - last < due) {
             return Ok(());
         }
+
         let header = active.header;
         let pos = active.pos;
         let chain = active.prev;
         let bytes = Superblock { header, pos, chain, snapshot: written.clone() }.encode();
+
         let copy = self.copy;
         let written = self.file(core, copy).and_then(|file| {
             overwrite(&*file, &[IoSlice::new(&bytes)], 0, true)?;
             Ok(file)
         });
+
         match written {
             Ok(file) => file.sync_data()?,
             Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
@@ -153,6 +160,7 @@ impl SuperblockWriter {
             }
             Err(error) => return Err(error),
         }
+
         self.copy = 1 - copy;
         self.last = (generation, pos);
         Ok(())
@@ -162,6 +170,7 @@ impl SuperblockWriter {
         if let Some(file) = &self.files[copy] {
             return Ok(Arc::clone(file));
         }
+
         let vfs = &core.vfs;
         let dir = core.journal_dir();
         let path = dir.join(name(copy));
@@ -173,6 +182,7 @@ impl SuperblockWriter {
             }
             file => file?,
         };
+
         self.files[copy] = Some(Arc::clone(&file));
         Ok(file)
     }

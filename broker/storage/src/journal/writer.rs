@@ -98,8 +98,8 @@ impl Writer {
         }
     }
 
-    /// Writes an Opened frame. It also separates this run's frames from stale frames that an earlier run left after
-    /// them.
+    /// Writes an Opened frame. The frame also separates this run's frames from stale frames that an earlier run left
+    /// further on in the file.
     pub(crate) fn begin(&mut self) -> io::Result<()> {
         self.out.open_direct();
         self.note_opened(0)
@@ -151,6 +151,7 @@ impl Writer {
         for done in finished.filter_map(|f| f.done) {
             done(Err(clone_error(error)));
         }
+
         let mut released = std::mem::take(&mut self.out.batch.released);
         for pending in self.taken.urgent.drain(..).chain(self.taken.normal.drain(..)).chain(left) {
             released += pending.bytes;
@@ -167,14 +168,17 @@ impl Writer {
         if self.taken.urgent.is_empty() && self.taken.normal.is_empty() {
             return self.idle(is_closed, wait && empty);
         }
+
         if self.core.ring.should_roll_early() {
             self.roll(false, 0)?;
         }
-        // A stalled ring counts on a partly written append to stay first.
+
+        // Do not reorder during a stall: `note_stall` looks for a partly written append at the front of the lane.
         if !self.stalled && self.overtaking.reorder(&mut self.taken.normal) {
             self.limit.note_light_append();
         }
         self.core.is_overtaking.store(self.limit.do_light_appends_repeat(), Relaxed);
+
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
         // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
@@ -183,20 +187,24 @@ impl Writer {
         }
         let reordered = !has_space && self.prioritize_space_freeing();
         let progressed = reordered || self.out.batch.frames != before || !self.out.batch.finished.is_empty();
+
         let began = Instant::now();
         let bytes = self.out.batch.bytes;
         let due = self.out.deadline.is_some_and(|at| began >= at);
         let sync = self.out.batch.sync || due;
         self.flush(sync)?;
         let took = began.elapsed();
+
         if !self.taken.normal.is_empty() && self.limit.has_cut(bytes) {
             self.core.stats.short_batches.fetch_add(1, Relaxed);
         }
         if wait && sync && bytes > 0 {
             self.limit.record(bytes, took);
         }
+
         self.confirm_at = (wait || self.honors_deadlines).then(|| began + took + CONFIRM_AFTER);
         self.note_stall(!has_space);
+
         if wait && has_space {
             let hold = self.core.ring.throttle_time(bytes as u64).saturating_sub(took);
             if !hold.is_zero() {
@@ -204,6 +212,7 @@ impl Writer {
                 std::thread::park_timeout(hold);
             }
         }
+
         Ok(if has_space || progressed { Step::Busy } else { Step::NoSpace })
     }
 
@@ -222,11 +231,13 @@ impl Writer {
             }
             return Ok(Step::Closed);
         }
+
         let due = self.out.deadline.is_some_and(|at| !waited || Instant::now() >= at);
         if due {
             self.flush(true)?;
             return Ok(Step::Busy);
         }
+
         if self.confirm_at.is_some_and(|at| waited && Instant::now() >= at) {
             self.confirm_last_batch()?;
         }
@@ -251,7 +262,8 @@ impl Writer {
         let is_any = !freeing.is_empty();
         let mut first = 0;
         for pending in freeing {
-            // Urgent operations may be waiting for that space, so go first, but keep each group's order.
+            // Urgent operations may be waiting for the space that `pending` frees. So `pending` goes to the front, but
+            // stays behind the urgent operations of its own group.
             let own = self.taken.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
             self.taken.urgent.insert(own.map_or(first, |own| own + 1), pending);
             first += usize::from(own.is_none());
@@ -283,6 +295,7 @@ impl Writer {
             }
             let lane = if urgent { &mut self.taken.urgent } else { &mut self.taken.normal };
             let Some(mut pending) = lane.pop_front() else { return Ok(true) };
+
             let placed = match self.encode_op(&mut pending, urgent) {
                 Ok(placed) => placed,
                 Err(error) => {
@@ -295,6 +308,7 @@ impl Writer {
                 lane.push_front(pending);
                 return Ok(false);
             }
+
             self.out.batch.sync |= pending.sync;
             self.out.batch.released += pending.bytes;
             let effect = match pending.op {
@@ -307,6 +321,7 @@ impl Writer {
                 Op::Forget => Effect::Forgotten,
                 Op::Vote(_) | Op::Relocate(_) | Op::Barrier => Effect::Nothing,
             };
+
             let Pending { group, epoch, done, .. } = pending;
             self.out.batch.finished.push(Finished { group, epoch, effect, done });
         }
@@ -326,6 +341,7 @@ impl Writer {
                 let purged = inner.hard.purged.map(|purged| purged.index);
                 (at.filter(|at| Some(at.index) > purged), is_all)
             };
+
             let noted = self.written.groups.get(&group.id).and_then(|hard| hard.committed);
             if let Some(at) = at.filter(|at| Some(*at) != noted)
                 && self.frame(&positioned(Kind::Committed, group.id, at), &Bytes::new(), false)?.is_none()
@@ -334,10 +350,12 @@ impl Writer {
                 self.taken.dirty.append(&mut early);
                 return Ok(false);
             }
+
             if !is_all {
                 early.push(group);
             }
         }
+
         self.taken.dirty.append(&mut early);
         Ok(true)
     }
@@ -387,9 +405,11 @@ impl Writer {
             let Some((generation, pos)) = self.frame(&head, &entry.payload, false)? else { break };
             slots.push(Slot::new(generation, pos, (entry.term, entry.mark, entry.time_ms), head.len));
         }
+
         let Some(first) = rest.first().filter(|_| !slots.is_empty()) else { return Ok(rest.is_empty()) };
         let cost = rest.iter().take(slots.len()).map(|entry| entry.cost()).sum();
         self.core.stats.entry_bytes.fetch_add(slots.iter().map(Slot::size).sum(), Relaxed);
+
         pending.written += slots.len();
         let complete = pending.written == entries.len();
         let group = Arc::clone(&pending.group);
@@ -404,6 +424,7 @@ impl Writer {
         for relocated in &entries[pending.written..] {
             let head = relocated.head;
             let Some((generation, pos)) = self.frame(&head, &relocated.payload, true)? else { return Ok(false) };
+
             let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
             let group = Arc::clone(&pending.group);
             let index = head.index;
@@ -435,10 +456,12 @@ impl Writer {
             self.core.ring.put_back(spare, urgent);
             return Ok(false);
         }
+
         if self.out.active.is_some() {
             self.out.encode(&FrameHeader::bare(Kind::Seal, GroupId::default()), &Bytes::new());
             self.out.write_out(true)?;
         }
+
         self.generation += 1;
         let snapshot = self.written.encode();
         let header = FileHeader {
@@ -450,6 +473,7 @@ impl Writer {
             snapshot_bytes: snapshot.len() as u32,
             snapshot_crc: crc32fast::hash(&snapshot),
         };
+
         let pos = FileHeader::data_start(snapshot.len() as u64);
         let file = Arc::new(JournalFile {
             slot: spare.slot,
@@ -462,6 +486,7 @@ impl Writer {
             is_shared: AtomicBool::new(false),
             filled_to: spare.filled_to.into(),
         });
+
         self.out.batch.restart(0);
         self.out.batch.gather(&header.encode(&snapshot));
         let salt = file.salt();

@@ -26,17 +26,19 @@ impl JournalErasure {
         JournalErasure { slots: core.ring.slots().into_iter().map(|(slot, _)| slot).collect(), done: Some(done) }
     }
 
-    /// Whether it is complete, or nobody waits for it any longer.
+    /// Whether the erasure is complete, or its caller has stopped waiting.
     pub(super) fn is_over(&self) -> bool {
         self.done.as_ref().is_none_or(oneshot::Sender::is_closed)
     }
 
-    /// Takes one file a step further. Returns false if that is not possible now.
+    /// Advances one file by one step: seals, retires, overwrites or deletes it. Returns false if no step is possible
+    /// now.
     pub(super) fn step(&mut self, core: &Core, retirer: &mut Retirer, pump: Pump<'_>) -> io::Result<bool> {
         let Some((slot, role)) = core.ring.slots().into_iter().find(|(slot, _)| self.slots.contains(slot)) else {
             let _ = self.done.take().map(|done| done.send(()));
             return Ok(true);
         };
+
         let is_short = core.ring.is_short_of_spares();
         match (role, core.ring.oldest_sealed()) {
             (Role::Obsolete, _) => shrink(core),

@@ -1,9 +1,9 @@
 //! The maintenance thread. It creates and retires journal files, deletes purged segments and removed groups, and
 //! rewrites segments when it is otherwise idle.
 //!
-//! It runs one task at a time, so its tasks need no locks against each other. It stays off the hot path: its journal
-//! writes go through the queue's urgent lane. On a full disk it waits and retries. Only a failed sync, or a failure
-//! that leaves a file's contents unknown, stops the engine.
+//! The thread runs one task at a time, so tasks need no locks against each other. Its journal writes go through the
+//! queue's urgent lane. On a full disk the thread waits and retries. Only a failed sync, or a failure that leaves a
+//! file's contents unknown, stops the engine.
 
 use std::io;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl Maintenance {
                     (Err(error), Some(oldest)) if is_full(&error) && self.core.ring.is_under_pressure() => {
                         self.retire_file(&oldest, pump)
                     }
-                    // Nor may the need for a file block the tasks that free space.
+                    // The disk has no space for the file that the ring needs, so run the tasks that free space.
                     (Err(error), _) if is_full(&error) => shrink(&self.core)
                         .and_then(|worked| (worked || self.rewriter.step()).then_some(true).ok_or(error)),
                     (added, _) => added.map(|()| true),
@@ -95,6 +95,7 @@ impl Maintenance {
                 Need::Retire(file) => self.retire_file(&file, pump),
             },
         };
+
         match result {
             Ok(worked) => {
                 self.warned_full &= !worked;
@@ -114,7 +115,7 @@ impl Maintenance {
         if shrink(&self.core)? {
             return Ok(true);
         }
-        // Both advance in each step, so that neither starves the other.
+        // Rewrites and the erasure both advance in each step, so that neither starves the other.
         let rewrote = self.rewriter.step();
         let Some(mut erasure) = self.erasure.take().filter(|erasure| !erasure.is_over()) else { return Ok(rewrote) };
         let erased = erasure.step(&self.core, &mut self.retirer, pump)?; // a failure drops it, which tells the caller

@@ -38,7 +38,8 @@ use crate::shared::Core;
 use crate::types::Position;
 use crate::vfs::{Open, read_vec};
 
-/// How many quarters of a file the promoted groups must fill. The rest wastes disk space as long as a segment lives.
+/// How many quarters of a file the promoted groups must fill. The rest of the file wastes disk space for as long as one
+/// of its segments exists.
 const QUARTERS: u64 = 3;
 /// A group needs at least `file_bytes / SHARE_PART` in a file to be promoted. Smaller shares are copied into longer
 /// segments, because each segment costs files and memory. When many groups write, journal files grow so that shares
@@ -57,8 +58,8 @@ struct Extent {
     bytes: u64,
 }
 
-/// Promotes `file` for the groups with a large share of it, if together they nearly fill it. Returns whether they do.
-/// The caller must then sync `unsynced`.
+/// Promotes `file` for the groups with a large share of it, if those shares together nearly fill the file. Returns
+/// whether the shares were enough; the caller must then sync `unsynced`.
 pub(crate) fn promote(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
@@ -70,6 +71,7 @@ pub(crate) fn promote(
     if !core.options.promote_files || usual > core.options.segment_bytes {
         return Ok(false);
     }
+
     let least = usual / if core.shared_files.has_capacity() { SHARE_PART } else { USED_PART };
     let mut parts = Vec::new();
     for group in groups.iter().filter(|group| file.is_contiguous(group.id)) {
@@ -77,16 +79,20 @@ pub(crate) fn promote(
         let extent = extent(&group.inner.lock(), next, file, core.options.index_interval_bytes);
         parts.extend(extent.map(|extent| (group, extent.bytes)));
     }
+
     let sizes: Vec<u64> = parts.iter().map(|(_, bytes)| *bytes).collect();
     let factor = size_factor(&sizes, file.bytes, usual, least, QUARTERS);
     let wanted = core.ring.set_size_factor(factor, usual, |bytes| core.has_space_for(bytes));
-    // Lower the threshold for a file from before the size grew. Copying it would take long and stall the writer.
+
+    // A file that was created before the ring's files grew has smaller shares, so lower the threshold for it. Copying
+    // such a file would take long and stall the writer.
     let least = least / if core.shared_files.has_capacity() { wanted.div_ceil(file.bytes) } else { 1 };
     parts.retain(|(_, bytes)| *bytes >= least);
     let is_too_long = parts.iter().any(|(_, bytes)| *bytes > core.options.segment_bytes);
     if is_too_long || parts.iter().map(|(_, bytes)| bytes).sum::<u64>() < file.bytes / 4 * QUARTERS {
         return Ok(false);
     }
+
     let mut wanted_frames = Vec::new();
     let mut cached_segment = None;
     for (group, _) in parts {
@@ -109,6 +115,7 @@ pub(crate) fn promote(
             }
         }
     }
+
     let dropped = unwanted(wanted_frames, file.bytes);
     let bytes = file.bytes.saturating_sub(dropped.iter().map(|range| range.end - range.start).sum());
     dropped.into_iter().for_each(|range| file.file.drop_page_cache(range));
@@ -118,13 +125,13 @@ pub(crate) fn promote(
     Ok(true)
 }
 
-/// Where these entries are in their journal file.
+/// The byte ranges of the entries `indexes` in their journal file.
 fn frames(inner: &GroupState, indexes: Range<u64>) -> Vec<Range<u64>> {
     indexes.filter_map(|index| inner.slots.get(index)).map(|slot| slot.pos()..slot.pos() + slot.size()).collect()
 }
 
-/// Hard-links the file into the group's directory and writes its index and end. None of it counts until the caller
-/// syncs.
+/// Hard-links `file` into the group's directory and writes the segment's `.index` and `.end` files. The segment is not
+/// durable until the caller syncs `unsynced`.
 fn link_segment(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
@@ -138,8 +145,10 @@ fn link_segment(
         return Ok(()); // damaged: retirement will detect it
     };
     end.chain = frame.crc;
+
     let origin = Origin::Journal { slot: file.slot, generation: file.generation, start, bytes };
     let segment = Segment::of(origin, &group.segments.dir, group.id, end.first, Some(end));
+
     core.vfs.create_dir_all(&group.segments.dir)?;
     remove(core, &segment)?; // left by a failed attempt
     match core.vfs.link(&core.journal_dir().join(file_name(file.slot)), &segment.path) {
@@ -150,11 +159,13 @@ fn link_segment(
             return Ok(());
         }
     }
+
     if let Err(error) = write_sidecars(core, unsynced, group, &segment, &end, (&points, &positions)) {
         // Remove the link, since the segment is not registered: the next attempt may recycle the file.
         remove(core, &segment)?;
         return Err(error);
     }
+
     unsynced.dirs.extend([core.groups_dir(), group.segments.dir.clone()]);
     unsynced.ends.push((Arc::clone(group), end));
     core.track_share(&segment);
@@ -163,7 +174,7 @@ fn link_segment(
     Ok(())
 }
 
-/// Seals the previous segment and writes the `.index`, `.positions` and `.end` files of a promoted one.
+/// Seals the previous segment and writes the `.index`, `.positions` and `.end` files of the promoted segment `new`.
 fn write_sidecars(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
@@ -175,12 +186,14 @@ fn write_sidecars(
     close_newest(core, group, new.first, unsynced)?;
     // A leftover file with this first index would be mistaken for a rewrite of the promoted segment.
     remove(core, &Segment::new(&group.segments.dir, group.id, new.first, None))?;
+
     if !points.is_empty() {
         let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&new.salt)).collect();
         let index = core.vfs.open(&new.index_path(), Open::Fresh)?;
         index.write_at(&[io::IoSlice::new(&encoded)], 0)?;
         unsynced.add(core, &new.index_path(), &index)?;
     }
+
     if group.segments.has_positions.load(Relaxed) {
         unsynced.add(core, &new.positions_path(), &positions.write(&*core.vfs, new, new.first)?)?;
     }
@@ -194,6 +207,7 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
     let until = retirable_end(inner, from, tag, |other| other == tag);
     let here = |index: &u64| *index < until && inner.slots.get(*index).is_some_and(|slot| slot.tag == tag);
     let first = *inner.slots.get(from).filter(|_| here(&from))?;
+
     let begin = SegmentEnd { promoted: true, ..SegmentEnd::empty(from) };
     let mut end = SegmentEnd { bytes: first.pos(), first_mark: first.mark, ..begin };
     let mut indexer = IndexBuilder::new(interval, first.pos(), 0, i64::MIN);
@@ -201,6 +215,7 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
     let mut positions = Positions::default();
     let mut last = first.pos();
     let mut bytes = 0;
+
     for index in (from..).take_while(here) {
         let slot = inner.slots.get(index)?;
         if slot.pos() < end.bytes || inner.damaged.contains(&index) {
@@ -215,5 +230,6 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
         end.mark = slot.mark;
         end.max_time_ms = end.max_time_ms.max(slot.time_ms);
     }
+
     Some(Extent { end, points, positions, start: first.pos(), last, bytes })
 }

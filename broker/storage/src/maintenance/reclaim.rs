@@ -17,6 +17,7 @@ pub(crate) fn reclaim_shared_files(core: &Core) {
             let known = group.segments.get(first).filter(|segment| !segment.is_written());
             left.extend(known.map(|segment| (group, segment)));
         }
+
         let Some((_, segment)) = left.first() else { continue };
         // Check the link count, because large or unlisted shares are not tracked. Check the length, because the file
         // may be smaller than current files.

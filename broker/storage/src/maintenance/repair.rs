@@ -1,4 +1,4 @@
-//! The steps of a repair that change segment files. Only the maintenance thread may do that.
+//! The steps of a repair that change segment files. Only the maintenance thread may change those files.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -18,6 +18,7 @@ pub(crate) fn patch_segment(core: &Core, job: SegmentPatch) {
         if !group.segments.contains(&segment) {
             return Ok(()); // deleted or rewritten meanwhile: the caller checks again
         }
+
         let file = core.vfs.open(&segment.path, Open::Existing)?;
         overwrite(&*file, &[IoSlice::new(&bytes)], pos, false)?;
         if is_end {
@@ -37,12 +38,14 @@ pub(crate) fn install_segment(core: &Core, job: NewSegment) {
             discard(core, &files);
             return Ok(()); // the caller checks the gap again
         }
+
         if positions::remove(&*core.vfs, &segment)? {
             core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a new segment", error))?;
         }
         core.vfs.rename(index, &segment.index_path())?;
         core.vfs.rename(log, &segment.path)?;
         core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a new segment", error))?;
+
         if let Some(unreadable) = group.segments.insert(Arc::clone(&segment)).filter(|old| !old.is_written()) {
             let _ = remove(core, &unreadable); // it has a different name; on failure the next start removes it
         }

@@ -81,8 +81,8 @@ impl Retirer {
         self.direct_writer.forget();
     }
 
-    /// Retires the oldest file. Returns false if most of it had to be relocated: retiring the next file right away
-    /// would then only rotate the ring.
+    /// Retires the oldest file. Returns false if most of the file had to be relocated: retiring the next file right
+    /// away would then only rotate the ring.
     pub(crate) fn retire(&mut self, file: &Arc<JournalFile>, mut pump: Pump<'_>) -> io::Result<bool> {
         let began = Instant::now();
         self.paused = Duration::ZERO;
@@ -93,23 +93,28 @@ impl Retirer {
             let known = self.core.groups.read();
             ids.iter().filter_map(|id| known.get(id).cloned()).collect()
         };
+
         self.barrier(Op::Barrier, &mut pump)?; // gives queued purges a chance to be durable
         if !self.core.ring.is_sealed(file.generation as u32) {
             return Ok(true); // an earlier attempt got as far as its Freed frame, which was waiting for space
         }
+
         if promote(&self.core, &mut self.unsynced, file, &groups)? {
             self.sync_segments()?;
         }
+
         let many = groups.len() > FEW_GROUPS;
         let ahead = if many { (groups.len() as u64 * RUN_WANTED).div_ceil(file.bytes) as usize } else { 1 };
         for group in &groups {
             self.retire_group(group, file, ahead, many)?;
         }
         self.sync_segments()?;
+
         let mut relocated = 0;
         for group in &groups {
             relocated += self.relocate(group, file, &mut pump)?;
         }
+
         self.barrier(Op::Barrier, &mut pump)?; // by now every move above is durable and in the groups' slots
         self.await_drops(&groups, &mut pump)?;
         for group in &groups {
@@ -117,6 +122,7 @@ impl Retirer {
             let left = inner.slots.iter().find(|(_, slot)| slot.tag == file.generation as u32);
             assert!(left.is_none(), "a freed file holds no live entries");
         }
+
         let path = self.core.journal_dir().join(file_name(file.slot));
         file.is_shared.store(self.core.vfs.links(&path)? > 1, Relaxed);
         self.barrier(Op::Freed(file.generation), &mut pump)?;
@@ -156,6 +162,7 @@ impl Retirer {
             if awaited.is_empty() {
                 return Ok(());
             }
+
             if self.core.ring.take_lack_of_space(false) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
@@ -174,8 +181,8 @@ impl Retirer {
         self.wait(&durable, pump)
     }
 
-    /// Moves a group's committed entries into its segments, up to its last one in `file` or in the `ahead` oldest
-    /// files. `many` says that the file holds many groups.
+    /// Moves a group's committed entries into its segments, up to the group's last entry in `file` or in the `ahead`
+    /// oldest files. `many` says that `file` holds many groups.
     fn retire_group(
         &mut self,
         group: &Arc<Group>,
@@ -195,6 +202,7 @@ impl Retirer {
             }
             (from, end)
         };
+
         while from < end {
             if core.ring.is_stopping() {
                 return Err(closed());
@@ -239,6 +247,7 @@ impl Retirer {
         let unsynced = std::mem::take(&mut self.unsynced);
         self.core.stats.retired_bytes.fetch_add(unsynced.bytes, Relaxed);
         let bytes = unsynced.bytes;
+
         for (group, end) in unsynced.ends {
             let inner = group.inner.lock();
             if inner.removed {
@@ -247,7 +256,8 @@ impl Retirer {
             let pending = Pending::new(&group, Op::Retired(end), inner.epoch);
             self.core.queue.push_urgent(pending).map_err(|_| closed())?;
         }
-        // A promotion copies nothing. Its sync is long only because it waits behind the journal's writes.
+
+        // A promotion copies no bytes and needs no pause. Its sync is slow only because of the journal's own writes.
         self.pace(if bytes > 0 { began.elapsed() } else { Duration::ZERO }, bytes)
     }
 
@@ -268,6 +278,7 @@ impl Retirer {
                 frames.extend(cached.into_iter().map(with_head));
                 continue;
             }
+
             let (run, lost) = {
                 let inner = group.inner.lock();
                 let lost = inner.slots.get(next).copied().filter(|slot| slot.is_lost() && inner.is_unrepairable(next));
@@ -279,6 +290,7 @@ impl Retirer {
                 bytes += slot.size();
                 continue;
             }
+
             let Some(run) = run else { break };
             match run.read(group) {
                 Ok(part) if part.is_empty() => break,
@@ -333,6 +345,7 @@ impl Retirer {
             let inner = group.inner.lock();
             inner.slots.iter().filter(|(index, s)| s.tag == tag && *index >= moved).map(|(i, s)| (i, *s)).collect()
         };
+
         let mut total = 0;
         let mut rest = left.as_slice();
         while !rest.is_empty() {
@@ -390,6 +403,7 @@ impl Retirer {
                     Err(RecvTimeoutError::Timeout) => {}
                 },
             }
+
             if self.core.ring.take_lack_of_space(true) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
@@ -406,9 +420,9 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closing")
 }
 
-/// The end of the run from `from` that can leave the journal. The run extends to the last entry that is durable,
-/// committed or movable, and in a file for which `may_leave` is true. It is empty unless part of it is in the file
-/// `tag`.
+/// The end of the run from `from` that can leave the journal. The run extends to the last entry that is durable, is
+/// committed or movable, and lies in a file for which `may_leave` is true. The run is empty unless one of its entries
+/// is in the file `tag`.
 ///
 /// Nothing leaves while a purge is not durable: if the purge were lost, a segment that starts after it would leave a
 /// gap.
@@ -416,8 +430,10 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
     if inner.drops != inner.drops_durable {
         return from;
     }
+
     let committed = inner.hard.committed.map_or(0, |at| at.index + 1);
     let limit = committed.max(inner.movable).min(inner.durable_next);
+
     let mut known: (HashSet<u32>, HashSet<u32>) = Default::default();
     let mut end = from;
     let mut needed = false;
@@ -425,8 +441,9 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
         if index < from {
             continue;
         }
-        // A damaged entry, and every entry after it, stays in the journal until it is repaired. If no replica has a
-        // copy, it moves as it is so that it cannot fill the ring. It can still be repaired in the segment.
+        // A damaged entry, and every entry after it, stays in the journal until the repair. If no replica has a copy,
+        // the damaged entry moves unchanged, so that the entries behind it cannot fill the ring. A later repair can
+        // still fix the entry in its segment.
         if index >= limit || (inner.damaged.contains(&index) && !inner.is_unrepairable(index)) {
             break;
         }

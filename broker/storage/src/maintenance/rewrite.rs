@@ -5,7 +5,7 @@
 //!   write: X.log ──▶ X.log.new, X.index.new, in synced steps, then the footer
 //!   swap:  rename X.log.new over X.log and X.index.new over X.index, sync the directory
 //! ```
-//! Rewrites are the lowest-priority maintenance. They run one at a time, in small paced steps.
+//! Rewrites are the lowest-priority maintenance, and run one at a time, in small paced steps.
 //!
 //! [`crate::repair`] also rewrites a damaged segment if the available copies differ from the original bytes. Without
 //! copies a damaged segment is left unchanged.
@@ -50,11 +50,11 @@ const STEP_PART: usize = 4;
 /// A rewrite in progress.
 struct Rewrite {
     request: RewriteRequest,
-    /// The segments to replace: one, unless this is a merge.
+    /// The segments to replace: a single segment, unless this is a merge.
     inputs: Vec<Arc<Segment>>,
     /// The input that is being read.
     old: Arc<Segment>,
-    /// The new segment. It has the first input's name, unless that was a promoted file.
+    /// The new segment, which has the first input's name unless that input is a promoted file.
     new: Segment,
     opened: Arc<Opened>,
     end: SegmentEnd,
@@ -91,11 +91,13 @@ impl Rewriter {
             }
             return true;
         }
+
         let Some(rewriting) = &mut self.rewriting else { return false };
         let began = Instant::now();
         let from = rewriting.pos;
         let done = rewriting.step(&core);
         let bytes = rewriting.pos.saturating_sub(from);
+
         let result = match done {
             Ok(None) => {
                 core.pace_after(began.elapsed(), bytes);
@@ -104,6 +106,7 @@ impl Rewriter {
             Ok(Some(rewritten)) => Ok(rewritten),
             Err(error) => Err(error),
         };
+
         if let Some(rewriting) = self.rewriting.take() {
             rewriting.finish(&core, result);
         }
@@ -128,12 +131,14 @@ impl Rewrite {
         if group.inner.lock().removed {
             return Err(RewriteError::Gone(group.id));
         }
+
         let segments = directory::list(core, group).map_err(failed)?;
         // This is the state recorded in the journal, so the segment is durably closed.
         let is_closed = group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(*first));
         let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
         let old = closed.filter(|old| !request.is_copy_out || !old.is_written());
         let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
+
         let (opened, end) = open_input(core, group, &old)?;
         Ok((old, opened, end))
     }
@@ -160,21 +165,24 @@ impl Rewrite {
         if is_purged || !group.segments.contains_all(&self.inputs) {
             return Err(self.missing());
         }
+
         let next_input = self.inputs.iter().find(|input| input.first > self.old.first).cloned();
         if let Some(input) = next_input.as_ref().filter(|_| self.pos >= self.end.bytes) {
-            // `next` stays, so an input that does not continue the previous one counts as damaged.
+            // `self.next` is not reset, so an input that does not continue the previous input counts as damaged.
             (self.opened, self.end) = open_input(core, group, input)?;
             self.pos = input.start().pos;
             self.prev = input.start().chain;
             self.old = Arc::clone(input);
             return Ok(None);
         }
+
         let frames = if self.found.is_some() && self.builder.is_none() { Vec::new() } else { self.read(core)? };
         if let Some(builder) = &mut self.builder {
             let written = builder.write(&self.new, &frames);
             written.map_err(|source| self.failed(source))?;
             self.sync(core)?;
         }
+
         if self.found.is_some() && self.builder.is_none() {
             let [log, _] = unfinished(&self.new);
             let builder = SegmentBuilder::create(core, &log, &self.new, self.end.first_mark);
@@ -182,9 +190,11 @@ impl Rewrite {
             Cursor { index: self.next, pos: self.pos, chain: self.prev } = self.old.start();
             return Ok(None);
         }
+
         if self.pos < self.end.bytes || next_input.is_some() {
             return Ok(None);
         }
+
         let bytes_before = self.old.bytes_to(&self.end, true);
         match self.builder.take() {
             None => Ok(Some(RewriteReport { entries: 0, bytes_before, bytes_after: bytes_before })),
@@ -196,7 +206,7 @@ impl Rewrite {
         }
     }
 
-    /// The next frames to write. The probe returns none, and stops at the first entry that changes.
+    /// Reads the next frames to write. During the probe, returns no frames and stops at the first entry that changes.
     fn read(&mut self, core: &Core) -> Result<Vec<(FrameHeader, Bytes)>, RewriteError> {
         let step = (core.options.retire_step_bytes / STEP_PART).max(1) as u64;
         let opened = Arc::clone(&self.opened);
@@ -205,6 +215,7 @@ impl Rewrite {
         let mut scanner = old.scan(&*opened.file, from, self.end.bytes).reading(step);
         let mut frames = Vec::new();
         let until = (self.pos + step).min(self.end.bytes);
+
         while scanner.pos() < until {
             let found = scanner.next().map_err(|source| self.failed(source))?;
             let (head, payload) = match found {
@@ -218,6 +229,7 @@ impl Rewrite {
                     continue;
                 }
             };
+
             self.pos = scanner.pos();
             self.prev = scanner.prev().or(self.prev);
             self.next += 1;
@@ -246,10 +258,12 @@ impl Rewrite {
                 next.map_or(self.end.last.index + 1, |read| read.head.index)
             }
         };
+
         if next == self.next && !self.old.is_written() {
             self.pos = scanner.pos();
             return Ok(Vec::new()); // the damage is in another group's frames
         }
+
         let copies = (self.next..next).map_while(|index| self.request.copies.remove(&index));
         let group = self.request.group.id;
         let frames: Vec<_> =
@@ -258,6 +272,7 @@ impl Rewrite {
             let location = format!("{} at byte {}", self.old.path.display(), self.pos);
             return Err(RewriteError::Damaged { group, location });
         }
+
         self.pos = scanner.pos();
         self.prev = scanner.prev().or(self.prev);
         self.replaced += frames.len() as u64;
@@ -302,18 +317,23 @@ impl Rewrite {
         let old = Arc::clone(&self.old);
         let group = Arc::clone(&self.request.group);
         let end = builder.end;
-        // A repair relies on its segment's boundaries, and reads wait for it. So the merge gives way.
+        // A repair relies on its segment's boundaries, and reads wait for the repair. So a merge fails if a repair of
+        // the group is running, and keeps repairs out during the swap.
         let _no_repair =
             self.is_merge().then(|| group.repair_backoff.try_lock()).transpose().map_err(|_| self.missing())?;
+
         let [_, index] = unfinished(&self.new);
         let new_positions = std::mem::take(&mut builder.positions);
         let files = builder.finish(core, &index, &self.new).map_err(|source| self.failed(source))?;
         self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
+
         self.rename(core)?;
         let new = Arc::new(Segment::new(&group.segments.dir, group.id, self.new.first, Some(end)));
         assert!(group.segments.replace(&self.inputs, new), "only maintenance changes the segment list");
+
         if self.is_merge() {
-            // No later merge or purge may pass an input that is still on the disk. The next start deletes it.
+            // No later merge or purge may run while a merged input is still on the disk, so a failure stops the engine.
+            // The next start deletes the input.
             let removed = merge_marker::remove_inputs(core, &group, end.first..end.last.index + 1);
             removed.inspect_err(|error| core.poison("delete merged segments", error)).map_err(|e| self.failed(e))?;
         }
@@ -322,9 +342,11 @@ impl Rewrite {
         {
             tracing::warn!(path = %old.path.display(), %error, "a replaced segment remains until the next start");
         }
+
         // Evict the old payloads, so that they are not served from memory.
         let freed = group.inner.lock().evict(end.last.index);
         core.cache.dropped(freed);
+
         if group.segments.has_positions.load(Relaxed) {
             self.write_positions(core, &new_positions)?;
         }
@@ -338,13 +360,16 @@ impl Rewrite {
         let failed = |source: io::Error| self.failed(source);
         let rename_index = || core.vfs.rename(&index, &self.new.index_path());
         let opened = self.inputs.iter().map(|input| open_input(core, group, input)).collect::<Result<Vec<_>, _>>()?;
+
         if self.is_merge() {
-            // The new index fits the first input too. The old one would pass for the new file's, and lack most points.
+            // A merge renames the index first. The new index is valid for the first input too, whereas after a crash
+            // the old index would be accepted for the merged file and lack most of its points.
             merge_marker::create(core, group, self.new.first).and_then(|()| rename_index()).map_err(failed)?;
         }
         if positions::remove(&*core.vfs, &self.new).map_err(failed)? || self.is_merge() {
             self.synced(core, core.vfs.sync_dir(&group.segments.dir))?;
         }
+
         self.inputs.iter().zip(&opened).for_each(|(input, (opened, _))| input.pin(opened));
         core.vfs.rename(&log, &self.new.path).map_err(failed)?;
         // From here on readers open the new file. A power loss may bring back the old one, which is also valid.

@@ -12,7 +12,7 @@ use crate::vfs::{Open, Vfs, read_vec};
 /// Bytes of zeros written between two syncs of a new file, when the ring is short of files.
 const ZERO_STEP: u64 = 4 << 20;
 
-/// The step when there is no urgency. It is smaller, so the journal's next sync waits less for the disk.
+/// Like `ZERO_STEP`, when there is no urgency. The step is smaller, so the journal's next sync waits less for the disk.
 const ZERO_STEP_QUIET: u64 = 512 << 10;
 
 /// Adds a file to the ring: zero-filled, or only preallocated if the ring is busy.
@@ -23,9 +23,11 @@ pub(crate) fn add_file(core: &Core) -> io::Result<()> {
     if free < usual {
         return Err(io::ErrorKind::StorageFull.into());
     }
+
     let ring = &core.ring;
     let dir = core.journal_dir();
     let bytes = Some(ring.file_bytes(usual)).filter(|bytes| core.has_space_for(*bytes)).unwrap_or(usual);
+
     if ring.defers_zero_fill() {
         let spare = match preallocate(&*core.vfs, &dir, ring.new_slot(), bytes) {
             Err(error) if is_full(&error) && bytes > usual => {
@@ -41,6 +43,7 @@ pub(crate) fn add_file(core: &Core) -> io::Result<()> {
         }
         ring.disable_large_files(true);
     }
+
     add_zero_filled(core)
 }
 
@@ -52,6 +55,7 @@ fn add_zero_filled(core: &Core) -> io::Result<()> {
         core.pace_after(took, written);
         if core.ring.is_urgent() { ZERO_STEP } else { ZERO_STEP_QUIET }
     };
+
     let slot = core.ring.new_slot();
     let spare = new_file(&*core.vfs, &dir, slot, core.options.file_bytes, &mut pace).inspect_err(|_| {
         let _ = core.vfs.remove_file(&dir.join(file_name(slot)).with_extension("new"));
@@ -64,17 +68,19 @@ fn add_zero_filled(core: &Core) -> io::Result<()> {
 
 /// Extends a spare to more than `needed` bytes. Returns false if the disk has no space for that.
 pub(crate) fn enlarge(core: &Core, spare: &mut Spare, needed: u64) -> io::Result<bool> {
-    // With room for the small frames that follow a large entry.
+    // Leave room for the small frames that follow a large entry.
     let bytes = (needed + core.options.file_bytes / 8).next_multiple_of(BLOCK);
     if core.vfs.available_bytes(&core.journal_dir()).is_ok_and(|free| free < bytes - spare.bytes) {
         return Ok(false);
     }
+
     match spare.file.allocate(bytes) {
         Err(error) if is_full(&error) => return spare.file.set_len(spare.bytes).map(|()| false),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => spare.file.set_len(bytes)?,
         allocated => allocated?,
     }
-    // Recovery ignores a header that states more bytes than its file has.
+
+    // Sync the new length first: recovery ignores a header that states more bytes than its file has.
     spare.file.sync_data()?;
     spare.bytes = bytes;
     Ok(true)
@@ -86,10 +92,12 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
     let usual = core.options.file_bytes;
     let zeros = vec![0; ZERO_STEP_QUIET as usize];
     let mut result = Ok(());
+
     // An enlarged file that was never used shrinks to the configured size.
     if spare.bytes > usual && spare.filled_to == 0 {
         result = spare.file.set_len(usual).map(|()| spare.bytes = usual);
     }
+
     while spare.filled_to < spare.bytes && result.is_ok() && !ring.is_urgent() && !ring.is_stopping() {
         let len = ZERO_STEP_QUIET.min(spare.bytes - spare.filled_to);
         let began = Instant::now();
@@ -97,11 +105,12 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
         result = result.and_then(|()| spare.file.sync_data());
         if result.is_ok() {
             spare.filled_to += len;
-            // The next step reuses the pages, which is cheaper than new ones.
+            // Drop the cached pages so that the next step reuses them, which is cheaper than allocating new pages.
             spare.file.drop_page_cache(0..spare.bytes);
             core.pace_after(began.elapsed(), len);
         }
     }
+
     ring.return_spare(spare);
     core.queue.wake();
     result
@@ -152,6 +161,7 @@ pub(crate) fn new_file(
     let path = dir.join(file_name(slot));
     let unfinished = path.with_extension("new");
     let file = vfs.open(&unfinished, Open::Fresh)?;
+
     let zeros = vec![0; ZERO_STEP.min(bytes) as usize];
     let mut pos = 0;
     let mut took = Duration::ZERO;
@@ -164,6 +174,7 @@ pub(crate) fn new_file(
         pos += len;
         took = began.elapsed();
     }
+
     vfs.rename(&unfinished, &path)?;
     vfs.sync_dir(dir)?;
     Ok(Spare { slot, bytes, file, filled_to: bytes })
@@ -182,6 +193,7 @@ fn preallocate(vfs: &dyn Vfs, dir: &Path, slot: u32, bytes: u64) -> io::Result<O
             return if error.kind() == io::ErrorKind::Unsupported { Ok(None) } else { Err(error) };
         }
     }
+
     vfs.rename(&unfinished, &path)?;
     vfs.sync_dir(dir)?;
     Ok(Some(Spare { slot, bytes, file, filled_to: 0 }))

@@ -1,7 +1,8 @@
 //! Merges neighbouring small segments, so that a log's files grow with its size and not with its age.
 //!
-//! Rewrites shrink segments, and erasure closes them early. `policy` chooses among them, the maintenance thread copies
-//! them in one rewrite, and [`crate::segment::merge_marker`] deletes them safely.
+//! Small segments arise because rewrites shrink segments and erasure closes segments early. `policy` chooses the inputs
+//! of a merge, the maintenance thread copies the inputs in one rewrite, and [`crate::segment::merge_marker`] deletes
+//! them safely.
 //!
 //! | never merged | because |
 //! |---|---|
@@ -23,7 +24,7 @@ use crate::shared::Core;
 
 mod policy;
 
-/// While it exists, none of a log's segments are merged.
+/// A guard that keeps a log's segments from being merged until it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct MergePause {
@@ -32,7 +33,7 @@ pub struct MergePause {
 
 /// The inputs of each merge that is due below the segment that starts at `newest`. Blocks.
 pub(crate) fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<Vec<Vec<Arc<Segment>>>> {
-    // Stored first, so that a concurrent change of the list resets it.
+    // `merged_below` is stored before the listing, so that a concurrent change of the list resets it.
     group.segments.merged_below.store(newest, Relaxed);
     let planned = directory::list(core, group).map(|segments| {
         let segments: Vec<_> = segments.into_iter().filter(|segment| segment.first <= newest).collect();
@@ -46,7 +47,7 @@ pub(crate) fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<V
     planned
 }
 
-/// The segment's size, if it may be merged. Its successor starts at entry `next`.
+/// The size of `segment`, if it may be merged. The following segment starts at entry `next`.
 fn input_size(core: &Core, group: &Group, segment: &Segment, next: u64) -> Option<u64> {
     {
         let inner = group.inner.lock();
@@ -55,7 +56,8 @@ fn input_size(core: &Core, group: &Group, segment: &Segment, next: u64) -> Optio
             return None;
         }
     }
-    // This also caches the size. Otherwise the log's size could count the merged file beside its inputs.
+    // `sealed_bytes` also caches the size. Without that, the log's size could later read the merged file under this
+    // name, and count it in addition to the other inputs.
     let bytes = segment.sealed_bytes(&core.store).ok()?;
     let is_small = bytes < policy::small_bytes(core.options.segment_bytes);
     (is_small && segment.end(&core.store).ok()?.last.index + 1 == next).then_some(bytes)

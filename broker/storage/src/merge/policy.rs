@@ -7,7 +7,7 @@ use std::ops::Range;
 
 /// A merge of this many bytes costs little more than its syncs.
 const CHEAP_BYTES: u64 = 256 << 10;
-/// Each input takes a file descriptor and a sync of the directory in the merge's last step.
+/// The most inputs of one merge. Each input takes a file descriptor and a directory sync in the merge's last step.
 const INPUTS_MAX: usize = 16;
 
 /// Only segments below this size are merged.
@@ -15,7 +15,7 @@ pub(super) fn small_bytes(segment_bytes: u64) -> u64 {
     segment_bytes / 8
 }
 
-/// Disjoint ranges of `sizes` to merge. A segment without a size must stay.
+/// Disjoint ranges of `sizes` to merge. A size of `None` marks a segment that must not be merged.
 pub(super) fn choose(sizes: &[Option<u64>], segment_bytes: u64) -> Vec<Range<usize>> {
     let mut merges = Vec::new();
     let mut at = 0;

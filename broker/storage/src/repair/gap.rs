@@ -52,6 +52,7 @@ impl Draft {
         }
         core.vfs.create_dir_all(&group.segments.dir)?;
         core.vfs.sync_dir(&core.groups_dir())?;
+
         let segment = Segment::new(&group.segments.dir, group.id, first.index, None);
         let named = |path: PathBuf| {
             let mut name = path.into_os_string();
@@ -84,8 +85,8 @@ pub(super) async fn gap_at(log: &GroupLog, index: u64) -> Result<Option<Range<u6
 
 /// Builds a segment from other replicas' copies of the gap's entries, up to the segment size.
 ///
-/// With `whole`, builds it from all the entries or not at all. Such a segment starts at the log's start and supersedes
-/// a damaged segment that starts earlier, which is then deleted.
+/// With `whole`, builds the segment from all of the gap's entries or not at all. Such a segment starts at the log's
+/// start and supersedes a damaged segment that starts earlier, which is then deleted.
 pub(super) async fn repair_gap(
     log: &GroupLog,
     gap: Range<u64>,
@@ -96,6 +97,7 @@ pub(super) async fn repair_gap(
     let mut draft = None::<Draft>;
     let mut missing = Vec::new();
     let has_space = |d: &Draft| whole || d.builder.end.bytes < log.core.options.segment_bytes;
+
     while next < gap.end && draft.as_ref().is_none_or(has_space) {
         let responses = fetch(log, next..gap.end, None).await;
         let matches_entry = |response: &RepairData, index: u64, e: &Entry| {
@@ -109,6 +111,7 @@ pub(super) async fn repair_gap(
             missing.push(next..gap.end);
             break;
         };
+
         response.entries.truncate(count);
         next += count as u64;
         let core = Arc::clone(&log.core);
@@ -123,16 +126,19 @@ pub(super) async fn repair_gap(
         };
         draft = Some(log.run_blocking(move || Ok(write())).await?.map_err(failed)?);
     }
+
     if whole && next < gap.end {
         if let Some(Draft { files, .. }) = draft {
             discard(&log.core, &files);
         }
         return Ok((gap.clone(), RepairReport { entries: 0, missing: vec![gap], replaced: None }));
     }
+
     if let Some(draft) = draft {
         log.group.copied.fetch_add(1, Relaxed);
         install(log, draft).await?;
     }
+
     let seen = gap.start..missing.last().map_or(next, |missing: &Range<u64>| missing.end);
     Ok((seen, RepairReport { entries: next - gap.start, missing, replaced: None }))
 }
@@ -149,8 +155,10 @@ async fn install(log: &GroupLog, draft: Draft) -> Result<(), RepairError> {
         segment.set_end(end);
         Ok((segment, end, files))
     };
+
     let failed = |source| RepairError::Io { group: log.id(), source };
     let (segment, end, files) = log.run_blocking(move || Ok(finish())).await?.map_err(failed)?;
+
     let (done, installed) = oneshot::channel();
     let job = NewSegment { group, segment: Arc::new(segment), end, files, done };
     log.core.add_job(Job::InstallSegment(job));

@@ -28,11 +28,13 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
     let Some(payload_crc) = log.run_blocking(move || damaged_slot(&core, &group, index, slot)).await? else {
         return Ok(RepairReport::default());
     };
+
     let held = log.group.inner.lock().cached(index).cloned();
     let responses = match held {
         Some(entry) => vec![RepairData { entries: vec![entry], committed: 0 }],
         None => fetch(log, index..index + 1, Some(slot.term)).await,
     };
+
     let copies: Vec<Entry> = responses.into_iter().flat_map(|response| response.entries).collect();
     let matches_entry = |e: &&Entry| (e.index, e.term) == (index, slot.term) && e.payload.len() <= PAYLOAD_BYTES_MAX;
     // Another replica may have compacted its copy. Use such a copy only if no replica has the original payload.
@@ -42,6 +44,7 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
         let missing = std::iter::once(index..index + 1).collect();
         return Ok(RepairReport { missing, ..RepairReport::default() });
     };
+
     let head = FrameHeader {
         mark: slot.mark,
         time_ms: slot.time_ms,
@@ -64,12 +67,14 @@ pub(super) async fn repair_lost_entries(
             next += 1;
             continue;
         }
+
         let copies = copies_of_lost(log, &left).await;
         if copies.is_empty() {
             next = left.end;
             repaired.add_missing(left);
             continue;
         }
+
         repaired.entries += copies.len() as u64;
         let relocate = |entry: Entry| {
             let head = FrameHeader::of_entry(Kind::Relocated, log.id(), &entry);
@@ -87,12 +92,14 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
     // A response is limited in size, so it may not reach the later entry that verifies the copies. Starting nearer the
     // end helps then. Starting later also helps if no replica has the first entries.
     let later = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
+
     for from in std::iter::once(lost.start).chain(later) {
         let known = log.group.inner.lock().position_after(lost.end);
         let responses = fetch(log, from..known.map_or(lost.end, |at| at.index + 1), None).await;
         if responses.is_empty() {
             break; // no replica responded
         }
+
         let inner = log.group.inner.lock();
         let fits = |response: &RepairData| matching_prefix(&inner, response, from..lost.end, known);
         let most = responses.iter().map(|response| (fits(response), response)).max_by_key(|(count, _)| *count);
@@ -129,7 +136,8 @@ fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Op
     let Some(run) = Run::plan(core, &group.inner.lock(), index, index + 1, u64::MAX) else { return Ok(None) };
     match run.read(group) {
         Ok(_) => {
-            // Clear the damage flag. It would keep all later entries in the journal until the ring is full.
+            // The entry is intact after all. Clear its damage flag, which would otherwise keep all later entries in the
+            // journal until the ring is full.
             group.inner.lock().mark_intact(index, &run.slots[0]);
             Ok(None)
         }
@@ -142,10 +150,11 @@ fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Op
     }
 }
 
-/// How many leading entries of a response are verified copies of the lost ones. `later` is a later entry of this log.
+/// How many leading entries of `response` are verified copies of the entries `lost`. `later` is the position of a later
+/// entry of this log.
 fn matching_prefix(inner: &GroupState, response: &RepairData, lost: Range<u64>, later: Option<Position>) -> usize {
     let without_gap = (lost.start..).zip(&response.entries).take_while(|(index, e)| e.index == *index);
-    // Log matching: a log that has this entry also has all earlier ones.
+    // Raft's log matching: a log that has the entry `later` also has the same earlier entries as this log.
     let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == later);
     let matches_entry = |e: &Entry| {
         if inner.unknown_term.contains(&e.index) {

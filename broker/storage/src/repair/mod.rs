@@ -1,8 +1,8 @@
 //! Replaces damaged entries with intact copies from other replicas.
 //!
 //! The method resembles protocol-aware recovery (PAR): the storage layer tells corruption from a torn write and
-//! identifies the damaged entries by term and index. It then fetches them from the replication group instead of
-//! truncating the log.
+//! identifies the damaged entries by term and index. The engine then fetches those entries from the replication group
+//! instead of truncating the log.
 //!
 //! ```text
 //!   a read or a scrub ──▶ damage ──▶ RepairSource: which replica has entry (term, index)?
@@ -17,8 +17,8 @@
 //!   has only one committed entry. A copy is also accepted from a log that shares a later entry with this one (Raft's
 //!   log matching property).
 //!
-//! Why acknowledged entries stay safe until the repair: damage never shortens a log. Its last position and its vote are
-//! unchanged, so this replica still refuses to vote for a candidate that lacks entries it acknowledged.
+//! Why acknowledged entries stay safe until the repair: damage never shortens a log. The log's last position and the
+//! vote are unchanged, so this replica still refuses to vote for a candidate that lacks entries it acknowledged.
 //!
 //! Repair never truncates, skips or invents an entry. An entry without an intact copy stays damaged and is reported.
 
@@ -44,9 +44,9 @@ mod segment;
 /// An entry that is known to be damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
-    /// Its term and index.
+    /// The entry's term and index.
     pub at: Position,
-    /// From the previous entry's mark to its own.
+    /// The range from the previous entry's mark to this entry's mark.
     pub marks: Range<u64>,
     /// The entry's term is unknown, and the term in `at` is an upper bound. The replica must not take part in Raft
     /// until the term is known.
@@ -83,6 +83,7 @@ pub(crate) async fn attempt(log: &GroupLog, index: u64) -> Result<(Range<u64>, R
         }
         ((index >= inner.slots.base).then(|| inner.slots.get(index).copied()), inner.lost_from(index))
     };
+
     match slot {
         Some(_) if !lost.is_empty() => repair_lost_entries(log, lost).await,
         Some(Some(slot)) => Ok((index..index + 1, repair_journal_entry(log, index, slot).await?)),
@@ -114,8 +115,8 @@ async fn check_disk(log: &GroupLog) -> Result<(), RepairError> {
     Ok(log.run_blocking(probe).await?)
 }
 
-/// The first index up to `last` at which another replica reports a different committed entry. Never an index that
-/// is committed here. The other logs may be shorter than this one, since a new leader's term may start before its
+/// The first index up to `last` at which another replica reports a different committed entry. Never an index that is
+/// committed here. The other logs may be shorter than this log, because a new leader's term may start before this log's
 /// end.
 pub(crate) async fn first_replaced(log: &GroupLog, last: u64) -> Option<u64> {
     let first = {
@@ -125,6 +126,7 @@ pub(crate) async fn first_replaced(log: &GroupLog, last: u64) -> Option<u64> {
     if first > last {
         return None;
     }
+
     let responses = fetch(log, first..last + 1, None).await;
     let found = replaced_in(&log.group.inner.lock(), &responses);
     // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last

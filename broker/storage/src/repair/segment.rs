@@ -37,6 +37,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
     let group = Arc::clone(&log.group);
     let found = log.run_blocking(move || segment_of(&core, &group, index)).await?;
     let Some((segment, sealed)) = found else { return Ok((index..index + 1, RepairReport::default())) };
+
     let around = move |core: &Core, segment: &Arc<Segment>| {
         let file = uncached::open(&*core.vfs, &segment.path)?;
         let end = segment.end(&core.store)?;
@@ -45,6 +46,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
     for damage in read_blocking(log, &segment, around).await? {
         fill(log, &segment, &damage, &[]).await?;
     }
+
     let mut repaired = RepairReport::default();
     let mut others = BTreeMap::new();
     let start = log.group.inner.lock().hard.first;
@@ -64,12 +66,14 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
             at = next;
             continue;
         };
+
         // A filled range is verified again. If it is still damaged, the disk loses writes there.
         let outcome = if filled == Some((damage.at, damage.missing_entries())) {
             Outcome::Missing
         } else {
             fill_from_copies(log, &segment, &damage).await?
         };
+
         let indexes = damage.missing_entries().map_or(0..0, |(indexes, _)| indexes);
         match outcome {
             Outcome::Filled => {
@@ -91,9 +95,11 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         }
         at = next;
     }
+
     if !log.group.segments.contains(&segment) {
         return Ok((index..index, RepairReport::default())); // the segment was deleted or rewritten meanwhile
     }
+
     if sealed && before && start < at.index {
         let (_, rebuilt) = repair_gap(log, start..at.index, true).await?;
         if rebuilt.missing.is_empty() {
@@ -102,6 +108,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
             return Ok((segment.first..at.index, RepairReport { entries, ..RepairReport::default() }));
         }
     }
+
     others.retain(|index, _| !before || *index >= start);
     rewrite_with_copies(log, &segment, !before, others, &mut repaired).await?;
     Ok((segment.first..at.index, repaired))
@@ -128,8 +135,8 @@ async fn rewrite_with_copies(
     Ok(())
 }
 
-/// Closes a segment if it is open, and returns whether it is closed. It may never fill up, because its damage can keep
-/// the replica from starting.
+/// Closes the segment that starts at `first` if it is open, and returns whether it is closed. Waiting for the segment
+/// to fill up could take forever, because its damage can keep the replica from starting.
 async fn close(log: &GroupLog, first: u64) -> bool {
     let is_closed = || log.group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(first));
     if !is_closed() {
@@ -153,6 +160,7 @@ async fn fill_from_copies(
         fill(log, segment, damage, &[]).await?;
         return Ok(Outcome::Filled);
     };
+
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut next = indexes.start;
@@ -170,12 +178,14 @@ async fn fill_from_copies(
                 return Ok(Outcome::Filled);
             }
         }
+
         let most = responses.into_iter().map(|response| (fits(&response), response)).max_by_key(|(count, _)| *count);
         let Some((count, response)) = most.filter(|(count, _)| *count > 0) else { return Ok(Outcome::Missing) };
         next += count as u64;
         bytes += response.entries.iter().take(count).map(Entry::cost).sum::<usize>();
         entries.extend(response.entries.into_iter().take(count));
     }
+
     Ok(if fill(log, segment, damage, &entries).await? {
         Outcome::Filled
     } else if next == indexes.end {
@@ -192,8 +202,9 @@ async fn fill(
     entries: &[Entry],
 ) -> Result<bool, RepairError> {
     let Some((pos, bytes)) = damage.fill(log.id(), &segment.salt, entries) else { return Ok(false) };
-    // An outage may have begun since the repair did.
+    // Check again: a disk outage may have begun since the repair started.
     check_disk(log).await?;
+
     let (done, written) = oneshot::channel();
     let group = Arc::clone(&log.group);
     let segment = Arc::clone(segment);
@@ -202,6 +213,7 @@ async fn fill(
     if log.core.stopped().is_some() {
         log.core.cancel_jobs();
     }
+
     let written = written.await.map_err(|_| RepairError::Gone(log.id()))?;
     written.map(|()| true).map_err(|source| RepairError::Io { group: log.id(), source })
 }

@@ -21,7 +21,8 @@ pub(crate) const UNFINISHED: &str = ".new";
 pub(crate) struct SegmentBuilder {
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) end: SegmentEnd,
-    /// The caller may write them once the segment has its name.
+    /// The positions of the entries written so far. The caller may write the position file once the segment has its
+    /// final name.
     pub(crate) positions: Positions,
     indexer: IndexBuilder,
     points: Vec<u8>,
@@ -58,6 +59,7 @@ impl SegmentBuilder {
             self.positions.push(self.end.bytes);
             headers.push(self.end.extend(head, &segment.salt));
         }
+
         let mut slices = Vec::with_capacity(frames.len() * 3);
         for (bytes, (_, payload)) in headers.iter().zip(frames) {
             slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));

@@ -10,9 +10,9 @@
 //!   │ kept     │ the run           │                   │ zeros  │   all of it in whole blocks
 //!   └──────────┴───────────────────┴───────────────────┴────────┘
 //! ```
-//! The first block may hold the end of earlier data. It is read and written back unchanged, as the kernel would do. The
-//! zeros after the end are unused, like everything after a growing segment's end. Nothing is durable until the segment
-//! is synced.
+//! The first block may hold the end of earlier data, which is read and written back unchanged, as the kernel would do.
+//! The zeros after the end are unused, like everything after a growing segment's end. Nothing is durable until the
+//! segment is synced.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -50,10 +50,12 @@ impl DirectWriter {
         if self.refused || !core.options.direct_io || len < core.options.direct_run_bytes {
             return Ok(false);
         }
+
         let Some(direct) = self.open(core, segment) else {
             self.refused = true;
             return Ok(false);
         };
+
         match self.write_blocks(&*direct, file, start, slices) {
             Ok(()) => Ok(true),
             Err(error) if Direct::is_unsupported(&error) => {
@@ -94,12 +96,14 @@ impl DirectWriter {
             self.memory = vec![0; CHUNK + BLOCK as usize];
             self.base = self.memory.as_ptr().align_offset(BLOCK as usize).min(BLOCK as usize);
         }
+
         let buf = &mut self.memory[self.base..self.base + CHUNK];
         let mut pos = start - start % BLOCK;
         let mut filled = (start - pos) as usize;
         if file.read_at(&mut buf[..filled], pos)? < filled {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "a segment is shorter than its recorded length"));
         }
+
         for slice in slices {
             let mut rest: &[u8] = slice;
             while !rest.is_empty() {
@@ -114,6 +118,7 @@ impl DirectWriter {
                 }
             }
         }
+
         let whole = filled.next_multiple_of(BLOCK as usize);
         buf[filled..whole].fill(0);
         if whole > 0 { direct.write_at(&[IoSlice::new(&buf[..whole])], pos) } else { Ok(()) }

@@ -28,6 +28,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     if let Some(segments) = &*list {
         return Ok(segments.clone());
     }
+
     let (newest, first) = {
         let inner = group.inner.lock();
         if inner.removed {
@@ -35,6 +36,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
         }
         (inner.hard.segment, inner.hard.first)
     };
+
     let names = match core.vfs.list(&group.segments.dir) {
         Ok(names) => names,
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -43,12 +45,15 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
         core.vfs.remove_file(&group.segments.dir.join(name))?; // left by a crash during a rewrite
     }
+
     // After a restart, entries may be retired before the caller has asked for positions again.
     group.segments.has_positions.fetch_or(names.iter().any(|name| name.ends_with(positions::EXTENSION)), Relaxed);
+
     let mut segments = VecDeque::new();
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
     found.sort_unstable();
     merge_marker::recover(core, group, &names, &mut found)?;
+
     for (start, origin) in found {
         let end = newest.filter(|end| end.first == start && origin.ends_at(end));
         let segment = Segment::of(origin, &group.segments.dir, group.id, start, end);
@@ -63,6 +68,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
         if is_replaced {
             sync(core, group)?; // the process may have been killed before the replacement's name was durable
         }
+
         if !is_replaced && newest.is_some_and(|newest| start <= newest.first) {
             core.track_share(&segment);
             segments.push_back(Arc::new(segment));
@@ -70,6 +76,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
             remove(core, &segment)?;
         }
     }
+
     let stale = segments.get(1).is_some_and(|second: &Arc<Segment>| second.first <= first);
     *list = Some(segments.clone());
     if stale {
@@ -104,6 +111,7 @@ pub(crate) fn discard(core: &Core, group: &Group, segment: &Segment) -> io::Resu
 pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
     let segments = list(core, group)?;
     let first = group.inner.lock().first_durable;
+
     let mut gone = 0;
     for (n, segment) in segments.iter().enumerate() {
         let next = match segments.get(n + 1) {
@@ -120,9 +128,11 @@ pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
         }
         gone += 1;
     }
+
     if gone == 0 {
         return Ok(());
     }
+
     if let Some(list) = &mut *group.segments.list.lock() {
         list.drain(..gone);
     }
@@ -159,13 +169,13 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
     core.vfs.remove_dir(&group.segments.dir)
 }
 
-/// The segments from the one with the entry `first` on. Those before it are purged, and wait for their deletion.
+/// The segments that hold entry `first` or later entries. Earlier segments are purged and wait for their deletion.
 pub(super) fn retained(segments: &VecDeque<Arc<Segment>>, first: u64) -> impl Iterator<Item = &Arc<Segment>> {
     segments.range(segments.iter().skip(1).take_while(|next| next.first <= first).count()..)
 }
 
-/// The size of the segments that [`infos`] lists. This is called often and there may be thousands, so the list is not
-/// cloned.
+/// The total size of the segments that [`infos`] lists. This function is called often and there may be thousands of
+/// segments, so the list is not cloned.
 pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, first: u64, newest: Option<SegmentEnd>) -> io::Result<u64> {
     let size = |segment: &Arc<Segment>| match newest {
         Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => Ok(segment.bytes_to(&end, false)),
@@ -186,6 +196,7 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
         let inner = group.inner.lock();
         (inner.hard.segment, inner.hard.first)
     };
+
     let mut infos = Vec::with_capacity(segments.len());
     for segment in retained(&segments, first) {
         let growing = newest.filter(|end| end.first == segment.first && segment.origin.ends_at(end));

@@ -104,7 +104,7 @@ pub(crate) struct Segment {
     pub(super) used: AtomicBool,
     /// The file is known to be sealed and never recycled, so a socket may hold its pages.
     pub(crate) is_immutable: AtomicBool,
-    /// The open file, kept after a rewrite has taken its name, since it cannot be reopened.
+    /// The open file, kept after a rewrite has taken the file's name, because the file can then not be reopened.
     pinned: OnceLock<Arc<Opened>>,
     /// `None` until the footer was read.
     end: Mutex<Option<SegmentEnd>>,
@@ -189,6 +189,7 @@ impl Segment {
         if let Some(end) = *self.end.lock() {
             return Ok(end);
         }
+
         let file = store.vfs.open(&self.path, Open::Existing)?;
         let len = file.len()?;
         let footer = if self.is_written() {
@@ -196,6 +197,7 @@ impl Segment {
         } else {
             read_end(&*store.vfs, &self.end_path(), &self.salt)?.filter(|end| end.first == self.first)
         };
+
         // Without a footer, the segment ends after its last frame. The next segment shows whether entries are missing.
         let end = match footer {
             Some(end) => end,
@@ -237,18 +239,21 @@ impl Segment {
             self.used.store(true, Relaxed);
             return Ok(Arc::clone(opened));
         }
+
         let end = self.end(store)?;
         let file = store.vfs.open(&self.path, Open::Existing);
         if let Some(pinned) = self.pinned.get() {
             return Ok(Arc::clone(pinned)); // a rewrite may just have taken or deleted this name
         }
         let file = file?;
+
         let head = read_vec(&*file, 0, SEGMENT_HEADER_BYTES as usize)?;
         // A damaged header loses nothing: the file name has the same data, and each frame's checksum confirms it.
         if self.is_written() && head != header(self.group, self.first) && is_header(&head) {
             let found = format!("{}: format version {}", self.path.display(), u32_at(&head, 8));
             return Err(if u32_at(&head, 8) == VERSION { self.damaged(0) } else { SegmentError::Damaged(found) });
         }
+
         let points = self.read_points(store, end.bytes).unwrap_or_default();
         // Expect one point per interval. Clearly fewer points mean that the index was lost.
         let span = match self.origin {
@@ -259,6 +264,7 @@ impl Segment {
         let due = due.min(end.last.index.saturating_sub(self.first)); // a large entry has only one point
         let lost = (points.len() as u64) < due || !self.is_index_of(&points, &*file)?;
         let points = if lost { self.rebuild_points(store, &*file, end.bytes)? } else { points };
+
         let opened = Arc::new(Opened { file, points: Mutex::new(points) });
         *self.opened.lock() = Some(Arc::clone(&opened));
         store.open_segments.note(self, store.options.open_segments_max);
@@ -299,6 +305,7 @@ impl Segment {
         let mut indexer = IndexBuilder::new(store.options.index_interval_bytes, start.pos, 0, i64::MIN);
         let mut points = Vec::new();
         let mut scanner = self.scan(file, start, end);
+
         while scanner.pos() < end {
             match scanner.next()? {
                 Found::Frame(read, _) | Found::BadPayload(read) => {

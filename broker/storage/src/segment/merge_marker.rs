@@ -6,8 +6,8 @@
 //!   1.log [1, 9]                  7.log [7, 9]   1.merge    the others go oldest first, each with a sync
 //!   1.log [1, 9]
 //! ```
-//! Invariant: in each state, an entry is in the last segment that starts at or before it. So a release that knows no
-//! merges reads all of them. The marker only saves reading every segment's footer to find an overlap.
+//! Invariant: in each state, an entry is in the last segment that starts at or before the entry. So a release that
+//! knows no merges can read every state. The marker only saves reading every segment's footer to find an overlap.
 
 use std::io;
 use std::ops::Range;
@@ -38,6 +38,7 @@ pub(crate) fn remove_inputs(core: &Core, group: &Group, merged: Range<u64>) -> i
     let mut files: Vec<(u64, String)> = core.vfs.list(&group.segments.dir)?.into_iter().filter_map(numbered).collect();
     files.retain(|(first, _)| merged.start < *first && *first < merged.end);
     files.sort_unstable();
+
     for input in files.chunk_by(|a, b| a.0 == b.0) {
         input.iter().try_for_each(|(_, name)| remove_if_present(core, &group.segments.dir.join(name)))?;
         sync(core, group)?;
@@ -61,8 +62,8 @@ pub(super) fn recover(
     Ok(())
 }
 
-/// The end of the segments that lie wholly within the marked one. `None` if they must stay, because the marked one is
-/// unreadable or a purge is about to delete it.
+/// The index below which the segments after `first` lie wholly within the marked segment `first`. `None` if those
+/// inputs must stay, because the marked segment is unreadable or a purge is about to delete it.
 fn inputs_end(core: &Core, group: &Group, first: u64, segments: &[(u64, Origin)]) -> Option<u64> {
     if !segments.contains(&(first, Origin::Written)) {
         return Some(first);

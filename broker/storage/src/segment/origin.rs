@@ -31,7 +31,7 @@ pub(crate) enum Origin {
         generation: u64,
         /// The offset of the group's first entry.
         start: u64,
-        /// Total size of the group's frames; 0 if the name omits it.
+        /// The total size of the group's frames; 0 if the file name omits the size.
         bytes: u64,
     },
 }

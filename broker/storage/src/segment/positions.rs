@@ -1,11 +1,12 @@
 //! A segment's position file: where each entry's frame starts, so that a part of one entry can be read without its
-//! neighbours. Only the logs that ask for it have one ([`crate::GroupLog::index_every_entry`]).
+//! neighbours. A log has position files only if it asks for them ([`crate::GroupLog::index_every_entry`]).
 //!
 //! ```text
 //!  <segment>.positions: for each entry from the segment's first, a u32: its frame's offset / 8, or 0 if unknown
 //! ```
 //! The file is read on demand and takes no memory. It has no checksum, because callers verify the parts that they read.
-//! It is synced only when its segment is sealed: an entry without a position is found through the sparse index.
+//! The file is synced only when its segment is sealed, because an entry without a position is still found through the
+//! sparse index.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -32,7 +33,8 @@ impl Positions {
         self.0.extend(u32::try_from(pos / ALIGN as u64).unwrap_or(0).to_le_bytes());
     }
 
-    /// Writes them for the entries from index `from`. The caller may sync the returned file.
+    /// Writes the positions to the segment's position file, for the entries from index `from`. The caller may sync the
+    /// returned file.
     pub(crate) fn write(&self, vfs: &dyn Vfs, segment: &Segment, from: u64) -> io::Result<Arc<dyn VfsFile>> {
         let path = segment.positions_path();
         let file = match vfs.open(&path, Open::Existing) {
@@ -60,8 +62,8 @@ pub(crate) fn read(core: &Core, segment: &Segment, indexes: impl Iterator<Item =
     found.iter().map(|bytes| decode(bytes).filter(|pos| *pos > 0)).collect()
 }
 
-/// Deletes the file before another segment takes the name. Returns whether there was one: the caller must then sync the
-/// directory first.
+/// Deletes the position file before another segment takes the segment's name. Returns whether the file existed: the
+/// caller must then sync the directory before the rename.
 pub(crate) fn remove(vfs: &dyn Vfs, segment: &Segment) -> io::Result<bool> {
     match vfs.remove_file(&segment.positions_path()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

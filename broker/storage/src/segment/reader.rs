@@ -38,9 +38,9 @@ impl ReadRange {
 /// What a search does at unreadable entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDamage {
-    /// Fail, because one of them may be the result.
+    /// Fail, because an unreadable entry may be the result.
     Fail,
-    /// Skip them.
+    /// Skip the unreadable entries.
     Skip,
 }
 
@@ -62,6 +62,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
     let mut bytes = 0;
     let mut damaged = None;
     let mut is_full = false;
+
     let chunk = (range.bytes as u64).saturating_add(core.options.index_interval_bytes).min(CHUNK_MAX);
     let opened = segment.opened(&core.store)?;
     let start = segment.seek(&opened, range.from);
@@ -85,6 +86,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
                 return false;
             }
         };
+
         let payload_pos = next - head.size() + HEADER as u64;
         let entry = head.entry(core.file_ranges.track(segment, &opened.file, payload_pos, payload.clone()));
         let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
@@ -93,6 +95,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
         segment.set_hint(head.index + 1, next);
         bytes < range.bytes && head.index + 1 < range.to
     });
+
     match walked {
         Err(_) if !entries.is_empty() => Ok(entries),
         Err(error) => Err(error),
@@ -195,6 +198,7 @@ fn walk_from(
     let from = Cursor { index: expected, pos: start, chain: None };
     let mut scanner =
         segment.scan(&*opened.file, from, end.bytes).reading(chunk).starting_small().reusing(&core.buffers);
+
     let mut first = true;
     while scanner.pos() < end.bytes {
         let pos = scanner.pos();
@@ -202,6 +206,7 @@ fn walk_from(
         if header.is_some_and(|read| read.head.index == expected && !visit(Visited::Header(&read.head), pos, pos)) {
             return Ok(());
         }
+
         let found = scanner.finish(header)?;
         let proceed = match &found {
             Found::Frame(read, payload) if read.head.index == expected => {
@@ -230,6 +235,7 @@ fn walk_from(
             }
             Found::Frame(..) | Found::BadPayload(_) => return Err(segment.bad_entry(expected, pos)),
         };
+
         expected += 1;
         first = false;
         if !proceed {

@@ -19,7 +19,7 @@ pub(crate) struct SegmentSet {
     pub(crate) has_positions: AtomicBool,
     /// Locked for writing by a merge, and for reading by callers that rely on where the segments start.
     pub(crate) boundaries: Arc<RwLock<()>>,
-    /// No merge is due among the segments below this index. A replaced or inserted segment resets it to 0.
+    /// No merge is due among the segments below this index. Replacing or inserting a segment resets the index to 0.
     pub(crate) merged_below: AtomicU64,
     /// `None` until the directory was listed.
     pub(super) list: Mutex<Option<VecDeque<Arc<Segment>>>>,

@@ -79,6 +79,7 @@ impl SharedFiles {
         if bytes == 0 || bytes >= large(self.file_bytes) {
             return;
         }
+
         let file = (slot, generation);
         let share = Share { first: segment.first, bytes };
         let mut known = self.known.lock();

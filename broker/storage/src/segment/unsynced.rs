@@ -29,8 +29,8 @@ pub(crate) struct UnsyncedWrites {
 }
 
 impl UnsyncedWrites {
-    /// Records that the file has changed. If that makes too many, the earlier ones may be synced now. A failure of that
-    /// sync stops the engine.
+    /// Records that `file` has changed. Once `MANY` files are recorded, each is either left to a sync of the whole file
+    /// system or synced now. A failed sync stops the engine.
     pub(crate) fn add(&mut self, core: &Core, path: &Path, file: &Arc<dyn VfsFile>) -> io::Result<()> {
         if self.files.last().is_some_and(|(_, last)| Arc::ptr_eq(last, file)) {
             return Ok(());
@@ -39,6 +39,7 @@ impl UnsyncedWrites {
         if self.files.len() < MANY {
             return Ok(());
         }
+
         for (path, file) in self.files.drain(..) {
             if core.file_systems.sync_all_covers(&*core.vfs, &path) {
                 self.needs_sync_all = true;
@@ -57,6 +58,7 @@ impl UnsyncedWrites {
                 io::Error::new(error.kind(), text)
             })?;
         }
+
         let is_left = |path: &Path| !(self.needs_sync_all && core.file_systems.sync_all_covers(&*core.vfs, path));
         self.files.iter().filter(|(path, _)| is_left(path)).try_for_each(|(_, file)| file.sync_data())?;
         self.dirs.iter().filter(|dir| is_left(dir)).try_for_each(|dir| match core.vfs.sync_dir(dir) {

@@ -24,11 +24,12 @@ use crate::vfs::{VfsFile, read_vec};
 pub(crate) enum Loss {
     /// Only these bytes, which can be derived from the rest of the file.
     Known(Vec<u8>),
-    /// The footer, which can also be derived. It ends the file.
+    /// The footer, which can also be derived from the rest of the file. The footer ends the file.
     Footer(Vec<u8>),
-    /// An entry's payload. Its header is intact.
+    /// An entry's payload. The entry's header is intact.
     Payload(FrameHeader),
-    /// All bytes up to offset `to`, which held the entries below `next`. `last` is the header crc of the last of them.
+    /// All bytes up to offset `to`, which held the entries below `next`. `last` is the header checksum of the last lost
+    /// frame.
     Frames { next: u64, to: u64, last: u32 },
 }
 
@@ -98,6 +99,7 @@ fn verify_frames(
                 return Ok((Cursor { index: next, pos: scanner.pos(), chain: Some(last) }, Some(damage)));
             }
         };
+
         let damage = loss.map(|loss| DamagedRange {
             at: Cursor { index: at.index, pos: scanner.found_at(), chain: scanner.found_prev() },
             loss,
@@ -110,8 +112,8 @@ fn verify_frames(
     Ok((at, None))
 }
 
-/// Finds the end of a segment without a footer: the end of the last valid frame in its `len` bytes. `None` if there is
-/// none.
+/// Finds the end of a segment without a footer: the end of the last valid frame in the file's `len` bytes. `None` if
+/// there is no such frame.
 pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> io::Result<Option<SegmentEnd>> {
     let mut found: Option<SegmentEnd> = None;
     let first = segment.first;
@@ -128,6 +130,7 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
         if head.kind != Kind::Entry {
             break; // the remains of the footer
         }
+
         let begin = || SegmentEnd { first_mark: head.mark, ..SegmentEnd::empty(first) };
         let end = found.get_or_insert_with(begin);
         end.bytes = scanner.pos();
@@ -151,11 +154,13 @@ pub(crate) fn verify_header_and_footer(
     if !segment.is_written() {
         return Ok(ranges); // a promoted file has no segment header or footer
     }
+
     let at = |pos: u64| Cursor { index: segment.first, pos, chain: None };
     let head = header(segment.group, segment.first).to_vec();
     if read_vec(file, 0, head.len())? != head {
         ranges.push(DamagedRange { at: at(0), loss: Loss::Known(head) });
     }
+
     if sealed {
         let footer = footer_bytes(segment.group, &segment.salt, end);
         // Read one extra byte to check that the footer ends the file.

@@ -34,12 +34,14 @@ pub(crate) fn append(
     let Some((head, _)) = run.first() else { return Ok(()) };
     let (segment, end) = target(core, group, head.index, unsynced)?;
     let opened = segment.opened(&core.store).map_err(into_io)?;
+
     let mut at = end.unwrap_or_else(|| SegmentEnd {
         first_mark: head.mark,
         chain: u32_at(&header(group.id, segment.first), 60),
         ..SegmentEnd::empty(segment.first)
     });
     let start = at.bytes;
+
     let last_point = opened.points.lock().last().map_or(SEGMENT_HEADER_BYTES, |point| point.pos);
     let mut indexer = IndexBuilder::new(core.options.index_interval_bytes, last_point, at.mark, at.max_time_ms);
     let mut points = Vec::new();
@@ -54,10 +56,12 @@ pub(crate) fn append(
         positions.push(at.bytes);
         headers.push(at.extend(head, &segment.salt));
     }
+
     let mut slices = Vec::with_capacity(run.len() * 3);
     for (bytes, (_, payload)) in headers.iter().zip(run) {
         slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));
     }
+
     let len = at.bytes - start;
     let is_kept = core.page_cache.wants(group);
     if is_kept || !direct_writer.write(core, (&segment, &*opened.file), (start, len), &slices)? {
@@ -66,6 +70,7 @@ pub(crate) fn append(
     if is_kept && len >= core.options.direct_run_bytes {
         core.page_cache.keep(&*core.vfs, Kept { path: segment.path.clone(), end: at.bytes, bytes: len });
     }
+
     if group.segments.has_positions.load(Relaxed) {
         positions.write(&*core.vfs, &segment, head.index)?;
     }
@@ -76,6 +81,7 @@ pub(crate) fn append(
         overwrite(&*index, &[IoSlice::new(&encoded)], (known.len() * POINT) as u64, false)?;
         known.extend(points);
     }
+
     segment.set_end(at);
     unsynced.bytes += len;
     unsynced.add(core, &segment.path, &opened.file)?;
@@ -106,12 +112,14 @@ fn target(
         }
         _ => None,
     };
+
     if let Some((segment, end)) = newest
         && can_append(core, &segment, &end)?
     {
         resume(core, &segment, end)?;
         return Ok((segment, Some(end)));
     }
+
     close_newest(core, group, index, unsynced)?;
     create(core, group, index, unsynced).map(|segment| (segment, None))
 }
@@ -144,7 +152,8 @@ pub(crate) fn close_newest(
 
 /// Closes the newest segment although it is not full and has no successor, so that it can be rewritten.
 ///
-/// The journal records it like a promoted segment that was rewritten: it takes no appends, and its footer has its end.
+/// The journal records the segment like a promoted segment that was rewritten: the segment takes no more appends, and
+/// its end is read from its footer.
 pub(crate) fn close_early(core: &Core, group: &Arc<Group>, unsynced: &mut UnsyncedWrites) -> io::Result<()> {
     let Some((segment, end)) = newest(core, group)? else { return Ok(()) };
     let is_open = segment.is_written() && !end.promoted && group.inner.lock().hard.segment == Some(end);
@@ -155,8 +164,8 @@ pub(crate) fn close_early(core: &Core, group: &Arc<Group>, unsynced: &mut Unsync
     Ok(())
 }
 
-/// Whether the segment can take an append. It cannot if it was truncated or its last block is unreadable. Overwriting
-/// that block would destroy data that the disk may still return.
+/// Whether the segment can take an append. That is not so if the file was truncated or its last block is unreadable.
+/// Overwriting that block would destroy data that the disk may still return.
 fn can_append(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<bool> {
     if segment.bytes(&core.store)? < end.bytes {
         return Ok(false);
@@ -174,6 +183,7 @@ fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()
     if opened.file.len()? > end.bytes.next_multiple_of(BLOCK) {
         opened.file.set_len(end.bytes)?;
     }
+
     let points = opened.points.lock();
     let path = segment.index_path();
     let whole = core.vfs.file_len(&path).is_ok_and(|len| len == (points.len() * POINT) as u64);
@@ -189,7 +199,7 @@ fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut Uns
     let opened = segment.opened(&core.store).map_err(into_io)?;
     write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
     unsynced.add(core, &segment.path, &opened.file)?;
-    // Both are hints, and may be missing.
+    // The index and the position file are only hints, and may be missing.
     for path in [segment.index_path(), segment.positions_path()] {
         if let Ok(file) = core.vfs.open(&path, Open::Existing) {
             unsynced.add(core, &path, &file)?;
@@ -202,6 +212,7 @@ fn create(core: &Core, group: &Arc<Group>, first: u64, unsynced: &mut UnsyncedWr
     let dir = &group.segments.dir;
     core.vfs.create_dir_all(dir)?;
     unsynced.dirs.extend([core.groups_dir(), dir.clone()]);
+
     let segment = Arc::new(Segment::new(dir, group.id, first, Some(SegmentEnd::empty(first))));
     let begun = || {
         core.vfs.open(&segment.index_path(), Open::Fresh)?;
@@ -212,6 +223,7 @@ fn create(core: &Core, group: &Arc<Group>, first: u64, unsynced: &mut UnsyncedWr
         let _ = remove(core, &segment);
         return Err(error);
     }
+
     group.segments.add(Arc::clone(&segment));
     Ok(segment)
 }

@@ -12,11 +12,11 @@ use crate::types::GroupId;
 /// The location of an entry in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryLocation {
-    /// Its group.
+    /// The entry's group.
     pub group: GroupId,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// The byte range of its payload. The frame header ends where it starts.
+    /// The byte range of the entry's payload. The frame header ends where the payload starts.
     pub payload: Range<u64>,
     /// Whether later frames prove that the entry was durable. If not, damage to it looks like a torn write.
     pub is_known_durable: bool,
@@ -37,6 +37,7 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<EntryLocation> {
             pos += ALIGN;
         }
     }
+
     // Journal frames record how far their file was durable. A segment's durable end is recorded in the journal.
     let mut durable = if is_journal { 0 } else { u64::MAX };
     let mut found = Vec::new();
@@ -65,10 +66,12 @@ pub fn closed(vfs: &SimVfs) -> Vec<PathBuf> {
         Parsed::Header(header) => Some(header),
         _ => None,
     };
+
     let mut journals = named("journal");
     let newest = journals.iter().filter_map(header).max_by_key(|header| header.generation);
     let range = newest.map_or(0..0, |newest| newest.oldest..newest.generation);
     journals.retain(|path| header(path).is_some_and(|header| range.contains(&header.generation)));
+
     // Segment names sort by their first index.
     let segments = named("log");
     let pairs = segments.windows(2).filter(|pair| pair[0].parent() == pair[1].parent());

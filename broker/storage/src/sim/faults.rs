@@ -140,27 +140,28 @@ impl SimVfs {
         self.state.lock().capacity = bytes;
     }
 
-    /// Gives the file system a size. What exceeds its capacity belongs to other programs.
+    /// Sets the total size that the file system reports. The bytes beyond the capacity count as used by other programs.
     pub fn set_total_bytes(&self, bytes: u64) {
         self.state.lock().total_bytes = Some(bytes);
     }
 
-    /// Makes `dir` a file system of its own, which reports `free_bytes` and is not synced with the other.
+    /// Makes `dir` a separate file system, which reports `free_bytes` and is not covered by a sync of the main file
+    /// system.
     pub fn mount(&self, dir: &Path, free_bytes: u64) {
         self.state.lock().mount = Some((dir.to_owned(), free_bytes));
     }
 
-    /// Makes a sync of the whole file system succeed without effect, as a failed one does on an old kernel.
+    /// Makes a sync of the whole file system succeed without effect, as a failed `syncfs` does on an old kernel.
     pub fn ignore_sync_all(&self) {
         self.state.lock().ignores_sync_all = true;
     }
 
-    /// Syncs of files whose path contains this fail.
+    /// Makes syncs fail for files whose path contains `part`. `None` ends the fault.
     pub fn fail_syncs(&self, part: Option<&str>) {
         self.state.lock().sync_fails = part.map(str::to_owned);
     }
 
-    /// Writes to files whose path contains this fail.
+    /// Makes writes fail for files whose path contains `part`. `None` ends the fault.
     pub fn fail_writes(&self, part: Option<&str>) {
         self.state.lock().write_fails = part.map(str::to_owned);
     }
@@ -170,7 +171,7 @@ impl SimVfs {
         self.state.lock().refuses_direct = true;
     }
 
-    /// Reads of files whose path contains this fail, even after a reboot.
+    /// Makes reads fail for files whose path contains `part`, even after a reboot. `None` ends the fault.
     pub fn fail_reads(&self, part: Option<&str>) {
         self.state.lock().read_fails = part.map(str::to_owned);
     }

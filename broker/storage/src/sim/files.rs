@@ -163,6 +163,7 @@ impl VfsFile for SimFile {
         if hits(&state.read_fails, &self.path) {
             return Err(unreadable());
         }
+
         let file = state.disk.files.get(&self.inode).map_or(&[][..], Vec::as_slice);
         let from = (pos as usize).min(file.len());
         let len = buf.len().min(file.len() - from);
@@ -174,7 +175,8 @@ impl VfsFile for SimFile {
         Ok(len)
     }
 
-    /// A fault of a real disk shows only after its pages have left the cache, so here it evicts them.
+    /// A fault of a real disk shows only after the affected pages have left the cache. So bytes count as cached unless
+    /// a fault has hit them.
     fn seems_cached(&self, bytes: std::ops::Range<u64>) -> bool {
         !self.state.lock().bad_blocks.affects(self.inode, &bytes)
     }
@@ -184,12 +186,14 @@ impl VfsFile for SimFile {
         if hits(&state.write_fails, &self.path) {
             return Err(injected("write"));
         }
+
         let bytes = bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat();
         state.check_capacity(self.inode, pos + bytes.len() as u64)?;
         let whole = (pos | bytes.len() as u64).is_multiple_of(4096);
         if self.mode != OpenMode::Cached && (state.refuses_direct || !whole) {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
+
         state.bad_blocks.write(self.inode, pos..pos + bytes.len() as u64)?;
         state.change(Change::Write(self.inode, pos, bytes.into()));
         if self.mode == OpenMode::Durable {

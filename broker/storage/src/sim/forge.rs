@@ -42,6 +42,7 @@ fn seal_journal(slot: u32, bytes: &mut [u8]) {
     if bytes.len() < SNAPSHOT_AT as usize || bytes[..64].iter().all(|byte| *byte == 0) {
         return;
     }
+
     let len = u32_at(bytes, 48) as usize;
     let from = SNAPSHOT_AT as usize;
     let copy = FileHeader::copy_at(len as u64) as usize;
@@ -50,6 +51,7 @@ fn seal_journal(slot: u32, bytes: &mut [u8]) {
         bytes[52..56].copy_from_slice(&crc.to_le_bytes());
         bytes.copy_within(from..from + len, copy);
     }
+
     let crc = seal_head(&mut bytes[..64]);
     bytes.copy_within(..64, BLOCK as usize);
     let salt = FileSalt::journal(slot, u64_at(bytes, 16));

@@ -30,9 +30,9 @@ const SECTOR: usize = 512;
 /// What a power loss does to unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// All are lost, which leaves the guaranteed minimum.
+    /// All unsynced changes are lost, which leaves the guaranteed minimum.
     All,
-    /// None are lost, as after a killed process.
+    /// No change is lost, as after a killed process.
     None,
     /// Each sector and each directory entry survives or not at random, from this seed.
     Some(u64),
@@ -208,6 +208,7 @@ impl SimVfs {
                 border.saturating_sub(pos as usize)
             }),
         };
+
         let next_inode = state.next_inode;
         let read_fails = state.read_fails.clone();
         let bad_blocks = state.bad_blocks.after_reboot();
@@ -319,6 +320,7 @@ fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) 
             || all_later(at)
             || trace[at..].iter().any(|c| matches!(c, Change::SyncDir(dir) if path.parent() == Some(dir)))
     };
+
     for (n, change) in trace.iter().enumerate() {
         match change {
             Change::Write(inode, ..) | Change::SetLen(inode, _) if synced_later(n, *inode) => disk.apply(change),
@@ -354,6 +356,7 @@ fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) 
             Change::Sync(_) | Change::SyncFailed(_) | Change::SyncDir(_) | Change::SyncAll => {}
         }
     }
+
     // Files in a lost directory are lost too.
     let dirs = disk.dirs.clone();
     disk.names.retain(|path, _| path.parent().is_none_or(|dir| dirs.contains(dir)));

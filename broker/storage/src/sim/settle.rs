@@ -101,6 +101,7 @@ pub(super) fn settle(base: &mut Disk, trace: Vec<Change>) -> Vec<Change> {
     let mut later = LaterSyncs { kept: failed(&trace), ..LaterSyncs::default() };
     let mut durable: Vec<bool> = trace.iter().rev().map(|change| later.covers(change)).collect();
     durable.reverse();
+
     let mut rest = Vec::new();
     for (change, durable) in trace.into_iter().zip(durable) {
         match change {
@@ -113,6 +114,7 @@ pub(super) fn settle(base: &mut Disk, trace: Vec<Change>) -> Vec<Change> {
             _ => rest.push(change),
         }
     }
+
     let named: BTreeSet<Inode> = base.names.values().copied().collect();
     let to_be_named: BTreeSet<Inode> = rest
         .iter()

@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 
 use super::{VfsFile, is_unreadable, read_by_block, read_with_prefix};
 
-/// The allocator caches shorter buffers itself, and a longer one would displace too many others.
+/// The sizes of pooled buffers. The allocator caches shorter buffers itself, and a longer buffer would displace too
+/// many others.
 const POOLED_BYTES: RangeInclusive<usize> = (16 << 10)..=(2 << 20);
 
-/// Buffers that return when their bytes are dropped.
+/// A pool of read buffers. A buffer returns to the pool when the last `Bytes` that refers to it is dropped.
 pub(crate) struct BufferPool {
     idle: Arc<Mutex<Idle>>,
 }
@@ -28,7 +29,7 @@ struct Idle {
     bytes_max: usize,
 }
 
-/// A buffer in use. Beyond `len` it has the bytes of earlier reads.
+/// A buffer in use. Beyond `len`, the buffer holds the bytes of earlier reads.
 struct Lease {
     buffer: Vec<u8>,
     len: usize,
@@ -57,6 +58,7 @@ impl BufferPool {
         let Some(mut lease) = self.lease(before.len() + len) else {
             return read_with_prefix(file, before, pos, len).map(Bytes::from);
         };
+
         lease.buffer[..before.len()].copy_from_slice(before);
         let buffer = &mut lease.buffer[before.len()..][..len];
         let read = match file.read_at(buffer, pos) {
@@ -89,7 +91,8 @@ impl BufferPool {
 }
 
 impl Idle {
-    /// The newest buffer that fits. It is at most half as long again, because memory limits count only `len`.
+    /// Takes the newest buffer that holds `len` bytes. The buffer is at most 50 % longer, because memory limits count
+    /// only `len`.
     fn take(&mut self, len: usize) -> Option<Vec<u8>> {
         let at = self.buffers.iter().rposition(|buffer| (len..=len + len / 2).contains(&buffer.len()))?;
         let buffer = self.buffers.remove(at)?;

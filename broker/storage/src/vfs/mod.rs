@@ -23,9 +23,9 @@ pub(crate) mod uncached;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// It must exist.
+    /// The file must exist.
     Existing,
-    /// Created if missing, truncated otherwise.
+    /// The file is created if it is missing, and truncated otherwise.
     Fresh,
 }
 
@@ -88,19 +88,19 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
         buf.extend_from_slice(&bytes[..got]);
         Ok(())
     }
-    /// These bytes, if all are in the page cache. Never waits for the disk.
+    /// Reads the range if all of it is in the page cache. Never waits for the disk.
     fn read_cached(&self, _bytes: Range<u64>) -> Option<Vec<u8>> {
         None
     }
     /// Whether these bytes seem to be in the page cache. Never waits for the disk.
     fn seems_cached(&self, bytes: Range<u64>) -> bool {
-        // One byte stands for all. It is the middle one, because the ends share pages with their neighbours, and a miss
-        // right behind a cached page makes the kernel read ahead.
+        // Probe one byte for the whole range. Take the middle byte, because the ends share pages with neighbouring
+        // ranges, and a miss right behind a cached page makes the kernel read ahead.
         let middle = bytes.start.midpoint(bytes.end);
         self.read_cached(middle..middle + 1).is_some()
     }
-    /// Passes the pages of these bytes to a socket, and returns how many bytes it took. The socket sees later writes to
-    /// those pages.
+    /// Passes the pages of a byte range to a socket, and returns how many bytes the socket took. The socket sees later
+    /// writes to those pages.
     fn send(&self, _socket: BorrowedFd<'_>, _bytes: Range<u64>) -> io::Result<usize> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -110,7 +110,7 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     fn sync_data(&self) -> io::Result<()>;
     /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Extends the file to `len` bytes, which are allocated but not written. The new ones read as zeros.
+    /// Extends the file to `len` bytes, which are allocated but not written. The new bytes read as zeros.
     ///
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the file system cannot preallocate. The file is unchanged then.
@@ -170,6 +170,7 @@ pub(crate) fn is_unreadable(error: &io::Error) -> bool {
 fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error) -> io::Result<usize> {
     let bytes = file.len()?;
     let len = usize::try_from(bytes.saturating_sub(pos)).unwrap_or(usize::MAX).min(buf.len());
+
     let mut done = 0;
     let mut lost = 0;
     let mut is_there = false;
@@ -187,6 +188,7 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
         }
         done = next;
     }
+
     // In a small file, bad blocks cannot be distinguished from an unavailable disk.
     let reads = |at: u64| file.read_at(&mut [0], at).is_ok();
     let is_there = is_there || bytes <= SMALL_FILE_BYTES || [0, bytes / 2, bytes - 1].into_iter().any(reads);
@@ -203,6 +205,7 @@ pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last
         Err(error) if is_unreadable(&error) => {}
         written => return written,
     }
+
     let bytes = bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat();
     let start = pos - pos % BLOCK;
     let end = pos + bytes.len() as u64;
@@ -214,6 +217,7 @@ pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last
     if last {
         file.read_at(&mut blocks[..before], start)?;
     }
+
     blocks[before..before + bytes.len()].copy_from_slice(&bytes);
     file.write_at(&[IoSlice::new(&blocks)], start)?;
     if start + whole as u64 > len { file.set_len(len.max(end)) } else { Ok(()) }

@@ -21,7 +21,7 @@ struct Span {
 }
 
 impl Span {
-    /// Whether the span can grow over `range` without a block that neither needs.
+    /// Whether the span can grow over `range` without reading a block that neither the span nor `range` needs.
     fn reaches(&self, range: &Range<u64>) -> bool {
         let is_near = range.start >= self.bytes.start && range.start / BLOCK <= self.bytes.end.div_ceil(BLOCK);
         is_near && range.end - self.bytes.start <= MERGED_BYTES_MAX
@@ -41,7 +41,7 @@ pub(crate) fn read_ranges(buffers: &BufferPool, file: &dyn VfsFile, ranges: &[Ra
         let bytes = buffers.read(file, span.bytes.start, span.len() as usize)?;
         let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
         let ranges = &ranges[found.len()..found.len() + span.count];
-        // Slices would keep the gaps in memory.
+        // If the span has large gaps between the ranges, copy the ranges out: slices would keep the gaps in memory.
         let has_gaps = ranges.iter().map(|range| range.end - range.start).sum::<u64>() < span.len() / 8 * 7;
         let parts = ranges.iter().map(|range| at(range.start)..at(range.end));
         found.extend(parts.map(|part| if has_gaps { buffers.copy(&bytes[part]) } else { bytes.slice(part) }));

@@ -17,10 +17,11 @@ use super::{Open, Vfs, VfsFile, VfsLock, syncfs};
 const SLICES_MAX: usize = 1024;
 /// The alignment at which a write is split. A split inside a block could make the kernel read that block.
 const SPLIT_BYTES: usize = 64 << 10;
-/// The most bytes in one prefetch call. The kernel cuts a longer one to the device's read-ahead size.
+/// The most bytes in one prefetch call. The kernel cuts a longer request to the device's read-ahead size.
 #[cfg(target_os = "linux")]
 const PREFETCH_BYTES: u64 = 64 << 10;
-/// A shorter range is prefetched without a look at the page cache: its middle may be next to a neighbour's page.
+/// A shorter range is prefetched without probing the page cache, because the probed middle byte may lie next to a
+/// neighbouring range's page.
 #[cfg(target_os = "linux")]
 const PROBED_BYTES_MIN: u64 = 32 << 10;
 
@@ -253,9 +254,9 @@ impl VfsFile for RealFile {
     }
 }
 
-/// The start of `bufs` that one system call writes at `pos`. It ends near the end of a long buffer if another follows.
-/// The page cache allocates units of up to a call's length and drops only whole units, so one group's entry would
-/// otherwise keep its neighbours in memory.
+/// The prefix of `bufs` that one system call writes at `pos`. If `bufs` has two long buffers, the prefix ends near the
+/// end of the first. The page cache allocates units of up to a call's length and drops only whole units, so one group's
+/// entry would otherwise keep its neighbours in memory.
 fn next_call<'a>(bufs: &'a [IoSlice<'a>], pos: u64) -> Vec<IoSlice<'a>> {
     let bufs = &bufs[..bufs.len().min(SLICES_MAX)];
     let mut long = bufs.iter().enumerate().filter(|(_, buf)| buf.len() >= 2 * SPLIT_BYTES);

@@ -1,7 +1,8 @@
 //! Decides where `syncfs` can replace a sync of each file.
 //!
-//! Before Linux 5.8 it reports no failed write, and before 5.17 it ignores a failure of the file system's own commit.
-//! Network, FUSE and overlay file systems and ZFS have had their own exceptions, so only known local ones qualify.
+//! Before Linux 5.8, `syncfs` reports no failed write, and before 5.17 it ignores a failure of the file system's own
+//! commit. Network, FUSE and overlay file systems and ZFS have had their own exceptions, so only known local file
+//! systems qualify.
 
 use std::fs::File;
 use std::io;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{Vfs, VfsFile, is_unreadable};
 
-/// Unit and alignment of such reads.
+/// The unit and alignment of direct reads.
 const BLOCK: u64 = 4096;
 /// Maximum size of one read. The buffer is no larger than the file, since many files are short.
 const CHUNK: usize = 1 << 20;
@@ -44,6 +44,7 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
     let base = memory.as_ptr().align_offset(BLOCK as usize).min(BLOCK as usize);
     let uncached =
         Uncached { file, window: Mutex::new(Window { memory, base, pos: 0, len: 0, stride: CHUNK, blocks_to: 1 }) };
+
     // Some file systems accept the open and then reject reads, so test one block.
     match uncached.read_at(&mut [0], 0) {
         Ok(_) => Ok(Arc::new(uncached)),
@@ -69,6 +70,7 @@ impl VfsFile for Uncached {
                 // Invalidate the buffer first, in case the read fails.
                 window.pos = start;
                 window.len = 0;
+
                 let block = BLOCK as usize;
                 let capacity = window.memory.len() - BLOCK as usize;
                 let chunk = window.stride.min(capacity);
@@ -80,6 +82,7 @@ impl VfsFile for Uncached {
                 }
                 window.len = read?;
             }
+
             let from = (at - window.pos) as usize;
             let count = window.len.saturating_sub(from).min(buf.len() - done);
             if count == 0 {

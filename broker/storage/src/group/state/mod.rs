@@ -14,8 +14,8 @@
 //! - `committed` and `first` never decrease.
 //! - Recording or repairing damage never changes the log's length.
 //!
-//! This module does no I/O and runs no callbacks. Callers hold its lock briefly. Lock order: the group, then the
-//! journal's queue.
+//! This module does no I/O and runs no callbacks. Callers hold the group's lock briefly. Lock order: the group, then
+//! the journal's queue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -43,7 +43,7 @@ pub(crate) struct GroupState {
     pub(crate) durable_next: u64,
     /// The durable start of the log. Segments below it can be deleted.
     pub(crate) first_durable: u64,
-    /// Counts truncations. A queued write uses it to tell which truncations came after it.
+    /// The number of truncations so far. A queued write carries its epoch, which tells which truncations came later.
     pub(crate) epoch: u64,
     truncations: VecDeque<Truncation>,
     /// Entries below this index may move into segments. They count as committed only once they move.
@@ -175,6 +175,7 @@ impl GroupState {
         for entry in entries {
             let index = entry.index;
             let bytes = entry.payload.len();
+
             if index != expected || index >= INDEX_LIMIT {
                 return Err(AppendError::NotContiguous { group, expected, found: index });
             }
@@ -184,6 +185,7 @@ impl GroupState {
             if bytes > limit || entry.head_len as usize > bytes {
                 return Err(AppendError::TooLarge { group, index, bytes, limit });
             }
+
             expected = index + 1;
             before = entry.mark;
         }
@@ -227,16 +229,20 @@ impl GroupState {
         let next = next.clamp(self.hard.first, self.hard.next);
         assert!(next >= self.slots.base, "a truncation never reaches into segments");
         assert!(self.hard.committed.is_none_or(|at| at.index < next), "a truncation never removes committed entries");
+
         let mut freed = 0;
         while self.hard.next > next {
             freed += self.cache.pop_back().map_or(0, |entry| entry.cost());
             self.hard.next -= 1;
         }
+
         self.slots.truncate_to(next);
         self.movable = self.movable.min(next);
         self.note_truncation(next);
+
         let last = next.checked_sub(1).filter(|_| !self.is_empty()).and_then(|last| self.term_and_mark(last));
         (self.hard.last_term, self.hard.last_mark) = last.unwrap_or_default();
+
         self.damaged.split_off(&next);
         self.unknown_term.split_off(&next);
         self.missing.retain(|known| known.start < next);
@@ -255,6 +261,7 @@ impl GroupState {
         if self.hard.started && (first < self.hard.first || (first == self.hard.first && self.hard.purged.is_some())) {
             return None;
         }
+
         if !self.hard.started {
             self.begin(first);
         }
@@ -263,6 +270,7 @@ impl GroupState {
         if self.hard.committed.is_none_or(|at| at.index < upto.index) {
             self.hard.committed = Some(upto);
         }
+
         let mut freed = 0;
         while self.cache_base() < first {
             match self.cache.pop_front() {
@@ -270,6 +278,7 @@ impl GroupState {
                 None => break,
             }
         }
+
         // Queued writes of purged entries fall below the new base and get no slot.
         self.hard.next = self.hard.next.max(first);
         self.slots.drop_below(first);
@@ -314,6 +323,7 @@ impl GroupState {
         if self.removed || end.last.index < self.hard.first {
             return;
         }
+
         assert!(
             self.hard.committed.is_some_and(|at| at.index >= end.last.index),
             "segments hold committed entries only"
@@ -351,8 +361,8 @@ impl GroupState {
         index..index + (index..self.hard.next).take_while(is_lost).count() as u64
     }
 
-    /// The first known position after a run of lost entries that ends before `end`: the next entry, or the log's last
-    /// one.
+    /// The first known position after a run of lost entries that ends before `end`: entry `end`, or else the log's last
+    /// entry.
     pub(crate) fn position_after(&self, end: u64) -> Option<Position> {
         let next = self.term_at(end).map(|term| Position { term, index: end });
         next.or_else(|| self.last())
@@ -391,6 +401,7 @@ impl GroupState {
         let known = std::mem::take(&mut self.missing).into_iter().flat_map(unseen);
         let mut all: Vec<_> = known.chain(missing.iter().cloned()).filter(|known| !known.is_empty()).collect();
         all.sort_unstable_by_key(|known| known.start);
+
         for next in all {
             match self.missing.last_mut() {
                 Some(before) if before.end >= next.start => before.end = before.end.max(next.end),

@@ -41,11 +41,13 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
             vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?; // its zero-filling never finished
             continue;
         }
+
         let slot = name.strip_suffix(".journal").and_then(|n| n.parse::<u32>().ok());
         let Some(slot) = slot.filter(|slot| *slot < u32::MAX) else { continue };
         let file = vfs.open(&path, Open::Existing).map_err(OpenError::io("open", &path))?;
         let bytes = file.len().map_err(OpenError::io("get the size of", &path))?;
         let blocks = read_vec(&*file, 0, SNAPSHOT_AT as usize).map_err(OpenError::io("read", &path))?;
+
         let mut header = None;
         let mut blank = true;
         for block in blocks.chunks(BLOCK as usize) {
@@ -58,8 +60,10 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
                 Parsed::Blank => {}
             }
         }
+
         found.push(Candidate { slot, path, file, bytes, header, blank: blank && header.is_none() });
     }
+
     found.sort_by_key(|c| c.slot);
     Ok(found)
 }
@@ -75,6 +79,7 @@ pub(super) fn newest(
         if let Some(superblock) = superblock {
             restore_header(dir, candidates, &superblock.header)?;
         }
+
         let newest = candidates.iter().filter_map(|c| c.header).max_by_key(|h| h.generation);
         let Some(header) = newest else {
             let used: Vec<&Candidate> = candidates.iter().filter(|c| !c.blank).collect();
@@ -87,11 +92,13 @@ pub(super) fn newest(
             }
             return Ok(None);
         };
+
         for c in candidates.iter().filter(|c| c.header.is_none()) {
             if c.was_used(header.generation + 1)? {
                 return Err(damage(&c.path, 0, "both headers are unreadable, and the file holds durable frames"));
             }
         }
+
         let Some(c) = candidates.iter_mut().find(|c| c.header == Some(header)) else { return Ok(None) };
         if superblock.is_some_and(|superblock| superblock.header == header) || c.has_durable_head()? {
             return Ok(Some(header));
@@ -125,10 +132,12 @@ pub(super) fn in_use(
     newest: &FileHeader,
 ) -> Result<(Vec<Candidate>, Vec<Candidate>), OpenError> {
     infer_headers(&mut files, newest)?;
+
     let range = newest.oldest..=newest.generation;
     let is_wanted = |c: &Candidate| c.header.is_some_and(|h| range.contains(&h.generation));
     let (mut wanted, mut spares): (Vec<_>, Vec<_>) = files.into_iter().partition(is_wanted);
     wanted.sort_by_key(|c| c.header.map(|h| h.generation));
+
     let mut run: Vec<Candidate> = Vec::with_capacity(wanted.len());
     for c in wanted {
         // After a torn first write, the file chosen after the crash reuses the same generation.

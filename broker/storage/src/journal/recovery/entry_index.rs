@@ -36,9 +36,11 @@ impl EntryIndex {
         if let Some((first, run)) = self.0.range_mut(..indexes.end).next_back() {
             run.truncate(usize::try_from(indexes.end - first).unwrap_or(usize::MAX));
         }
+
         let from = self.0.range(..=indexes.start).next_back().map(|(first, _)| *first);
         let within = self.0.split_off(&from.unwrap_or(indexes.start));
         self.0 = within;
+
         if let Some(first) = from.filter(|first| *first < indexes.start)
             && let Some(mut run) = self.0.remove(&first)
         {

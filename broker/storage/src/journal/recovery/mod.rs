@@ -126,6 +126,7 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     let lost_max = candidates.iter().map(|c| c.bytes).sum::<u64>().saturating_add(file_bytes) / HEADER as u64 * 2;
     let (superblock, next_superblock) = superblock::read(vfs, dir)?;
     let newest = newest(dir, &mut candidates, has_segments, superblock.as_ref())?;
+
     let mut recovery =
         Recovery { vfs, dir, superblock: None, replay: Replay::default(), report: RecoveryReport::default() };
     let mut active = None;
@@ -137,11 +138,13 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
         (run, spares) = in_use(spares, &header)?;
         (active, sealed) = recovery.read_run(&run)?;
     }
+
     let Recovery { replay, mut report, .. } = recovery;
     report.frames = replay.frames;
     let opened = replay.opened.max(newest.map_or(0, |header| header.opened));
     let (groups, written) =
         replay.finish(lost_max).map_err(|detail| OpenError::Corrupt { location: dir.display().to_string(), detail })?;
+
     report.damaged.retain(|d| groups.get(&d.group).is_some_and(|inner| inner.damaged.contains(&d.index)));
     report.damaged.reverse(); // keep a relocated entry's newest location
     let mut seen = HashSet::new();
@@ -149,6 +152,7 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     report.damaged.reverse();
     report.damaged.extend(groups.iter().flat_map(|(group, inner)| lost(*group, inner)));
     report.groups = groups.len();
+
     let spares = reuse(vfs, spares, file_bytes)?;
     let generation = newest.map_or(0, |header| header.generation);
     Ok(Recovered { groups, written, active, sealed, spares, generation, opened, next_slot, next_superblock, report })
@@ -208,7 +212,7 @@ struct Recovery<'a> {
 
 impl Recovery<'_> {
     /// Replays the files, oldest first. A freed file may have been partly overwritten at a power loss. That is
-    /// harmless, because nothing in it is needed.
+    /// harmless, because a freed file holds no live entries.
     fn read_run(&mut self, run: &[Candidate]) -> Result<Files, OpenError> {
         let mut sealed = VecDeque::new();
         let mut active = None;
@@ -220,9 +224,11 @@ impl Recovery<'_> {
                 self.replay.begin_loss();
             }
             next = Some(header.generation + 1);
+
             if !self.replay.begin_file(c.snapshot(&header)?) {
                 tracing::debug!(file = %c.path.display(), "the snapshot differs from the replayed state");
             }
+
             let file = Arc::new(JournalFile {
                 slot: c.slot,
                 generation: header.generation,
@@ -234,11 +240,13 @@ impl Recovery<'_> {
                 is_shared: AtomicBool::new(false),
                 filled_to: c.bytes.into(),
             });
+
             match self.read_file(c, &header, &file, n + 1 == run.len())? {
                 None => sealed.push_back(file),
                 at => active = at,
             }
         }
+
         if self.replay.is_lost() {
             return Err(damage(self.dir, 0, "durable frames of the newest file are lost; they may include votes"));
         }
@@ -261,6 +269,7 @@ impl Recovery<'_> {
             let detail = format!("the superblock's durable end is outside the file's frames ({start}..{end})");
             return Err(damage(&c.path, superblock.pos, detail));
         }
+
         // The file is known to have been durable up to here.
         let durable = if is_newest { superblock.as_ref().map_or(0, |superblock| superblock.pos) } else { end };
         let mut scanner = Scanner::new(&*c.file, salt, start, end, Some(header.chain()));
@@ -276,6 +285,7 @@ impl Recovery<'_> {
                 self.replay.resume(known.snapshot);
                 scanner = Scanner::new(&*c.file, salt, known.pos, end, Some(known.chain));
             }
+
             let pos = scanner.pos();
             let prev = scanner.prev().unwrap_or_default();
             let found = scanner.next().map_err(OpenError::io("read", &c.path))?;
@@ -285,6 +295,7 @@ impl Recovery<'_> {
             if let Found::Frame(read, _) | Found::BadPayload(read) = &found {
                 synced = synced.max(read.synced);
             }
+
             // An older file that was truncated right after a frame seems to end here, but that is damage too.
             let was_durable = pos < durable || !is_newest;
             if !was_durable && self.is_tail(c, file, pos..scanner.pos(), &found)? {
@@ -294,6 +305,7 @@ impl Recovery<'_> {
                 let header = *header;
                 return Ok(Some(Active { file, header, salt, pos, prev, synced: pos, direct: None }));
             }
+
             bad.extend(matches!(found, Found::BadPayload(_)).then(|| pos..scanner.pos()));
             let kind = match self.take(c, file, pos, found) {
                 Ok(kind) => kind,
@@ -311,6 +323,7 @@ impl Recovery<'_> {
                 }
                 Err(error) => return Err(error),
             };
+
             if kind == Kind::Seal {
                 self.report.bytes += scanner.read_bytes();
                 rewrite_tail(c, synced.max(durable), scanner.pos(), &bad)?;
@@ -329,8 +342,8 @@ impl Recovery<'_> {
     ) -> Result<bool, OpenError> {
         let behind = match found {
             Found::Frame(..) => return Ok(false),
-            // The entry may have been damaged before its relocation. Its old file is kept until later frames confirm
-            // this one.
+            // The entry may have been damaged before its relocation, so a bad payload does not show a torn write. The
+            // entry's old file is kept until later frames confirm the Relocated frame.
             Found::BadPayload(read) if read.head.kind == Kind::Relocated => return Ok(false),
             Found::BadPayload(read) if payload_has_bit_rot(c, span.start, read)? => return Ok(false),
             Found::BadPayload(_) => span.end,
@@ -347,12 +360,14 @@ impl Recovery<'_> {
             Found::BadPayload(read) => (read, None),
             Found::Bad => return Err(damage(&c.path, pos, "a durable frame is missing or invalid")),
         };
+
         let applied = self.replay.frame(file.generation, pos, &read, payload.as_deref());
         applied.map_err(|detail| damage(&c.path, pos, detail))?;
         file.note(&read.head);
         if payload.is_none() && matches!(read.head.kind, Kind::Entry | Kind::Relocated) {
             self.note_damaged(c, pos, &read.head);
         }
+
         if read.head.kind != Kind::Pad {
             self.report.clean = read.head.kind == Kind::Opened && read.head.subtype == 1;
         }
@@ -381,12 +396,13 @@ impl Recovery<'_> {
         self.report.damaged.push(DamagedEntry { group: head.group, term: head.term, index: head.index, location });
     }
 
-    /// Whether nothing proves that `pos` was ever durable. If so, saves and reports the torn tail.
+    /// Whether nothing proves that `pos` was ever durable. In that case, also saves and reports any torn bytes.
     fn is_torn(&mut self, c: &Candidate, salt: &FileSalt, pos: u64, from: u64, end: u64) -> Result<bool, OpenError> {
         let behind = probe_after(&*c.file, salt, pos, from, end).map_err(OpenError::io("read", &c.path))?;
         if behind.proof && !planted(Bug::CutAtDamage) {
             return Ok(false);
         }
+
         // An unreadable block is an error here: it may hold acknowledged data, and a later read may succeed.
         let mut frame = vec![0; (from.max(pos + HEADER as u64).min(end) - pos) as usize];
         let read = c.file.read_at(&mut frame, pos).map_err(OpenError::io("read", &c.path))?;
@@ -399,12 +415,14 @@ impl Recovery<'_> {
         Ok(true)
     }
 
-    /// Best effort: opening must not fail because the copy of a torn tail cannot be written.
+    /// Saves a copy of the torn tail and returns the copy's path. Errors are ignored, because a failed copy must not
+    /// prevent startup.
     fn save_torn_tail(&self, c: &Candidate, generation: u64, pos: u64, end: u64) -> Option<PathBuf> {
         let kept = self.vfs.list(self.dir).ok()?.iter().filter(|name| name.starts_with("torn-")).count();
         if kept >= TORN_FILES_MAX {
             return None;
         }
+
         let bytes = read_vec(&*c.file, pos, TORN_BYTES_MAX.min(end - pos) as usize).ok()?;
         let path = self.dir.join(format!("torn-{generation}-{pos}"));
         let kept = || -> io::Result<()> {

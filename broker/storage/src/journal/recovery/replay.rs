@@ -66,6 +66,7 @@ impl GroupReplay {
                 self.entries.set(index, *slot);
             }
         }
+
         self.keep(hard.first, hard.next);
         let entries = &self.entries;
         self.damaged.retain(|index| entries.get(*index).is_some());
@@ -76,10 +77,10 @@ impl GroupReplay {
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     state: Option<Snapshot>,
-    /// The state before the loss, while frames are lost.
+    /// While frames are lost: the state from before the loss.
     lost: Option<Snapshot>,
     runs: HashMap<GroupId, GroupReplay>,
-    /// The highest open count seen.
+    /// The highest count of engine starts in any replayed Opened frame.
     pub(crate) opened: u64,
     pub(crate) frames: u64,
 }
@@ -94,6 +95,7 @@ impl Replay {
             (Some(_), None) => return true,
             (None, None) => false,
         };
+
         if !follows && self.lost.is_none() {
             self.begin_loss();
         }
@@ -142,6 +144,7 @@ impl Replay {
         if payload.is_none() && !can_miss && !self.is_lost() {
             return Err(format!("a {:?} frame of group {} has a damaged payload", head.kind, head.group));
         }
+
         let hard = if self.is_lost() {
             None
         } else {
@@ -152,6 +155,7 @@ impl Replay {
             fits.ok_or_else(|| format!("{:?} {} of group {} contradicts the log", head.kind, head.index, head.group))?;
             Some(hard)
         };
+
         self.frames += 1;
         match head.kind {
             Kind::Entry | Kind::Relocated => {
@@ -195,16 +199,19 @@ impl Replay {
             let mut run = self.runs.remove(id).unwrap_or_default();
             let from = hard.segment.map_or(hard.first, |end| end.last.index + 1).max(hard.first);
             run.keep(from, hard.next);
+
             let found = run.entries.iter().count() as u64;
             lost_left = lost_left.checked_sub(hard.next - from - found).ok_or_else(|| {
                 let first = (from..hard.next).find(|index| run.entries.get(*index).is_none()).unwrap_or(from);
                 format!("entry {first} of group {id} is in no file, and more are missing than the journal could hold")
             })?;
+
             let (slots, unknown_term) = complete(&run.entries, from, hard, &mut run.damaged);
             let recovered = HardState { committed: committed(hard), ..*hard };
             groups
                 .insert(*id, GroupState::recovered(recovered, Slots::from_run(from, slots), run.damaged, unknown_term));
         }
+
         Ok((groups, state))
     }
 }
@@ -221,6 +228,7 @@ fn complete(
     let mut before = before.or(hard.purged.filter(|at| at.index + 1 == from).map(|at| at.term));
     let mut slots = VecDeque::new();
     let mut unknown_term = BTreeSet::new();
+
     // The hard state gives the bounds for lost entries at the log's end.
     let end = Slot::lost(hard.last_term, hard.last_mark, i64::MAX);
     for (index, slot) in entries.iter().map(|(index, slot)| (index, *slot)).chain([(hard.next, end)]) {

@@ -9,7 +9,7 @@ const WINDOW: Duration = Duration::from_millis(200);
 /// The earlier rate is discarded after this many windows without a write.
 const FORGOTTEN_AFTER: u32 = 8;
 
-/// Bytes per second.
+/// The rate in bytes per second.
 pub(super) fn rate(bytes: u64, took: Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(1e-3)) as u64
 }

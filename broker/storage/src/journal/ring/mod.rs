@@ -55,7 +55,7 @@ pub(crate) enum Need {
 /// What a file of the ring is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It is about to be deleted.
+    /// The file is about to be deleted.
     Obsolete,
     Spare,
     Sealed,
@@ -95,6 +95,7 @@ impl Ring {
         if state.spares.len() > reserved {
             return state.take(reserved == 0);
         }
+
         state.wait();
         state.urgent_lane_waiting |= urgent;
         self.wanted.notify_all();
@@ -109,7 +110,8 @@ impl Ring {
         state.lacks_space[usize::from(urgent)] = true;
     }
 
-    /// Whether this lane has put a spare back since the last call. Maintenance must not wait for it then.
+    /// Whether this lane has put a spare back for lack of disk space since the last call. Maintenance must not wait for
+    /// the lane then.
     pub(crate) fn take_lack_of_space(&self, urgent: bool) -> bool {
         std::mem::take(&mut self.state.lock().lacks_space[usize::from(urgent)])
     }
@@ -147,6 +149,7 @@ impl Ring {
         if let Some(left) = &left {
             left.filled_to.fetch_max(fill, Ordering::Relaxed);
         }
+
         state.sealed.extend(left);
         state.is_roll_requested = false;
         state.next_active = None;
@@ -168,7 +171,7 @@ impl Ring {
         }
     }
 
-    /// The file whose generation has the low half `tag`.
+    /// The active or sealed file whose generation has `tag` as its low 32 bits.
     pub(crate) fn find(&self, tag: u32) -> Option<Arc<JournalFile>> {
         let state = self.state.lock();
         state.active.iter().chain(&state.sealed).find(|file| file.generation as u32 == tag).cloned()
@@ -185,9 +188,9 @@ impl Ring {
         state.sealed.front().or(state.active.as_ref()).map(|file| file.generation)
     }
 
-    /// Turns the retired oldest file into a spare if it has the size now wanted. A file of another size is kept if the
-    /// ring needs it, unless it is below `usual` (from an earlier configuration), where the largest entry might not
-    /// fit.
+    /// Turns the retired oldest file into a spare if the file has the size that is now wanted. A file of another size
+    /// is kept only if the ring needs it. A file smaller than `usual` (from an earlier configuration) is never kept,
+    /// because the largest entry might not fit.
     ///
     /// Idempotent: a retirement may be retried while its first Freed frame still waits for space.
     pub(crate) fn freed(&self, generation: u64, usual: u64) {
@@ -196,10 +199,12 @@ impl Ring {
             return;
         }
         let Some(file) = state.sealed.pop_front() else { return };
+
         let filled_to = file.filled_to.load(Ordering::Relaxed);
         let spare = Spare { slot: file.slot, bytes: file.bytes, file: Arc::clone(&file.file), filled_to };
         let is_shared = file.is_shared.load(Ordering::Relaxed);
         state.promotes = is_shared;
+
         let wanted = state.file_bytes(usual);
         let suits = spare.bytes == wanted || (spare.bytes >= usual && state.must_keep(spare.bytes, wanted));
         if !suits || is_shared {
@@ -223,7 +228,7 @@ impl Ring {
         state.file_bytes(usual)
     }
 
-    /// Bytes of the next new file.
+    /// The size of the next new file.
     pub(crate) fn file_bytes(&self, usual: u64) -> u64 {
         self.state.lock().file_bytes(usual)
     }
@@ -235,8 +240,8 @@ impl Ring {
         state.cannot_preallocate |= permanently;
     }
 
-    /// Whether a new file should only be preallocated. Its first syncs then cost more. But zero-filling would cost as
-    /// much as promotion saved, or more time than is available.
+    /// Whether a new file should only be preallocated, and zero-filled later. The first syncs of such a file cost more.
+    /// But zero-filling now would write as many bytes as promotion saved, or take more time than the ring has.
     pub(crate) fn defers_zero_fill(&self) -> bool {
         let owes_files =
             |state: &State| (state.replacements_due > 0 || state.size_factor > 1) && !state.fill_rate.is_quiet();
@@ -318,16 +323,18 @@ impl Ring {
         if !self.is_under_pressure() {
             return false;
         }
+
         let state = self.state.lock();
         let Some(active) = state.active.as_ref().filter(|_| !state.waiting) else { return true };
         if state.throttled_at.is_some_and(|at| at.elapsed() < URGENT_AFTER_THROTTLE) {
             return true;
         }
+
         let left = active.bytes.saturating_sub(self.fill.load(Ordering::Relaxed));
         let known = |rate: &AtomicU64| Some(rate.load(Ordering::Relaxed)).filter(|rate| *rate > 0);
         let zeroed = known(&self.zeroed_per_second).map(|rate| rate / 2);
         let emptied = known(&self.emptied_per_second).or(zeroed).unwrap_or(DEFAULT_RETIRE_RATE);
-        // left / fill_rate < TURN_SLACK * bytes / emptied
+        // This is `left / fill_rate < ROLL_SLACK * active.bytes / emptied`, multiplied out to avoid the divisions.
         u128::from(left) * u128::from(emptied)
             < u128::from(ROLL_SLACK) * u128::from(active.bytes) * u128::from(state.fill_rate.get())
     }
@@ -342,19 +349,21 @@ impl Ring {
         self.is_under_pressure() && matches!(self.need(options), Need::File)
     }
 
-    /// Decides the next maintenance task for the ring. Retiring a file and zero-filling a new one cost about the same
+    /// Decides the next maintenance task for the ring. Retiring a file and zero-filling a new file cost about the same
     /// disk time, so a ring that is short of files prefers to retire, unless retiring is much slower (many groups, or
-    /// nothing committed). It adds the files that it lacked once the pressure is over.
+    /// nothing committed). Once the pressure is over, the ring adds the files that it lacked.
     pub(crate) fn need(&self, options: &LogOptions) -> Need {
         let under_pressure = self.is_under_pressure();
         let emptied = self.emptied_per_second.load(Ordering::Relaxed);
         let slow = emptied > 0 && emptied < self.zeroed_per_second.load(Ordering::Relaxed) / 2;
+
         let state = self.state.lock();
         let files = state.files();
         let fill = self.fill.load(Ordering::Relaxed);
         let grows = state.active.as_ref().is_some_and(|file| fill >= file.bytes / GROW_AT_PART);
         let few = files < FILES_TO_ROLL && (grows || under_pressure) && state.spares.len() < SPARES_TO_ROLL;
         let missed = !under_pressure && files < state.files_wanted;
+
         if state.urgent_lane_waiting
             || (under_pressure && state.is_stuck())
             || files < options.files_min
@@ -362,12 +371,14 @@ impl Ring {
         {
             return Need::File;
         }
+
         if state.spares.len() >= state.spares_wanted(options) + usize::from(state.should_shrink(options)) {
             return Need::Nothing;
         }
         if state.replacements_due > 0 && files < options.files_max {
             return Need::File;
         }
+
         match state.sealed.front() {
             Some(_) if under_pressure && slow && files < options.files_max => Need::File,
             Some(oldest) => Need::Retire(Arc::clone(oldest)),
@@ -412,6 +423,7 @@ impl Ring {
         if rate == 0 || spares >= SPARES_TO_ROLL || state.has_time_to_promote(self.fill.load(Ordering::Relaxed)) {
             return Duration::ZERO;
         }
+
         let share = (spares + 1) as f64 / SPARES_TO_ROLL as f64;
         Duration::from_secs_f64(bytes as f64 / (rate as f64 * share)).min(THROTTLE_MAX)
     }

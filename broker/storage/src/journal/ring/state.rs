@@ -39,7 +39,7 @@ pub(super) struct State {
     pub(super) waiting: bool,
     /// The urgent lane is waiting, so an extra file is needed.
     pub(super) urgent_lane_waiting: bool,
-    /// The normal or the urgent lane could not enlarge a file.
+    /// Whether the normal lane (index 0) or the urgent lane (index 1) found no disk space to enlarge a spare.
     pub(super) lacks_space: [bool; 2],
     /// The writer must roll although the active file is not full.
     pub(super) is_roll_requested: bool,
@@ -54,7 +54,8 @@ pub(super) struct State {
     pub(super) throttled_at: Option<Instant>,
     /// When a retirement last had to relocate most of its file.
     pub(super) last_futile_retirement: Option<Instant>,
-    /// Number of such retirements since the last one that freed space, or since the last new file.
+    /// The number of retirements that relocated most of their file, since the last retirement that freed space. A new
+    /// file caps the count at the number of sealed files.
     pub(super) futile_retirements: usize,
     /// The normal lane has no space for the rest of an append.
     pub(super) has_partial_append: bool,
@@ -87,8 +88,8 @@ impl State {
         largest == 0 || (largest < bytes && bytes <= self.largest_used()) || (self.waiting && bytes > wanted)
     }
 
-    /// The position of a spare to zero-fill. A spare that would shrink to `usual` is chosen only if another is large
-    /// enough.
+    /// The position in `spares` of a spare to zero-fill. Zero-filling may shrink an enlarged spare to `usual`, so such
+    /// a spare is chosen only if a spare remains that is as large as the largest file in use.
     pub(super) fn unfilled(&self, usual: u64) -> Option<usize> {
         let used = self.largest_used();
         let is_large_enough = |spare: &Spare| spare.bytes >= used;
@@ -98,7 +99,8 @@ impl State {
         self.spares.iter().position(|spare| !spare.is_filled() && may_go(spare))
     }
 
-    /// The largest spare is kept until last, because all entries of a large file may need relocation.
+    /// Whether `spare` is larger than every other spare. That spare is taken last, because all entries of a large file
+    /// may need relocation.
     fn is_kept(&self, spare: &Spare) -> bool {
         self.spares.iter().filter(|other| other.bytes >= spare.bytes).count() == 1
     }
@@ -108,7 +110,7 @@ impl State {
         self.spares.iter().any(|spare| spare.is_filled() && !self.is_kept(spare))
     }
 
-    /// Takes a spare.
+    /// Takes the spare that best suits the current load. The spare that `is_kept` is a candidate only if `may_be_last`.
     pub(super) fn take(&mut self, may_be_last: bool) -> Option<Spare> {
         let stays = |spare: &Spare| !may_be_last && self.is_kept(spare);
         // Zero-filled files are saved for quiet periods, when sync latency matters.
@@ -119,6 +121,7 @@ impl State {
                 (spare.bytes, !spare.is_filled())
             }
         };
+
         let spares = self.spares.iter().enumerate().filter(|(_, spare)| !stays(spare));
         let (taken, _) = spares.max_by_key(|(at, spare)| (worth(spare), Reverse(*at)))?;
         self.spares.remove(taken).inspect(|spare| self.next_active = Some(spare.slot))
@@ -136,7 +139,8 @@ impl State {
     }
 
     /// Whether the whole ring was relocated without freeing space while an append is partly written. That append may
-    /// itself fill the ring, and none of it commits until all of it is durable.
+    /// fill the ring by itself, and none of its entries commits until all of them are durable, so only a new file
+    /// helps.
     pub(super) fn is_stuck(&self) -> bool {
         self.has_partial_append && self.futile_retirements > self.sealed.len()
     }
@@ -149,7 +153,7 @@ impl State {
     }
 
     /// Whether the writer need not slow down for retirement yet, with the active file filled to `fill`. A promotion
-    /// mostly waits for the writer's own syncs, so throttling would only delay it.
+    /// mostly waits for the writer's own syncs, so throttling would only delay the promotion.
     pub(super) fn has_time_to_promote(&self, fill: u64) -> bool {
         self.promotes && !self.spares.is_empty() && self.active.as_ref().is_some_and(|file| fill <= file.bytes / 4 * 3)
     }
