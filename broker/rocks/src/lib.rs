@@ -1,9 +1,9 @@
 //! The state store on RocksDB. Only this crate links RocksDB, so that the broker builds and tests without it. Every
 //! write is synced, which is not RocksDB's default.
 //!
-//! After a failed write RocksDB refuses all writes until it is reopened. If the disk was full, the store frees its
-//! reserve and reopens itself. If even that is too little, it serves reads, and reopens once there is space.
-//! [`StateStore::on_lost`] reports any other failure.
+//! After a failed write RocksDB refuses all writes until it is reopened. If the disk was full, the store deletes its
+//! reserve file and reopens itself. If that frees too little space, the store only serves reads, and reopens once there
+//! is space. [`StateStore::on_lost`] reports any other failure.
 
 use std::{
     ops::RangeInclusive,
@@ -39,7 +39,7 @@ pub struct RocksState {
 struct Opened {
     /// `None` if reopening has failed.
     db: Option<DB>,
-    /// The free bytes with which the store could not be opened for writing.
+    /// The free bytes on the disk when the store last failed to open for writing; 0 if that sets no threshold.
     too_little: u64,
 }
 
@@ -50,6 +50,7 @@ impl Opened {
             space::release_reserve(dir);
             space::release_preallocated(dir);
         }
+
         let open = || DB::open(&options(), dir).map_err(|error| not_opened(dir, &error));
         let retry = |error| {
             if is_full(&error) {
@@ -59,6 +60,7 @@ impl Opened {
                 Err(error)
             }
         };
+
         match open().or_else(retry) {
             Ok(db) => Ok((Self { db: Some(db), too_little: 0 }, false)),
             Err(error) if is_full(&error) => {
@@ -80,7 +82,7 @@ impl RocksState {
     /// Opens or creates the store in `dir`. An existing store opens on a full disk too.
     ///
     /// # Errors
-    /// If RocksDB can't open it.
+    /// If RocksDB can't open the store.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
         let (opened, is_full) = Opened::new(dir)?;
         if !is_full {
@@ -102,16 +104,19 @@ impl RocksState {
         Self { dir: dir.to_owned(), opened: RwLock::new(opened), is_full: is_full.into(), lost: OnceLock::new() }
     }
 
-    /// Runs an idempotent write. If it finds the disk full, it runs again with the reserve.
+    /// Runs an idempotent write. If the disk is full, releases the reserve, reopens the store and runs `write` once
+    /// more.
     fn run_write(&self, write: impl Fn(&DB) -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
         let attempt = || {
             self.reopen_if_full()?;
             let opened = self.opened.read();
-            // The flag is set under the lock, so that it is never taken for a later instance's.
+            // `is_full` is set while `opened` is locked, so that an old instance's error never marks a reopened
+            // instance as full.
             write(opened.db()?).map_err(failed).inspect_err(|error| {
                 self.is_full.fetch_or(is_full(error), Relaxed);
             })
         };
+
         attempt().or_else(|error| if is_full(&error) { attempt() } else { Err(error) }).inspect_err(|error| {
             if let Some(lost) = self.lost.get().filter(|_| !is_full(error)) {
                 lost(&format!("{error}; the store refuses writes until it is reopened"));
@@ -144,6 +149,7 @@ impl RocksState {
                 self.is_full.store(is_full, Relaxed);
             }
         }
+
         if self.is_full.load(Relaxed) {
             Err(StateError(format!("can't write to {}: {}", self.dir.display(), FULL[0])))
         } else {
@@ -213,9 +219,11 @@ impl StateStore for RocksState {
                 None => ranges.push((range.start().clone(), end_after(range.end()))),
             }
         }
+
         if puts.is_empty() && keys.is_empty() && ranges.is_empty() {
             return Ok(()); // so that this succeeds on a full disk
         }
+
         self.run_write(|db| {
             let mut batch = WriteBatch::default();
             keys.iter().for_each(|key| batch.delete(key));
@@ -241,11 +249,13 @@ impl StateStore for RocksState {
     ) -> Result<(), StateError> {
         let (first, last) = range.into_inner();
         let opened = self.opened.read();
+
         // With a bound, the iterator does not step over the deleted keys after the range.
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end_after(&last));
         let mut pairs = opened.db()?.raw_iterator_opt(options);
         pairs.seek(first);
+
         while pairs.item().is_some_and(|(key, value)| visitor(key, value)) {
             pairs.next();
         }

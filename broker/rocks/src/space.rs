@@ -11,8 +11,8 @@ use std::{
 };
 
 const RESERVE_FILE: &str = "reserve";
-/// Enough to flush both write buffers and start a new manifest. It is less than the smallest journal file, so the
-/// journal does not take it.
+/// The size of the reserve: enough to flush both write buffers and start a new manifest. The reserve is smaller than
+/// the smallest journal file, so the journal cannot take the released space.
 pub(crate) const RESERVE_BYTES: u64 = 15 << 20;
 
 /// Free bytes on the file system of `dir`. Unlimited if that is unknown, so that the next write decides.
@@ -43,7 +43,7 @@ fn allocate(_: &File) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Deletes the reserve file.
+/// Deletes the reserve file, so that RocksDB can use its space.
 pub(crate) fn release_reserve(dir: &Path) {
     if fs::remove_file(dir.join(RESERVE_FILE)).is_ok() {
         tracing::warn!(dir = %dir.display(), "the disk is full: the state store uses its reserve");
