@@ -1,5 +1,8 @@
 //! Compiles `proto/peer.proto`.
 
+#[path = "../../proto/build/erase.rs"]
+mod erase;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto/peer.proto");
     let mut descriptors = protox::compile(["peer.proto"], ["proto", "../../proto/proto"])?;
@@ -10,5 +13,5 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("busbar_proto::codec::PreallocCodec")
         .extern_path(".busbar.v1", "::busbar_proto::v1")
         .compile_fds(descriptors)?;
-    Ok(())
+    erase::unary_calls("busbar.peer.v1", "busbar_proto")
 }

@@ -40,17 +40,23 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for PreallocCod
     type Decoder = CompactingDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        PreallocEncoder(PhantomData)
+        PreallocEncoder::new()
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        CompactingDecoder(TypeId::of::<U>(), PhantomData)
+        CompactingDecoder::new()
     }
 }
 
 /// Decodes `U`, and copies a message that is mostly unknown fields to release its receive buffer.
 #[derive(Clone, Debug)]
 pub struct CompactingDecoder<U>(TypeId, PhantomData<U>);
+
+impl<U: 'static> CompactingDecoder<U> {
+    pub(crate) fn new() -> Self {
+        Self(TypeId::of::<U>(), PhantomData)
+    }
+}
 
 impl<U: Message + Default> Decoder for CompactingDecoder<U> {
     type Item = U;
@@ -72,6 +78,12 @@ impl<U: Message + Default> Decoder for CompactingDecoder<U> {
 /// Encodes `T` into a buffer that is reserved at its full size.
 #[derive(Clone, Debug)]
 pub struct PreallocEncoder<T>(PhantomData<T>);
+
+impl<T> PreallocEncoder<T> {
+    pub(crate) fn new() -> Self {
+        Self(PhantomData)
+    }
+}
 
 impl<T: Message> Encoder for PreallocEncoder<T> {
     type Item = T;

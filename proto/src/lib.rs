@@ -45,6 +45,8 @@ pub mod throttle_notice;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
+pub mod unary;
 pub mod varint;
 
 /// The public protocol, `busbar.v1`.

@@ -1,5 +1,7 @@
 //! Compiles the gRPC definitions in `proto/` with protox, a protobuf compiler in Rust, so `protoc` is not needed.
 
+mod erase;
+
 use std::{env, error::Error, fmt::Write as _, fs, path::Path};
 
 use tonic_prost_build::Builder;
@@ -31,7 +33,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     write_layouts()?;
     let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
     compile(EXTENSIBLE, extensible.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
-    compile(FROZEN, tonic_prost_build::configure())
+    compile(FROZEN, tonic_prost_build::configure())?;
+    erase::unary_calls("busbar.ops.v1", "crate")?;
+    erase::unary_calls("busbar.v1", "crate")
 }
 
 fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
