@@ -1,7 +1,7 @@
 //! Counts the elements of a gRPC message's lists before it is decoded. An empty element takes 2 bytes on the wire and
 //! about 100 in memory, so the size of a message is not enough of a bound.
 //!
-//! `build.rs` derives two tables from the definitions. `LAYOUTS` has each message's fields that are or may hold lists.
+//! The build script derives two tables from the definitions. `LAYOUTS` has each message's fields that are or may hold lists.
 //! `CALLS` has each request and response, with the index of its layout and its limit.
 
 use std::any::TypeId;

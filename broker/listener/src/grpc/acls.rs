@@ -15,9 +15,10 @@ use busbar_proto::{
         acls_server::{Acls, AclsServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// The largest request. It holds a principal and 100 names.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
@@ -42,7 +43,7 @@ pub(super) fn server(broker: Arc<Broker>) -> AclsServer<AclsService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Acls for AclsService {
     async fn add_acl_rules(
         &self,

@@ -13,9 +13,10 @@ use busbar_proto::{
         RemoveNodeResponse, admin_server::Admin,
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 pub(super) struct AdminService {
     broker: Arc<Broker>,
@@ -27,7 +28,7 @@ impl AdminService {
     }
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Admin for AdminService {
     async fn create_topic(
         &self,

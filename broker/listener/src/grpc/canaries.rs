@@ -15,9 +15,10 @@ use busbar_proto::{
     },
     policy::Canary,
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::convert;
+use super::{convert, service_macro::grpc_service};
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
@@ -36,7 +37,7 @@ pub(super) fn member_version(metadata: &MetadataMap) -> Result<String, Refusal> 
     value.to_str().ok().filter(|text| Canary::is_version(text)).map(str::to_owned).ok_or_else(invalid)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Canaries for CanariesService {
     async fn report_outcomes(
         &self,

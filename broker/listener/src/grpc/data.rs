@@ -14,9 +14,13 @@ use busbar_proto::{
     },
 };
 use futures::{Stream, TryStreamExt as _};
+use macro_rules_attribute::apply;
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use super::{convert, publish, subscribe, traffic, transactions, transport::publish_decoder::RawBody};
+use super::{
+    convert, publish, service_macro::grpc_service, subscribe, traffic, transactions,
+    transport::publish_decoder::RawBody,
+};
 use crate::connection::tracker::TrackedConnection;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -41,7 +45,7 @@ fn unknown_connection() -> Status {
     Status::internal("the request has no connection attached")
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl broker_server::Broker for DataService {
     type PublishStream = ResponseStream<PublishResponse>;
     type SubscribeStream = ResponseStream<SubscribeResponse>;
@@ -50,7 +54,7 @@ impl broker_server::Broker for DataService {
     async fn publish(
         &self,
         request: Request<Streaming<PublishRequest>>,
-    ) -> Result<Response<Self::PublishStream>, Status> {
+    ) -> Result<Response<ResponseStream<PublishResponse>>, Status> {
         let requests =
             request.extensions().get::<RawBody>().and_then(RawBody::requests).ok_or_else(unknown_connection)?;
         let connection = tracked_connection(request.extensions())?;
@@ -64,7 +68,7 @@ impl broker_server::Broker for DataService {
         let meter = self.broker.monitoring.traffic.meter(&context, protocol, &client);
         let responses =
             publish::run(self.broker.clone(), context, meter, connection, requests, sends_notices, transaction);
-        let mut response = Response::<Self::PublishStream>::new(Box::pin(responses));
+        let mut response = Response::<ResponseStream<PublishResponse>>::new(Box::pin(responses));
         if sends_notices {
             response.metadata_mut().insert(headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));
         }
@@ -74,13 +78,13 @@ impl broker_server::Broker for DataService {
     async fn subscribe(
         &self,
         request: Request<Streaming<SubscribeRequest>>,
-    ) -> Result<Response<Self::SubscribeStream>, Status> {
+    ) -> Result<Response<ResponseStream<SubscribeResponse>>, Status> {
         let connection = tracked_connection(request.extensions())?;
         let is_set = |name: &'static str| request.metadata().get(name).is_some_and(|value| value == "true");
         let support = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(headers::LARGE_BATCHES) };
         let (context, requests) = convert::split(request);
         let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, support);
-        let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
+        let mut response: Response<ResponseStream<SubscribeResponse>> = Response::new(Box::pin(events));
         response.extensions_mut().insert(demand);
         Ok(response)
     }
@@ -95,7 +99,7 @@ impl broker_server::Broker for DataService {
     async fn watch_metadata(
         &self,
         request: Request<MetadataRequest>,
-    ) -> Result<Response<Self::WatchMetadataStream>, Status> {
+    ) -> Result<Response<ResponseStream<MetadataResponse>>, Status> {
         let (context, request) = convert::split(request);
         let topics = validate::metadata_topics(request.topics)?;
         let responses = self.broker.metadata.watch(context, topics).await?.map_err(Status::from);

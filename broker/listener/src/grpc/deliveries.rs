@@ -14,9 +14,10 @@ use busbar_proto::{
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{convert, service_macro::grpc_service};
 
 /// Enough for all answers that a member may send at once.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -29,7 +30,7 @@ pub(super) struct DeliveriesService {
     broker: Arc<Broker>,
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Deliveries for DeliveriesService {
     async fn inspect_record(
         &self,

@@ -22,11 +22,12 @@ use busbar_proto::{
     },
 };
 use futures::Stream;
+use macro_rules_attribute::apply;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{admin_read::AdminRead, convert, transport::too_large};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service, transport::too_large};
 
 /// Events that may be queued for a member's connection.
 const EVENTS_QUEUED: usize = 4;
@@ -42,6 +43,8 @@ struct Requests {
     failure: Option<Status>,
 }
 
+type MemberEvents = Pin<Box<dyn Stream<Item = Result<MemberResponse, Status>> + Send>>;
+
 pub(super) struct GroupsService {
     broker: Arc<Broker>,
 }
@@ -52,9 +55,9 @@ impl GroupsService {
     }
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Groups for GroupsService {
-    type MemberStream = Pin<Box<dyn Stream<Item = Result<MemberResponse, Status>> + Send>>;
+    type MemberStream = MemberEvents;
 
     async fn find_group(&self, request: Request<FindGroupRequest>) -> Result<Response<FindGroupResponse>, Status> {
         let (context, request) = convert::split(request);
@@ -63,7 +66,7 @@ impl Groups for GroupsService {
         Ok(Response::new(FindGroupResponse { shard: found.shard.get(), leader, epoch }))
     }
 
-    async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<Self::MemberStream>, Status> {
+    async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<MemberEvents>, Status> {
         let version = super::canaries::member_version(request.metadata())?;
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
         let broker = self.broker.clone();

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_broker::service::Broker;
 use futures::{StreamExt as _, stream::BoxStream};
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse,
@@ -11,12 +12,16 @@ use tonic_health::pb::{
     health_server::{Health, HealthServer},
 };
 
+use super::service_macro::grpc_service;
+
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Serving whenever the node responds.
 const LIVENESS: &str = "liveness";
 /// Serving while the node is ready. The empty name stands for the whole server.
 const READINESS: [&str; 5] = ["", "readiness", "busbar.v1.Broker", "busbar.v1.Admin", "busbar.v1.Groups"];
+
+type Changes = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
 pub(super) struct HealthService {
     broker: Arc<Broker>,
@@ -35,8 +40,10 @@ fn status(broker: &Broker, service: &str) -> ServingStatus {
     }
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Health for HealthService {
+    type WatchStream = Changes;
+
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         match status(&self.broker, &request.get_ref().service) {
             ServingStatus::ServiceUnknown => {
@@ -46,9 +53,7 @@ impl Health for HealthService {
         }
     }
 
-    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
-
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Changes>, Status> {
         let start = (self.broker.clone(), request.into_inner().service, None);
         let changes = futures::stream::unfold(start, |(broker, service, sent)| async move {
             let mut current = status(&broker, &service);

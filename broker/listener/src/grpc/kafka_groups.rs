@@ -7,9 +7,10 @@ use busbar_proto::ops::{
     DescribeKafkaGroupsRequest, DescribeKafkaGroupsResponse,
     kafka_groups_server::{KafkaGroups, KafkaGroupsServer},
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{convert, service_macro::grpc_service};
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
@@ -21,7 +22,7 @@ pub(super) fn server(broker: Arc<Broker>) -> KafkaGroupsServer<KafkaGroupsServic
     KafkaGroupsServer::new(KafkaGroupsService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl KafkaGroups for KafkaGroupsService {
     async fn describe_kafka_groups(
         &self,

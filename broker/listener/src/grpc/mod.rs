@@ -18,6 +18,7 @@ mod queues;
 mod reflection;
 mod restores;
 pub mod seed;
+mod service_macro;
 mod settings;
 mod subscribe;
 mod target;

@@ -7,9 +7,10 @@ use busbar_proto::ops::{
     GetReadinessRequest, GetReadinessResponse, GetVersionsRequest, GetVersionsResponse,
     monitoring_server::{Monitoring, MonitoringServer},
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 use crate::connection::tracker::ConnectionTracker;
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -24,7 +25,7 @@ pub(super) fn server(broker: Arc<Broker>, tracker: Arc<ConnectionTracker>) -> Mo
     MonitoringServer::new(MonitoringService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Monitoring for MonitoringService {
     async fn get_readiness(
         &self,

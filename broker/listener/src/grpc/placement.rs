@@ -13,9 +13,10 @@ use busbar_proto::{
         placement_server::{Placement, PlacementServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// The largest request. It holds a topic's name at most.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -30,7 +31,7 @@ pub(super) fn server(broker: Arc<Broker>) -> PlacementServer<PlacementService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Placement for PlacementService {
     async fn describe_placement(
         &self,

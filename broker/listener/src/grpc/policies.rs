@@ -13,9 +13,10 @@ use busbar_proto::{
         policies_server::{Policies, PoliciesServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// The largest request: a file of documents, or a report that names every policy.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -30,7 +31,7 @@ pub(super) fn server(broker: Arc<Broker>) -> PoliciesServer<PolicyService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Policies for PolicyService {
     async fn apply_policies(&self, request: Request<ApplyPoliciesRequest>) -> Result<Response<PolicyChanges>, Status> {
         let read =

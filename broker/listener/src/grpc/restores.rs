@@ -11,9 +11,10 @@ use busbar_proto::{
         restores_server::{Restores, RestoresServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// A request holds a URL and names of topics.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -28,7 +29,7 @@ pub(super) struct RestoresService {
     broker: Arc<Broker>,
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Restores for RestoresService {
     async fn start_restore(
         &self,

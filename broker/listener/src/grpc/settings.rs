@@ -7,9 +7,10 @@ use busbar_proto::ops::{
     ApplySettingsRequest, ApplySettingsResponse, ExportSettingsRequest, ExportSettingsResponse,
     settings_server::{Settings, SettingsServer},
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// A file and a few flags.
 const REQUEST_BYTES_MAX: usize = settings::FILE_BYTES_MAX + (1 << 10);
@@ -22,7 +23,7 @@ pub(super) struct SettingsService {
     broker: Arc<Broker>,
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Settings for SettingsService {
     async fn apply_settings(
         &self,

@@ -15,9 +15,10 @@ use busbar_proto::{
     },
     v1::CreateTopicResponse,
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 use crate::kafka::topic_configs;
 
 /// A request holds at most a topic's name, a few numbers and its configs.
@@ -31,7 +32,7 @@ pub(super) struct TopicsService {
     broker: Arc<Broker>,
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Topics for TopicsService {
     async fn create_topic(
         &self,

@@ -10,9 +10,10 @@ use busbar_proto::{
         traffic_server::{Traffic, TrafficServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::convert;
+use super::{convert, service_macro::grpc_service};
 
 /// A report names up to 100 topics and their dead-letter topics.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -36,7 +37,7 @@ pub(super) fn client_of(metadata: &MetadataMap) -> (ClientProtocol, String) {
     }
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Traffic for TrafficService {
     async fn get_traffic(&self, request: Request<GetTrafficRequest>) -> Result<Response<GetTrafficResponse>, Status> {
         let (context, request) = convert::split(request);

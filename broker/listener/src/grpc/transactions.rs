@@ -22,9 +22,10 @@ use busbar_proto::{
         transactions_server::{Transactions, TransactionsServer},
     },
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::{convert, groups};
+use super::{convert, groups, service_macro::grpc_service};
 
 /// How long a partition's leader asks for an open transaction's id. Its coordinator may be the reason that it is open.
 const FIND_WAIT: Duration = Duration::from_secs(2);
@@ -46,7 +47,7 @@ pub(super) fn of_stream(metadata: &MetadataMap) -> Result<Option<TransactionalWr
     Ok(Some(TransactionalWrite { id: id.as_str().into(), adds_partition: true }))
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Transactions for TransactionsService {
     async fn init_transactions(
         &self,

@@ -8,9 +8,10 @@ use busbar_proto::ops::{
     RotateUserTokenRequest, RotateUserTokenResponse, WhoAmIRequest, WhoAmIResponse,
     users_server::{Users, UsersServer},
 };
+use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert};
+use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
 
 /// A request holds at most a user's name.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -23,7 +24,7 @@ pub(super) struct UsersService {
     broker: Arc<Broker>,
 }
 
-#[tonic::async_trait]
+#[apply(grpc_service)]
 impl Users for UsersService {
     async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
         let (context, request) = convert::split(request);
