@@ -1,9 +1,21 @@
 //! Task management. Only this module spawns tasks: each has a name and exits before [`Tasks::shutdown`] returns.
 //! Cancellation uses a token. A task that must clean up watches the token; the others are dropped at an await.
+//!
+//! Tokio compiles its task harness again for each type of future. So each method boxes its argument, and spawns the box
+//! from a function that is not generic.
 
-use std::{future::Future, sync::LazyLock, time::Duration};
+use std::{
+    any::Any,
+    future::Future,
+    marker::PhantomData,
+    pin::Pin,
+    sync::LazyLock,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
-use tokio::task::JoinHandle;
+use futures::{FutureExt as _, future::BoxFuture};
+use tokio::task::{JoinError, JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::util::when_woken::WhenWoken;
@@ -21,6 +33,24 @@ pub enum Blocking {
     Threads,
     /// In an ordinary task. For simulations, where nothing takes real time.
     Inline,
+}
+
+type AnyResult = Box<dyn Any + Send>;
+
+/// Resolves to the result of blocking work. Dropping this future does not stop the work.
+#[derive(Debug)]
+pub struct BlockingTask<T> {
+    handle: JoinHandle<AnyResult>,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T: 'static> Future for BlockingTask<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = ready!(self.handle.poll_unpin(context))?;
+        Poll::Ready(Ok(*result.downcast().expect("the work returns this type")))
+    }
 }
 
 /// Spawns and tracks the tasks of one node or of one part of it. Cheap to clone.
@@ -50,8 +80,10 @@ impl Tasks {
 
     /// Runs `future` until it completes or the set is cancelled, which drops it at its next await.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        // Box the future: otherwise each wrapping future would reserve space for it twice, and copy it.
-        let future = Box::pin(future);
+        self.spawn_boxed(name, Box::pin(future));
+    }
+
+    fn spawn_boxed(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         let token = self.token.clone();
         drop(self.tracker.spawn(async move {
             if token.is_cancelled() {
@@ -68,11 +100,20 @@ impl Tasks {
 
     /// Runs `future` to completion even if the set is cancelled. It must watch [`Tasks::cancelled`] itself.
     pub fn spawn_until_done(&self, future: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed_until_done(Box::pin(future));
+    }
+
+    fn spawn_boxed_until_done(&self, future: BoxFuture<'static, ()>) {
         drop(self.tracker.spawn(future));
     }
 
     /// Runs blocking work to completion, even if the set is cancelled.
-    pub fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    pub fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
+        let handle = self.spawn_boxed_blocking(Box::new(move || Box::new(work())));
+        BlockingTask { handle, result: PhantomData }
+    }
+
+    fn spawn_boxed_blocking(&self, work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
         match self.blocking {
             Blocking::Threads => self.tracker.spawn_blocking(work),
             Blocking::Inline => self.tracker.spawn(async move { work() }),

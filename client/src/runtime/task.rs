@@ -3,6 +3,7 @@
 
 use std::future::Future;
 
+use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::{
     sync::CancellationToken,
@@ -110,9 +111,12 @@ impl Tasks {
 
     /// Starts a task; it may be called from any thread.
     pub(crate) fn spawn(&self, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(kind, Box::pin(task));
+    }
+
+    /// Not generic, because Tokio compiles its task harness again for each type of future.
+    fn spawn_boxed(&self, kind: Kind, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        // Box the task: each enclosing future would otherwise hold two copies of it.
-        let task = Box::pin(task);
         let until_stopped = async move {
             tokio::select! {
                 biased;
