@@ -11,6 +11,7 @@ use busbar_env::{
     Net, Tasks,
     net::{Listener, Stream},
 };
+use futures::future::BoxFuture;
 
 use super::{
     preface::{self, Connection, Protocol, RejectionLog},
@@ -21,6 +22,8 @@ use super::{
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept. The usual cause is a lack of file descriptors, and other tasks need time to close some.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+type Handler = Arc<dyn Fn(Connection, Protocol) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// A bound port for clients.
 pub struct ClientPort {
@@ -45,10 +48,22 @@ pub fn bind(net: &dyn Net, address: &str, what: &str) -> io::Result<Box<dyn List
 /// Accepts connections as long as the node runs. Each connection with a valid preface is served in its own task.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     socket: Box<dyn Listener>,
+    port: (Port, Option<Arc<str>>, Arc<Tls>),
+    tracker: Arc<ConnectionTracker>,
+    tasks: &Tasks,
+    handler: impl Fn(Connection, Protocol) -> F + Send + Sync + 'static,
+) {
+    let handler: Handler = Arc::new(move |connection, protocol| Box::pin(handler(connection, protocol)));
+    serve_boxed(socket, port, tracker, tasks, handler);
+}
+
+/// Not generic, so that all ports share one copy of the handshakes and refusals.
+fn serve_boxed(
+    socket: Box<dyn Listener>,
     (port, listener, tls): (Port, Option<Arc<str>>, Arc<Tls>),
     tracker: Arc<ConnectionTracker>,
     tasks: &Tasks,
-    handler: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
+    handler: Handler,
 ) {
     let rejections = Arc::new(RejectionLog::default());
     serve_streams(socket, tracker.clone(), tasks, move |stream, permit| {

@@ -31,7 +31,7 @@ mod users;
 use std::sync::Arc;
 
 use busbar_broker::{
-    service::Broker,
+    service::{Broker, peers::PeerHandler},
     tls::{Port, Tls, Transports},
 };
 use busbar_env::{Clock, Tasks, net::Listener};
@@ -41,7 +41,6 @@ use busbar_proto::{
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
 use busbar_raft::network::{
-    PeerHooks,
     grpc::{PeerService, SeedService},
     server::PeerServer,
 };
@@ -121,9 +120,9 @@ pub fn serve_clients(
 
 /// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port; the preface
 /// distinguishes them. Returns the end at which the port's tunnels arrive.
-pub fn serve_peers<H: PeerHooks>(
+pub fn serve_peers(
     listener: Box<dyn Listener>,
-    peers: PeerServer<H>,
+    peers: PeerServer<PeerHandler>,
     description: DescribeSeedResponse,
     tls: Arc<Tls>,
     clock: Arc<dyn Clock>,

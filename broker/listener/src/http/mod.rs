@@ -65,7 +65,10 @@ impl HttpServer {
         }
         let router_of = routes::router_of(endpoints.clone());
         let tracker = ConnectionTracker::new(limits(), env.clock.clone());
-        let serve = move |connection, _| transport::serve(connection, router_of.clone());
+        let serve = move |connection, _| {
+            let router_of = router_of.clone();
+            async move { transport::serve(connection, &router_of).await }
+        };
         accept::serve(listener, (Port::Http, None, tls), tracker, &tasks, serve);
         Ok(Self { address, endpoints, tasks })
     }

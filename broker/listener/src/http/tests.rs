@@ -123,6 +123,7 @@ async fn silent_connections_do_not_lock_out_a_probe() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_sending_or_reading_is_disconnected() {
     let router = routes::router(Arc::new(Endpoints::new(Tasks::new(), 0, SecurityMode::Open)));
+    let router_of = |_: &str| router.clone();
     let tracker = ConnectionTracker::new(limits(), Arc::new(SystemClock));
     for sent in ["", "GET /li", "GET /livez HTTP/1.1\r\n\r\n"] {
         // Too small for a response.
@@ -130,7 +131,7 @@ async fn a_client_that_stops_sending_or_reading_is_disconnected() {
         client.write_all(sent.as_bytes()).await.unwrap();
         let served = transport::serve(
             Connection::new(Box::new(server), Default::default(), tracker.try_admit("a".to_owned()).unwrap()),
-            |_: &str| router.clone(),
+            &router_of,
         );
         assert!(tokio::time::timeout(Duration::from_secs(120), served).await.is_ok(), "{sent:?}");
     }

@@ -27,7 +27,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const ABANDONED: &str = "the pull was cancelled, because the client has closed its side of the connection\n";
 
 /// Serves a connection until it closes, is evicted or stops reading. `router_of` gets each request's path.
-pub(super) async fn serve(connection: Connection, router_of: impl Fn(&str) -> Router) {
+pub(super) async fn serve(connection: Connection, router_of: &(dyn Fn(&str) -> Router + Sync)) {
     let tracked = connection.tracked().clone();
     let security = connection.security().clone();
     let socket = &Socket::new(connection);

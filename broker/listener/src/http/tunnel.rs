@@ -143,7 +143,7 @@ impl Tunnels {
             }
             (Carries::Http, Some(gateway)) => {
                 let gateway = as_caller(gateway.clone(), authorization);
-                transport::serve(connection, move |_: &str| gateway.clone()).await;
+                transport::serve(connection, &move |_: &str| gateway.clone()).await;
             }
             (Carries::Http, None) => {}
         }
