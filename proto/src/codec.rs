@@ -67,7 +67,8 @@ impl<U: Message + Default> Decoder for CompactingDecoder<U> {
         let to_error = |error: prost::DecodeError| Status::internal(error.to_string());
         // tonic gathers a message in one chunk.
         elements::check(self.0, buffer.chunk())?;
-        let item = U::decode(buffer).map_err(to_error)?;
+        // This takes the bytes without a copy. A second type of buffer would double the code of every decoder.
+        let item = U::decode(buffer.copy_to_bytes(bytes)).map_err(to_error)?;
         if bytes > SMALL_BYTES && item.encoded_len() < bytes / 2 {
             return U::decode(Bytes::from(item.encode_to_vec())).map(Some).map_err(to_error);
         }
