@@ -2,7 +2,7 @@
 
     busbar-python tests/kafka/schema_registry.py 127.0.0.1:9092 KARAPACE_PYTHON
 
-That Python needs Karapace and `confluent-kafka[avro]`. Karapace is not on PyPI, so this is not part of `make test`. It
+That Python needs Karapace and `confluent-kafka[avro]`. Karapace is not on PyPI, so this is not part of `.ci/run`. It
 passes with 6.2.0, run from its source with Apache's `avro` 1.11.3 and without the optional Protobuf formatter.
 """
 

@@ -60,7 +60,7 @@ impl OutboxRow {
 /// **The contract**: once a row has been returned, no row with a smaller sequence may appear. If transactions can
 /// commit in a different order than they drew their numbers (PostgreSQL's sequences, most databases), number the rows
 /// when they are read, not when they are written. If one transaction writes at a time (SQLite), the row id is enough,
-/// provided that it is never reused (`AUTOINCREMENT`). The examples `outbox_sqlite.rs` and `outbox_postgres.rs` show
+/// provided that it is never reused (`AUTOINCREMENT`). The repository's examples in `client/examples/outbox` show
 /// both.
 ///
 /// A row has the same topic, key, value and `ce_id` header at each read, and is not returned once it is done. A
