@@ -95,19 +95,19 @@ impl Identity for Caller {
     }
 
     fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>> {
-        self.0.forward(NodeId::new(node), request).boxed()
+        self.0.forward(NodeId::new(node), request)
     }
 
     fn require_membership<'a>(&'a self, group: &'a str, topics: &'a [String]) -> BoxFuture<'a, Result<(), Refusal>> {
-        self.0.require_membership(group, topics).boxed()
+        self.0.require_membership(group, topics)
     }
 
     fn membership_revoked<'a>(&'a self, group: &'a str, topics: &'a [String]) -> BoxFuture<'a, Refusal> {
-        self.0.membership_revoked(group, topics).boxed()
+        self.0.membership_revoked(group, topics)
     }
 
     fn require_publishing<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<(), Refusal>> {
-        self.0.require_publishing(topic).boxed()
+        self.0.require_publishing(topic)
     }
 
     fn credentials(&self) -> Option<Arc<dyn Credentials>> {

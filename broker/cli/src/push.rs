@@ -165,5 +165,5 @@ async fn push(args: Args, options: Options) -> anyhow::Result<()> {
         () = signals.next() => return Ok(()),
         joined = args.join(options) => joined?,
     };
-    Ok(sidecar.run(signals.next()).await?)
+    Ok(sidecar.run(Box::pin(signals.next())).await?)
 }

@@ -51,7 +51,11 @@ use self::{problem::Problem, state::Gateway};
 
 /// All paths of the gateway, with a fallback for unknown ones. Must be called inside a tokio runtime.
 pub fn router(backend: impl Backend, options: Options) -> Router {
-    let gateway = Gateway::start(Box::new(backend), options);
+    routes_of(Gateway::start(Box::new(backend), options))
+}
+
+/// Not generic, so that this crate compiles the middleware.
+fn routes_of(gateway: Gateway) -> Router {
     let (api, document) = api().split_for_parts();
     api.route("/openapi.json", openapi::route(document))
         .merge(console::router())

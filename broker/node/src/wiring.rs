@@ -296,7 +296,7 @@ pub(super) fn watch_peers(
     let time = clock.clone();
     // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.
     let is_down = move |peer| peers.is_suspect(peer, time.now()) && !outbound.is_up(peer);
-    tasks.spawn("timers", switch_timers(registry.clone(), is_down));
+    tasks.spawn("timers", switch_timers(registry.clone(), Box::new(is_down)));
     if raft.hibernate_after_ms.get() > 0 {
         let hibernation = Hibernation::new(HibernationOptions {
             registry: registry.clone(),

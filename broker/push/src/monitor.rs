@@ -3,6 +3,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use busbar_macros::boxed;
 use hyper::{
     Request, Response, StatusCode,
     body::Incoming,
@@ -21,6 +22,7 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Serves `/livez`, `/readyz` and `/metrics` until it is dropped.
+#[boxed]
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
     let mut connections = JoinSet::new();
     loop {

@@ -7,9 +7,11 @@
 //! ```
 //! The last member stays, so that the console and `busbar why` show what the group waits for.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use busbar_client::{Admin, ClientError, GroupBuilder, GroupConsumer, GroupError, GroupHandle, Worker};
+use busbar_macros::boxed;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::{ContentMode, Endpoint, Metrics, Secrets, poster::Poster};
@@ -72,10 +74,10 @@ impl Sidecar {
     }
 
     /// Pushes until `stop` completes. Then waits for the requests in flight, commits, and leaves the group.
-    pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), GroupError> {
+    #[boxed]
+    pub async fn run(self, mut stop: BoxFuture<'_, ()>) -> Result<(), GroupError> {
         let Self { mut consumer, membership } = self;
         let Membership { poster, drain_timeout, .. } = &membership;
-        let mut stop = pin!(stop);
         poster.metrics.ready.set(1);
         loop {
             let worker = consumer.handle();

@@ -8,6 +8,7 @@ use std::{
 };
 
 use busbar_env::StateStore;
+use busbar_macros::boxed;
 use busbar_peer as wire;
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term};
 use busbar_storage::GroupLog;
@@ -446,6 +447,7 @@ impl GroupHandle {
 
     /// Waits up to `limit` until this node has applied everything that was committed when it started. Returns false on
     /// a timeout, and an error if the group has stopped.
+    #[boxed]
     pub async fn wait_recovered(&self, limit: Duration) -> Result<bool, GroupError> {
         match self.raft.wait_for_recovery(Some(limit)).await {
             Ok(_) => Ok(true),

@@ -9,6 +9,7 @@ use std::{
 };
 
 use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome};
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
@@ -84,6 +85,7 @@ impl ReplicatedCatalog {
 
     /// Runs a command on the catalog's leader, retrying up to a deadline while there is none. A retried command may run
     /// twice, so commands are idempotent.
+    #[boxed]
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
         self.require_level(command.required_level()).await?;
         let bytes = command.encode();

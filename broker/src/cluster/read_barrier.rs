@@ -10,6 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{AclCommand, Command, FeatureLevel, Outcome};
+use busbar_macros::boxed;
 use busbar_proto::{LogPosition, NodeId, Reason, Refusal};
 
 use super::{LocalNode, quorum};
@@ -90,6 +91,7 @@ async fn until_futile(node: &LocalNode, wait: ReadWait) {
 }
 
 /// Runs the rounds that waiters ask for, until the node stops.
+#[boxed]
 pub async fn serve(node: Arc<LocalNode>) {
     let round = || async {
         let is_current = round(&node).await.inspect_err(|refusal| tracing::debug!(%refusal, "a read barrier failed"));

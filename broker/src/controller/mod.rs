@@ -25,6 +25,7 @@ pub(crate) mod transactions;
 use std::{sync::Arc, time::Duration};
 
 use crate::cluster::LocalNode;
+use busbar_macros::boxed;
 use cluster::{
     catalog_voters::CatalogVoters, discovery::Discovery, disk_stall, feature_level::FeatureLevelController, isolation,
     leader_report::LeaderReporter, quotas::QuotaController, racks::RackReporter, registration::Registration,
@@ -100,6 +101,7 @@ impl Controllers {
     }
 
     /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
+    #[boxed]
     pub async fn stop_replicas(&self) {
         let began_at = self.node.clock.now();
         self.node.serving.set_leaving(true);

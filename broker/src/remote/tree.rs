@@ -7,6 +7,7 @@ use busbar_machine::{
     codec::DecodeError,
     remote::{Extent, LoggedBatch, Manifest, ObjectId, Part, PartKind, Place, decode_list, logged_batches},
 };
+use busbar_macros::boxed;
 use busbar_proto::{Offset, PartitionId, Term};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
@@ -101,6 +102,7 @@ impl Tree {
         self.dir_of(&block.place).map_or_else(|error| error, |dir| damaged(&dir, &block.place, cause))
     }
 
+    #[boxed]
     async fn list(&self, place: &Place) -> Result<Arc<Vec<Part>>, BucketError> {
         let dir = self.dir_of(place)?;
         let bytes = length(place).saturating_mul(LIST_EXPANSION);
@@ -178,6 +180,7 @@ impl Tree {
     }
 
     /// The batches of a block that end above `from`. The first may begin below it.
+    #[boxed]
     pub async fn batches(&self, block: &Block, from: Offset) -> Result<Vec<LoggedBatch>, BucketError> {
         let bytes = self.load(block).await?;
         self.release(block);

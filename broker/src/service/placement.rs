@@ -5,6 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_machine::catalog::{
     Access, Catalog, Command, FeatureLevel, HealingCommand, Outcome, PlannedMove, RebalanceState,
 };
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
 
 use super::{authorization::Authorizer, context::RequestContext};
@@ -62,6 +63,7 @@ impl PlacementHandler {
     }
 
     /// Plans a rebalance, and starts it unless this is a dry run or there is nothing to move.
+    #[boxed]
     pub async fn rebalance(&self, context: &RequestContext, dry_run: bool) -> Result<ops::RebalanceResponse, Refusal> {
         if dry_run {
             self.authorizer.require(context, Access::Admin).await?;

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, PartitionId, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -67,6 +68,7 @@ pub(super) fn group_state(local: &LocalNode, replica: &LocalReplica) -> v1::Repl
 }
 
 /// Asks every node for its replicas and keeps, for each partition, the state from the newest leader.
+#[boxed]
 pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathered {
     let topic_id = topic.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
     let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_macros::boxed;
 use busbar_proto::{GroupId, NodeId};
 use futures::future::join_all;
 
@@ -32,6 +33,7 @@ enum Peer {
 }
 
 /// Waits for at most `node.stop_wait_ms`. From its return on, the other nodes no longer count on this one.
+#[boxed]
 pub async fn wait(local: &LocalNode) {
     let limit = local.config.node.stop_wait_ms.duration();
     let until = local.clock.now() + limit;

@@ -6,6 +6,7 @@ use busbar_machine::catalog::{
     Access, BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome,
     Properties, Reconfiguration, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
 
 use super::{
@@ -425,6 +426,7 @@ impl TopicHandler {
     }
 
     /// Deletes a topic. One with remote storage is uploaded first, because the deletion may be a mistake.
+    #[boxed]
     async fn delete_uploaded(&self, context: &RequestContext, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
         let node = &self.node;
         let restorable = id.filter(|id| {

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use busbar_macros::boxed;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
@@ -636,6 +637,7 @@ impl GroupLog {
     ///
     /// # Errors
     /// [`RepairError::BackingOff`] shortly after a failed attempt. Other errors if the disk or the engine fails.
+    #[boxed]
     pub async fn repair(&self, index: u64) -> Result<RepairReport, RepairError> {
         let mut backoff = self.group.repair_backoff.lock().await;
         if backoff.is_too_soon(index) && self.core.options.threading != Threading::Manual {

@@ -101,6 +101,15 @@ impl Queue {
     /// # Errors
     /// A topic does not exist, the group has members and is no queue, or a partition's leader does not respond.
     pub async fn start(&self, topics: &[&str], start: StartAt) -> Result<(), ClientError> {
+        self.start_boxed(topics, start).await
+    }
+
+    /// Not async, so that the callers' crates don't compile the body.
+    fn start_boxed<'a>(&'a self, topics: &'a [&str], start: StartAt) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(self.open_topics(topics, start))
+    }
+
+    async fn open_topics(&self, topics: &[&str], start: StartAt) -> Result<(), ClientError> {
         check_topics(topics)?;
         let request = self.request(&PullOptions { start, ..PullOptions::default() })?;
         let mut watches = Vec::new();

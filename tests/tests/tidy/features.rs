@@ -4,8 +4,9 @@ use std::{collections::BTreeSet, process::Command};
 
 use serde_json::Value;
 
-/// The packages that the Makefile's `CORE` excludes. The demo and `make test` must not get their dependencies.
-const EXCLUDED: [&str; 2] = ["busbar-models", "busbar-outbox-examples"];
+/// The demo and `make test` must not get the dependencies of the Makefile's `EXTRAS`. Cargo resolves the features of a
+/// procedural macro's dependencies separately.
+const EXCLUDED: [&str; 3] = ["busbar-models", "busbar-outbox-examples", "busbar-macros"];
 
 /// A package's outside dependencies as `name`, and their features as `name/feature`.
 fn requested(package: &Value) -> BTreeSet<String> {

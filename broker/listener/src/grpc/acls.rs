@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use busbar_broker::service::{Broker, authorization::RuleSelection};
 use busbar_machine::catalog::{AnyRule, Effect, KafkaRule, Permission, Right, RuleId};
+use busbar_macros::grpc_service;
 use busbar_proto::{
     NamePattern, Offset, PartitionId, ProducerId, Reason, Refusal,
     limits::MESSAGE_BYTES_MAX,
@@ -15,10 +16,9 @@ use busbar_proto::{
         acls_server::{Acls, AclsServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request. It holds a principal and 100 names.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
@@ -43,7 +43,7 @@ pub(super) fn server(broker: Arc<Broker>) -> AclsServer<AclsService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Acls for AclsService {
     async fn add_acl_rules(
         &self,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, validate};
+use busbar_macros::grpc_service;
 use busbar_proto::{
     NodeId, PartitionId,
     v1::{
@@ -13,10 +14,9 @@ use busbar_proto::{
         RemoveNodeResponse, admin_server::Admin,
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 pub(super) struct AdminService {
     broker: Arc<Broker>,
@@ -28,7 +28,7 @@ impl AdminService {
     }
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Admin for AdminService {
     async fn create_topic(
         &self,

@@ -6,6 +6,7 @@ use busbar_broker::{
     groups::{canary::Report, failure_rate::Outcomes},
     service::{Broker, validate},
 };
+use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Reason, Refusal, headers,
     ops::{
@@ -15,10 +16,9 @@ use busbar_proto::{
     },
     policy::Canary,
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::{convert, service_macro::grpc_service};
+use super::convert;
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
@@ -37,7 +37,7 @@ pub(super) fn member_version(metadata: &MetadataMap) -> Result<String, Refusal> 
     value.to_str().ok().filter(|text| Canary::is_version(text)).map(str::to_owned).ok_or_else(invalid)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Canaries for CanariesService {
     async fn report_outcomes(
         &self,

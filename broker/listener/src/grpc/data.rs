@@ -5,6 +5,7 @@ use std::{pin::Pin, sync::Arc};
 
 use busbar_broker::service::{Broker, fetch::BatchSupport, producers::ProducerInstance, validate};
 use busbar_machine::catalog::Access;
+use busbar_macros::grpc_service;
 use busbar_proto::{
     Offset, PartitionId, ProducerEpoch, ProducerId, headers,
     v1::{
@@ -14,13 +15,9 @@ use busbar_proto::{
     },
 };
 use futures::{Stream, TryStreamExt as _};
-use macro_rules_attribute::apply;
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use super::{
-    convert, publish, service_macro::grpc_service, subscribe, traffic, transactions,
-    transport::publish_decoder::RawBody,
-};
+use super::{convert, publish, subscribe, traffic, transactions, transport::publish_decoder::RawBody};
 use crate::connection::tracker::TrackedConnection;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -45,7 +42,7 @@ fn unknown_connection() -> Status {
     Status::internal("the request has no connection attached")
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl broker_server::Broker for DataService {
     type PublishStream = ResponseStream<PublishResponse>;
     type SubscribeStream = ResponseStream<SubscribeResponse>;

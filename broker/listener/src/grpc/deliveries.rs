@@ -7,6 +7,7 @@ use busbar_broker::service::{
     groups::inspection::{InspectRecord, PollInspections},
     validate,
 };
+use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
@@ -14,10 +15,9 @@ use busbar_proto::{
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{convert, service_macro::grpc_service};
+use super::convert;
 
 /// Enough for all answers that a member may send at once.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -30,7 +30,7 @@ pub(super) struct DeliveriesService {
     broker: Arc<Broker>,
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Deliveries for DeliveriesService {
     async fn inspect_record(
         &self,

@@ -10,6 +10,7 @@ use busbar_broker::service::{
     groups::{handler::CommitOffsets, membership::Membership},
     validate,
 };
+use busbar_macros::grpc_service;
 use busbar_proto::{
     CommitNumber, MemberId, Reason, Refusal,
     v1::{
@@ -22,12 +23,11 @@ use busbar_proto::{
     },
 };
 use futures::Stream;
-use macro_rules_attribute::apply;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service, transport::too_large};
+use super::{admin_read::AdminRead, convert, transport::too_large};
 
 /// Events that may be queued for a member's connection.
 const EVENTS_QUEUED: usize = 4;
@@ -55,7 +55,7 @@ impl GroupsService {
     }
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Groups for GroupsService {
     type MemberStream = MemberEvents;
 

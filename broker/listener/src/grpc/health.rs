@@ -3,16 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_broker::service::Broker;
+use busbar_macros::grpc_service;
 use futures::{StreamExt as _, stream::BoxStream};
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse,
     health_check_response::ServingStatus,
     health_server::{Health, HealthServer},
 };
-
-use super::service_macro::grpc_service;
 
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +38,7 @@ fn status(broker: &Broker, service: &str) -> ServingStatus {
     }
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Health for HealthService {
     type WatchStream = Changes;
 

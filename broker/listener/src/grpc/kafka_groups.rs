@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, groups::kafka::admin};
+use busbar_macros::grpc_service;
 use busbar_proto::ops::{
     DescribeKafkaGroupsRequest, DescribeKafkaGroupsResponse,
     kafka_groups_server::{KafkaGroups, KafkaGroupsServer},
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{convert, service_macro::grpc_service};
+use super::convert;
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
@@ -22,7 +22,7 @@ pub(super) fn server(broker: Arc<Broker>) -> KafkaGroupsServer<KafkaGroupsServic
     KafkaGroupsServer::new(KafkaGroupsService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl KafkaGroups for KafkaGroupsService {
     async fn describe_kafka_groups(
         &self,

@@ -18,7 +18,6 @@ mod queues;
 mod reflection;
 mod restores;
 pub mod seed;
-mod service_macro;
 mod settings;
 mod subscribe;
 mod target;

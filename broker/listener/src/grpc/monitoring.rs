@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use busbar_broker::service::Broker;
+use busbar_macros::grpc_service;
 use busbar_proto::ops::{
     GetReadinessRequest, GetReadinessResponse, GetVersionsRequest, GetVersionsResponse,
     monitoring_server::{Monitoring, MonitoringServer},
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 use crate::connection::tracker::ConnectionTracker;
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -25,7 +25,7 @@ pub(super) fn server(broker: Arc<Broker>, tracker: Arc<ConnectionTracker>) -> Mo
     MonitoringServer::new(MonitoringService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Monitoring for MonitoringService {
     async fn get_readiness(
         &self,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::Broker;
+use busbar_macros::grpc_service;
 use busbar_proto::{
     NodeId, PartitionId,
     limits::MESSAGE_BYTES_MAX,
@@ -13,10 +14,9 @@ use busbar_proto::{
         placement_server::{Placement, PlacementServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request. It holds a topic's name at most.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -31,7 +31,7 @@ pub(super) fn server(broker: Arc<Broker>) -> PlacementServer<PlacementService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Placement for PlacementService {
     async fn describe_placement(
         &self,

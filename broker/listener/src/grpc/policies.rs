@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, policies::watch::PolicyWatch};
+use busbar_macros::grpc_service;
 use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
@@ -13,10 +14,9 @@ use busbar_proto::{
         policies_server::{Policies, PoliciesServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request: a file of documents, or a report that names every policy.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -31,7 +31,7 @@ pub(super) fn server(broker: Arc<Broker>) -> PoliciesServer<PolicyService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Policies for PolicyService {
     async fn apply_policies(&self, request: Request<ApplyPoliciesRequest>) -> Result<Response<PolicyChanges>, Status> {
         let read =

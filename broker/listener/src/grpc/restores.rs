@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::Broker;
+use busbar_macros::grpc_service;
 use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
@@ -11,10 +12,9 @@ use busbar_proto::{
         restores_server::{Restores, RestoresServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// A request holds a URL and names of topics.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -29,7 +29,7 @@ pub(super) struct RestoresService {
     broker: Arc<Broker>,
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Restores for RestoresService {
     async fn start_restore(
         &self,

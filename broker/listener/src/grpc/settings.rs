@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, settings};
+use busbar_macros::grpc_service;
 use busbar_proto::ops::{
     ApplySettingsRequest, ApplySettingsResponse, ExportSettingsRequest, ExportSettingsResponse,
     settings_server::{Settings, SettingsServer},
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// A file and a few flags.
 const REQUEST_BYTES_MAX: usize = settings::FILE_BYTES_MAX + (1 << 10);
@@ -23,7 +23,7 @@ pub(super) struct SettingsService {
     broker: Arc<Broker>,
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Settings for SettingsService {
     async fn apply_settings(
         &self,

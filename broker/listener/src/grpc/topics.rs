@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use busbar_broker::service::{Broker, validate};
 use busbar_machine::catalog::{Growth, NewTopic};
+use busbar_macros::grpc_service;
 use busbar_proto::{
     Refusal, TopicName,
     ops::{
@@ -15,10 +16,9 @@ use busbar_proto::{
     },
     v1::CreateTopicResponse,
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 use crate::kafka::topic_configs;
 
 /// A request holds at most a topic's name, a few numbers and its configs.
@@ -32,7 +32,7 @@ pub(super) struct TopicsService {
     broker: Arc<Broker>,
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Topics for TopicsService {
     async fn create_topic(
         &self,

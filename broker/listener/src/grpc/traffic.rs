@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, ClientProtocol, validate};
+use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, headers,
     ops::{
@@ -10,10 +11,9 @@ use busbar_proto::{
         traffic_server::{Traffic, TrafficServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::{convert, service_macro::grpc_service};
+use super::convert;
 
 /// A report names up to 100 topics and their dead-letter topics.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -37,7 +37,7 @@ pub(super) fn client_of(metadata: &MetadataMap) -> (ClientProtocol, String) {
     }
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Traffic for TrafficService {
     async fn get_traffic(&self, request: Request<GetTrafficRequest>) -> Result<Response<GetTrafficResponse>, Status> {
         let (context, request) = convert::split(request);

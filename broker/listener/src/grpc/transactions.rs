@@ -14,6 +14,7 @@ use busbar_machine::{
     partition::OpenTransaction,
     transaction::{Description, Outcome, Participant, Producer, State, TransactionalId},
 };
+use busbar_macros::grpc_service;
 use busbar_proto::{
     NodeId, Offset, PartitionId, ProducerId, Reason, Refusal, headers,
     limits::MESSAGE_BYTES_MAX,
@@ -22,10 +23,9 @@ use busbar_proto::{
         transactions_server::{Transactions, TransactionsServer},
     },
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use super::{convert, groups, service_macro::grpc_service};
+use super::{convert, groups};
 
 /// How long a partition's leader asks for an open transaction's id. Its coordinator may be the reason that it is open.
 const FIND_WAIT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub(super) fn of_stream(metadata: &MetadataMap) -> Result<Option<TransactionalWr
     Ok(Some(TransactionalWrite { id: id.as_str().into(), adds_partition: true }))
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Transactions for TransactionsService {
     async fn init_transactions(
         &self,

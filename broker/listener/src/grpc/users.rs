@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use busbar_broker::service::Broker;
+use busbar_macros::grpc_service;
 use busbar_proto::ops::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest, ListUsersResponse,
     RotateUserTokenRequest, RotateUserTokenResponse, WhoAmIRequest, WhoAmIResponse,
     users_server::{Users, UsersServer},
 };
-use macro_rules_attribute::apply;
 use tonic::{Request, Response, Status};
 
-use super::{admin_read::AdminRead, convert, service_macro::grpc_service};
+use super::{admin_read::AdminRead, convert};
 
 /// A request holds at most a user's name.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -24,7 +24,7 @@ pub(super) struct UsersService {
     broker: Arc<Broker>,
 }
 
-#[apply(grpc_service)]
+#[grpc_service]
 impl Users for UsersService {
     async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
         let (context, request) = convert::split(request);

@@ -26,6 +26,7 @@ use busbar_env::{
     net::{ByteStream, Stream, forward_writes},
 };
 use busbar_machine::catalog::{Access, FeatureLevel};
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, address};
 use futures::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -100,6 +101,7 @@ impl Delegate {
     ///
     /// # Errors
     /// The credentials are refused, or some node is too old for tunnels.
+    #[boxed]
     pub async fn identify(&self, head: &Parts) -> Result<HttpCaller, Refusal> {
         let Shared { local, broker, .. } = &*self.0;
         let context = authenticate::context(broker, ClientProtocol::Http, head).await?;
@@ -171,6 +173,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// It may not, or the node can't tell.
+    #[boxed]
     pub async fn require_membership(&self, group: &str, topics: &[String]) -> Result<(), Refusal> {
         for access in self.membership(group, topics) {
             self.node.broker.authorizer.require(&self.context, access).await?;
@@ -179,6 +182,7 @@ impl HttpCaller {
     }
 
     /// Resolves when it no longer may. Cancel safe.
+    #[boxed]
     pub async fn membership_revoked(&self, group: &str, topics: &[String]) -> Refusal {
         self.node.broker.authorizer.rights_revoked(&self.context, &self.membership(group, topics)).await
     }
@@ -187,6 +191,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// It may not, or the node can't tell.
+    #[boxed]
     pub async fn require_publishing(&self, topic: &str) -> Result<(), Refusal> {
         let authorizer = &self.node.broker.authorizer;
         if authorizer.can_deny() { authorizer.require(&self.context, Access::Publish(topic)).await } else { Ok(()) }
@@ -215,6 +220,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// No node does, or it can't be reached.
+    #[boxed]
     pub async fn dial(&self, server: &str) -> io::Result<Stream> {
         let local = &self.node.local;
         let parse =
@@ -247,6 +253,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// `UNKNOWN_NODE` if it is no member, `NO_LEADER` if nothing was sent, and `OUTCOME_UNKNOWN` if no response arrived.
+    #[boxed]
     pub async fn forward(&self, node: NodeId, request: Request) -> Result<Response, Refusal> {
         let Shared { local, spares, .. } = &*self.node;
         let failed = |reason, error: &dyn std::fmt::Display| {

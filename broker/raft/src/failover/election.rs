@@ -21,6 +21,7 @@ use std::{
 };
 
 use busbar_env::Clock;
+use busbar_macros::boxed;
 use busbar_peer::frame::Body;
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use tokio::sync::mpsc;
@@ -176,6 +177,7 @@ impl Failover {
     }
 
     /// Runs until the node stops.
+    #[boxed]
     pub async fn run(mut self) {
         let mut interval = tokio::time::interval(self.options.heartbeat_interval);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -12,6 +12,7 @@ use std::{
 };
 
 use busbar_env::Clock;
+use busbar_macros::boxed;
 use busbar_peer::{self as wire, frame::Body};
 use busbar_proto::GroupId;
 use futures::{StreamExt as _, future, stream};
@@ -59,6 +60,7 @@ impl Hibernation {
     }
 
     /// Runs until the node stops.
+    #[boxed]
     pub async fn run(mut self) {
         let mut interval = tokio::time::interval(SCAN_INTERVAL);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

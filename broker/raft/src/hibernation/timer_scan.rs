@@ -17,6 +17,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use busbar_macros::boxed;
 use busbar_proto::{GroupId, NodeId};
 use openraft::Instant as _;
 
@@ -42,7 +43,8 @@ const LEADERLESS_PER_TURN: usize = 16;
 /// Scans the awake groups until the node stops. `is_unreachable` returns whether a node is known to be unreachable.
 ///
 /// Runs as a separate task, so that other work never delays a core that needs its timers.
-pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: impl Fn(NodeId) -> bool) {
+#[boxed]
+pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
     let mut interval = tokio::time::interval(SCAN_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut turns = Turns(GroupId::CATALOG);

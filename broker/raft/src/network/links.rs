@@ -7,6 +7,7 @@ use std::{
 };
 
 use busbar_env::{Clock, Net, Tasks};
+use busbar_macros::boxed;
 use busbar_peer::{self as wire, frame::Body};
 use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
@@ -84,6 +85,7 @@ impl Links {
     }
 
     /// Sends node heartbeats to all peers until the node stops. Runs as a separate task, so that nothing delays it.
+    #[boxed]
     pub async fn send_heartbeats(self: Arc<Self>, interval: Duration, clock: Arc<dyn Clock>) {
         let mut ticker = tokio::time::interval(interval);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

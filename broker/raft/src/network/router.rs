@@ -10,6 +10,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_env::{Net, Tasks};
+use busbar_macros::boxed;
 use busbar_peer::{Beat, frame::Body};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, NodeId};
@@ -26,6 +27,7 @@ const STABLE_PROBES: u32 = 60;
 const RELAYS_TRIED: usize = 4;
 
 /// Keeps a working route to each peer that has a link, until the node stops.
+#[boxed]
 pub async fn route_peers(routes: Arc<Routes>, links: Arc<Links>, tasks: Tasks) {
     let mut known = BTreeSet::from([links.identity.node]);
     loop {

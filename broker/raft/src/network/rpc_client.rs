@@ -16,6 +16,7 @@ use busbar_machine::{
     group::queue,
     transaction::{Call, Reply},
 };
+use busbar_macros::boxed;
 use busbar_peer::{
     CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse,
     DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
@@ -239,6 +240,7 @@ impl RpcClient {
 
     /// Asks which node is at `peer_address`, and where its peers are. Each call has a connection of its own, because
     /// the name may resolve to another node than before.
+    #[boxed]
     pub async fn locate(&self, peer_address: &str, hello: Hello) -> Result<LocateResponse, Refusal> {
         let mut client = PeerClient::new(self.new_channel(peer_address)?);
         let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
@@ -248,12 +250,14 @@ impl RpcClient {
 
     /// Asks the node at `peer_address` what it knows of a cluster. `None` if its release lacks the call. Like
     /// [`Self::locate`], it uses a new connection.
+    #[boxed]
     pub async fn describe_seed(&self, peer_address: &str) -> Result<Option<DescribeSeedResponse>, Refusal> {
         let mut client = SeedClient::new(self.new_channel(peer_address)?);
         optional_call(peer_address, self.connect_timeout, client.describe_seed(DescribeSeedRequest {})).await
     }
 
     /// Asks whether `callee` is leaving. `None` if its release lacks the call.
+    #[boxed]
     pub async fn stop_state(&self, callee: &Callee) -> Result<Option<GetStopStateResponse>, Refusal> {
         let mut client = self.peer(Purpose::Cluster, &callee.peer_address)?;
         let request = GetStopStateRequest { hello: self.hello_to(callee) };
@@ -262,6 +266,7 @@ impl RpcClient {
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
     /// outcome.
+    #[boxed]
     pub async fn forward(&self, peer_address: &str, command: Bytes) -> Result<Bytes, Refusal> {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
@@ -269,6 +274,7 @@ impl RpcClient {
     }
 
     /// Asks the catalog's leader at `peer_address` for its read index. `None` if its release lacks the call.
+    #[boxed]
     pub async fn read_index(&self, peer_address: &str) -> Result<Option<LogPosition>, Refusal> {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
         match client.read_index(ReadIndexRequest { hello: self.hello() }).await.map(Response::into_inner) {
@@ -279,6 +285,7 @@ impl RpcClient {
     }
 
     /// Makes a call about transactions to the node at `peer_address`. Needs feature level 6.
+    #[boxed]
     pub async fn transact(&self, peer_address: &str, call: &Call) -> Result<Reply, Refusal> {
         let purpose = if matches!(call, Call::Mark { .. }) { Purpose::Markers } else { Purpose::Transactions };
         let mut client = self.peer(purpose, peer_address)?;
@@ -288,6 +295,7 @@ impl RpcClient {
     }
 
     /// Makes a call about a queue to the node at `peer_address`. Needs feature level 7.
+    #[boxed]
     pub async fn call_queue(&self, peer_address: &str, call: &queue::Call) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
             Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Resume, Status, Update,
@@ -304,6 +312,7 @@ impl RpcClient {
     }
 
     /// Asks the node at `peer_address` to add this node to the cluster.
+    #[boxed]
     pub async fn join(&self, peer_address: &str, request: JoinRequest) -> Result<JoinResponse, Refusal> {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
         client.join(request).await.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
@@ -311,6 +320,7 @@ impl RpcClient {
 
     /// Fetches a group's state from the node at `peer_address`, at entry `from` or the earliest later entry that it can
     /// provide.
+    #[boxed]
     pub async fn fetch_checkpoint(
         &self,
         peer_address: &str,
@@ -327,6 +337,7 @@ impl RpcClient {
     }
 
     /// Fetches copies of log entries that are damaged here from the node at `peer_address`.
+    #[boxed]
     pub async fn fetch_entries(
         &self,
         peer_address: &str,
@@ -344,6 +355,7 @@ impl RpcClient {
     }
 
     /// Describes the replicas on `callee`: those of one topic or, with an empty id, all.
+    #[boxed]
     pub async fn describe_replicas(
         &self,
         callee: &Callee,
@@ -361,6 +373,7 @@ impl RpcClient {
     }
 
     /// Describes the replicas with remote storage on `callee`. Needs feature level 9.
+    #[boxed]
     pub async fn describe_uploads(
         &self,
         callee: &Callee,
@@ -378,6 +391,7 @@ impl RpcClient {
     }
 
     /// Measures the disk and the replicas of `callee`. `None` if its release lacks the call.
+    #[boxed]
     pub async fn describe_usage(
         &self,
         callee: &Callee,
@@ -394,6 +408,7 @@ impl RpcClient {
     }
 
     /// Lists the consumer groups of the shards that `callee` leads.
+    #[boxed]
     pub async fn list_groups(&self, callee: &Callee, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
         let call = ListGroupsCall { hello: self.hello_to(callee) };
         let on_peer_port = async {
@@ -406,6 +421,7 @@ impl RpcClient {
     }
 
     /// Describes a consumer group whose shard `callee` leads.
+    #[boxed]
     pub async fn describe_group(&self, callee: &Callee, group: String) -> Result<DescribeGroupResponse, Refusal> {
         let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
         let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.describe_group(call).await };
@@ -415,6 +431,7 @@ impl RpcClient {
     }
 
     /// Sets the offsets of a consumer group whose shard `callee` leads.
+    #[boxed]
     pub async fn reset_group(&self, callee: &Callee, request: ResetGroupRequest) -> Result<(), Refusal> {
         let request = ResetGroupRequest { direct: true, ..request };
         let call = ResetGroupCall { hello: self.hello_to(callee), request: Some(request.clone()) };
@@ -424,6 +441,7 @@ impl RpcClient {
     }
 
     /// Deletes a consumer group whose shard `callee` leads.
+    #[boxed]
     pub async fn delete_group(&self, callee: &Callee, group: String) -> Result<(), Refusal> {
         let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
         let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.delete_group(call).await };

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use busbar_macros::boxed;
 use busbar_proto::{NodeId, backoff::Backoff};
 use futures::{StreamExt as _, stream};
 
@@ -52,6 +53,7 @@ impl Discovery {
     }
 
     /// Searches once. Returns the nodes that responded and already have a cluster id.
+    #[boxed]
     pub async fn search(&self) -> Vec<NodeId> {
         let calls = stream::iter(self.addresses_to_ask()).map(|(address, expected)| self.ask(address, expected));
         let responses: Vec<Option<NodeId>> = calls.buffer_unordered(CONCURRENT_CALLS).collect().await;

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use busbar_macros::boxed;
 use busbar_peer::{Checkpoint, FetchEntriesRequest};
 use busbar_proto::{GroupId, LogIndex, Reason, Refusal};
 use futures::future::join_all;
@@ -79,6 +80,7 @@ async fn adopt_log_start(
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
+#[boxed]
 pub async fn restore_checkpoint(stored: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
     let Some(from) = stored.missing_checkpoint()? else { return Ok(true) };
     let group = stored.id;
@@ -113,6 +115,7 @@ pub async fn adopt_checkpoint(
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
+#[boxed]
 pub async fn skip_ahead(catalog: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
     let Some(checkpoint) = checkpoint_beyond_log(catalog, peers, rpc).await? else { return Ok(false) };
     tracing::warn!("this node's catalog state is lost and its log is too old; restoring another node's checkpoint");

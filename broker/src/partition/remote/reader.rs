@@ -1,6 +1,7 @@
 //! Reads the records below a replica's local start, block by block, and downloads ahead of its position.
 
 use busbar_machine::remote::frames;
+use busbar_macros::boxed;
 use busbar_proto::{LogIndex, Offset, Refusal};
 use bytes::Bytes;
 
@@ -63,6 +64,7 @@ impl RemoteReader {
     }
 }
 
+#[boxed]
 async fn block_at(replica: &Replica, offset: Offset) -> Result<(Tree, Block, Bytes), Refusal> {
     let read = |tree: Tree| async move {
         let block = tree.block_at(replica.partition(), offset).await?;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use busbar_machine::catalog::{Access, Operation};
+use busbar_macros::boxed;
 use busbar_proto::{GroupName, Refusal, v1};
 
 use super::admin::{GroupAdminHandler, ResetOffsets};
@@ -26,6 +27,7 @@ impl AuthorizedGroupAdmin {
         Self { admin: GroupAdminHandler::new(node), authorizer }
     }
 
+    #[boxed]
     pub async fn list(&self, context: &RequestContext, direct: bool) -> Result<v1::ListGroupsResponse, Refusal> {
         self.authorizer.admit(context).await?;
         let mut listing = self.admin.list(context, direct).await;
@@ -36,6 +38,7 @@ impl AuthorizedGroupAdmin {
         Ok(listing)
     }
 
+    #[boxed]
     pub async fn describe(
         &self,
         context: &RequestContext,
@@ -50,6 +53,7 @@ impl AuthorizedGroupAdmin {
         Ok(described)
     }
 
+    #[boxed]
     pub async fn reset(&self, context: &RequestContext, request: ResetOffsets, direct: bool) -> Result<(), Refusal> {
         let group = request.group.clone();
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
@@ -63,6 +67,7 @@ impl AuthorizedGroupAdmin {
         self.authorizer.audit().record(context, "group.reset", group.as_str(), reset).await
     }
 
+    #[boxed]
     pub async fn delete(&self, context: &RequestContext, group: &GroupName, direct: bool) -> Result<(), Refusal> {
         let name = group.as_str();
         let delete = self.admin.delete(context, group, direct);

@@ -9,6 +9,7 @@ use busbar_machine::{
         queue::{Call, Reply},
     },
 };
+use busbar_macros::boxed;
 use busbar_proto::{GroupId, GroupName, NodeId, Reason, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -45,6 +46,7 @@ pub(super) async fn to_leader(node: &LocalNode, group: GroupId, call: Call) -> R
 }
 
 /// Calls the leader of the queue's shard, and waits for an election.
+#[boxed]
 pub(crate) async fn to_shard(node: &LocalNode, queue: &GroupName, call: Call) -> Result<Reply, Refusal> {
     node.catalog.require_level(FeatureLevel::V7).await?;
     let is_transient = |refusal: &Refusal| refusal.reason.is_retryable();

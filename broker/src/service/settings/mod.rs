@@ -25,6 +25,7 @@ mod units;
 use std::time::{Duration, Instant};
 
 use busbar_machine::catalog::{Access, Catalog, Growth};
+use busbar_macros::boxed;
 use busbar_proto::{
     Reason, Refusal,
     ops::{ApplySettingsRequest, ApplySettingsResponse, ExportSettingsResponse, PolicyChangeOptions, SettingsChange},
@@ -127,6 +128,7 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
 }
 
 /// The settings as a file, all from one version of the catalog.
+#[boxed]
 pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportSettingsResponse, Refusal> {
     broker.authorizer.require(context, Access::Admin).await?;
     let catalog = broker.catalog().read(Catalog::clone);

@@ -11,6 +11,7 @@ use busbar_machine::{
         TransactionSerial, TransactionalId, unknown_id,
     },
 };
+use busbar_macros::boxed;
 use busbar_proto::{ErrorCode, GroupName, NodeId, Refusal};
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -46,6 +47,7 @@ impl TransactionHandler {
 
     /// Has the coordinator of an id or a group confirm that it is, after which it serves transactions for a moment even
     /// if it moves. `None` without a response. The caller has authorized the lookup.
+    #[boxed]
     pub async fn confirm_coordinator(&self, name: &str) -> Result<Option<NodeId>, Refusal> {
         handover::confirm(&self.node, name).await
     }
@@ -209,6 +211,7 @@ impl TransactionHandler {
     }
 
     /// The cluster's ids, in order.
+    #[boxed]
     pub async fn list(&self, context: &RequestContext, unfinished_only: bool) -> Result<Vec<Description>, Refusal> {
         self.authorizer.admit(context).await?;
         if self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V6 {

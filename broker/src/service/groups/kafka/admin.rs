@@ -13,6 +13,7 @@ use busbar_machine::{
         },
     },
 };
+use busbar_macros::boxed;
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, ops};
 use bytes::Bytes;
 
@@ -160,6 +161,7 @@ pub struct DescribedConsumers {
     pub topics: BTreeMap<TopicId, TopicName>,
 }
 
+#[boxed]
 pub async fn describe_consumers(
     groups: &KafkaGroups,
     context: &RequestContext,

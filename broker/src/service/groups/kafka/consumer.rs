@@ -9,6 +9,7 @@ use busbar_machine::{
         kafka::{Change, ConsumerGroup, Heartbeat, HeartbeatReply, Identity, KafkaError, Reply},
     },
 };
+use busbar_macros::boxed;
 use busbar_proto::{Reason, Refusal};
 
 use super::{
@@ -36,6 +37,7 @@ pub struct Answered {
 }
 
 /// A member that joins without a member id gets one.
+#[boxed]
 pub async fn heartbeat(
     groups: &KafkaGroups,
     context: &RequestContext,

@@ -14,6 +14,7 @@ use busbar_machine::{
         },
     },
 };
+use busbar_macros::boxed;
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId};
 
@@ -151,6 +152,7 @@ pub async fn commit_in_transaction(
     commit_to(LedGroup { groups, context, shard, name, staging: None }, committer, topics, Some(transaction)).await
 }
 
+#[boxed]
 async fn commit_to(
     mut led: LedGroup<'_>,
     committer: Committer,
@@ -213,6 +215,7 @@ async fn commit_to(
 
 /// The committed offsets of these partitions or, without `topics`, of all that the caller may see. A member of the
 /// consumer protocol names itself and its epoch. With `require_stable`, no offset is outdated or has a pending one.
+#[boxed]
 pub async fn fetch(
     groups: &KafkaGroups,
     context: &RequestContext,
@@ -287,6 +290,7 @@ fn committed(
 }
 
 /// Deletes the offsets of topics that the group's members do not subscribe to.
+#[boxed]
 pub async fn delete(
     groups: &KafkaGroups,
     context: &RequestContext,
