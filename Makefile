@@ -26,7 +26,8 @@ CORE := $(WORKSPACE) $(addprefix --exclude ,$(EXTRAS))
 # The named packages, with the feature set of CORE.
 packages = $(addprefix --package ,$(1) busbar-features) --no-default-features
 # Only a lint compiles the fuzz targets here.
-LINTED := $(if $(P),$(call packages,$(P)),$(WORKSPACE) --features busbar-fuzz/libfuzzer)
+LINTED := $(if $(P),$(call packages,$(P)),$(WORKSPACE))
+LINTED += $(if $(filter busbar-fuzz,$(or $(P),busbar-fuzz)),--features busbar-fuzz/libfuzzer)
 # Outside the scenarios, only the tests of the outbox examples need an outside program.
 CHECK_PROGRAMS := $(if $(filter busbar-outbox-examples,$(P)),postgres)
 # Naming an example gives the dependencies the features of the tests.
