@@ -51,7 +51,14 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["tonic"],
         within: PRODUCT,
-        except: &["proto/", "client/", "broker/peer/", "broker/listener/src/", "broker/raft/src/network/"],
+        except: &[
+            "proto/",
+            "client/",
+            "broker/peer/",
+            "broker/listener/src/",
+            "broker/macros/",
+            "broker/raft/src/network/",
+        ],
         why: "gRPC ends at the listeners and at the peer links",
     },
     Rule {

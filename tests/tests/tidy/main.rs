@@ -28,58 +28,31 @@ fn sources() -> Vec<Source> {
     sources
 }
 
-fn check(rule: impl Fn(&Source) -> Vec<Violation>) {
-    fail_on(sources().iter().flat_map(rule).collect());
-}
-
 fn fail_on(violations: Vec<Violation>) {
     let lines: Vec<_> = violations.iter().map(ToString::to_string).collect();
     assert!(lines.is_empty(), "{} violations:\n{}", lines.len(), lines.join("\n"));
 }
 
+/// One test for all rules, because splitting the sources into tokens takes most of the time.
 #[test]
-fn files_are_short() {
-    check(|source| shape::file_length(source, LONG_FILES));
-}
+fn sources_keep_the_rules() {
+    let sources = sources();
+    let rules: [fn(&Source) -> Vec<Violation>; _] = [
+        |source| shape::file_length(source, LONG_FILES),
+        |source| shape::function_lengths(source, LONG_FUNCTIONS),
+        shape::module_header,
+        shape::leftovers,
+        tuples::paired_by_position,
+        assertions::joined_conditions,
+        layers::misplaced_words,
+        layers::upward_paths,
+    ];
 
-#[test]
-fn functions_are_short() {
-    check(|source| shape::function_lengths(source, LONG_FUNCTIONS));
-}
-
-#[test]
-fn exceptions_are_needed() {
-    fail_on(shape::stale_exceptions(&sources(), LONG_FILES, LONG_FUNCTIONS));
-}
-
-#[test]
-fn names_are_not_paired_with_values_by_position() {
-    check(tuples::paired_by_position);
-}
-
-#[test]
-fn assertions_have_one_condition() {
-    check(assertions::joined_conditions);
-}
-
-#[test]
-fn files_have_a_module_header() {
-    check(shape::module_header);
-}
-
-#[test]
-fn no_markers_of_unfinished_work() {
-    check(shape::leftovers);
-}
-
-#[test]
-fn restricted_names_stay_in_their_modules() {
-    check(layers::misplaced_words);
-}
-
-#[test]
-fn broker_modules_use_only_lower_layers() {
-    check(layers::upward_paths);
+    let mut violations = shape::stale_exceptions(&sources, LONG_FILES, LONG_FUNCTIONS);
+    for rule in rules {
+        violations.extend(sources.iter().flat_map(rule));
+    }
+    fail_on(violations);
 }
 
 #[test]

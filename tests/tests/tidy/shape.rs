@@ -69,10 +69,7 @@ pub(crate) fn leftovers(source: &Source) -> Vec<Violation> {
         let word = line.split(|c| !is_word(c)).find(|word| LEFTOVERS.contains(word));
         found.extend(word.map(|word| source.violation(at + 1, format!("{word}: do it now, or open an issue"))));
     }
-    // Tokenizing is the slow part, and few files have these words.
-    let has_words = source.text.contains("todo") || source.text.contains("unimplemented");
-    let tokens = if has_words { source.tokens() } else { Vec::new() };
-    for pair in tokens.windows(2) {
+    for pair in source.tokens().windows(2) {
         if matches!(pair[0].text.as_str(), "todo" | "unimplemented") && pair[1].text == "!" {
             found.push(source.violation(pair[0].line, format!("{}!: do it now", pair[0].text)));
         }

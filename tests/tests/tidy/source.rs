@@ -1,6 +1,6 @@
 //! Reading the source tree: files, their tokens without comments and literals, and flattened `use` paths.
 
-use std::{fmt, fs, path::Path};
+use std::{cell::OnceCell, fmt, fs, path::Path};
 
 use proc_macro2::{Delimiter, Spacing, Span, TokenStream, TokenTree};
 
@@ -10,11 +10,12 @@ pub(crate) struct Source {
     pub(crate) path: String,
     /// The unmodified text.
     pub(crate) text: String,
+    tokens: OnceCell<Vec<Token>>,
 }
 
 impl Source {
     pub(crate) fn new(path: impl Into<String>, text: impl Into<String>) -> Self {
-        Self { path: path.into(), text: text.into() }
+        Self { path: path.into(), text: text.into(), tokens: OnceCell::new() }
     }
 
     pub(crate) fn is_under(&self, dir: &str) -> bool {
@@ -28,15 +29,17 @@ impl Source {
         in_tests_dir || name == "tests.rs" || name.ends_with("_test.rs") || name.ends_with("_tests.rs")
     }
 
-    pub(crate) fn tokens(&self) -> Vec<Token> {
-        let mut tokens = Vec::new();
-        push_tokens(self.text.parse().unwrap_or_else(|error| panic!("{}: {error}", self.path)), &mut tokens);
-        tokens
+    pub(crate) fn tokens(&self) -> &[Token] {
+        self.tokens.get_or_init(|| {
+            let mut tokens = Vec::new();
+            push_tokens(self.text.parse().unwrap_or_else(|error| panic!("{}: {error}", self.path)), &mut tokens);
+            tokens
+        })
     }
 
     /// The code that ships: without `#[cfg(test)]` items, empty for a module of tests.
     pub(crate) fn shipped(&self) -> Vec<Token> {
-        if self.is_test_module() { Vec::new() } else { without_tests(&self.tokens()) }
+        if self.is_test_module() { Vec::new() } else { without_tests(self.tokens()) }
     }
 
     pub(crate) fn violation(&self, line: usize, message: impl Into<String>) -> Violation {
@@ -221,7 +224,7 @@ mod tests {
             ("'a' 'x: loop '\\'' &'b str", "' x : loop & ' b str"),
             ("b\"text\" b'\\n' x: ::y", "x : :: y"),
         ] {
-            assert_eq!(words(&Source::new("a.rs", text).tokens()), want, "{text}");
+            assert_eq!(words(Source::new("a.rs", text).tokens()), want, "{text}");
         }
     }
 
@@ -231,7 +234,7 @@ mod tests {
             "pub use a::b;\nuse c::{d::{e, f as g}, h::*,\n i};\nuse self::j;\nfn k() -> impl L + use<> { m(); n }";
         let want = [("a::b", 1), ("c::d::e", 2), ("c::d::f", 2), ("c::h::*", 2), ("c::i", 3), ("self::j", 4)];
         let want: Vec<_> = want.map(|(path, line)| (path.to_owned(), line)).into();
-        assert_eq!(used_paths(&Source::new("a.rs", code).tokens()), want);
+        assert_eq!(used_paths(Source::new("a.rs", code).tokens()), want);
     }
 
     #[test]
