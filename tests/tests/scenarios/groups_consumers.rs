@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, TopicOptions};
+use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, Record, TopicOptions};
 use busbar_tests::{
     process::{FAST_FAILOVER, ProcessCluster},
     topic,
@@ -122,6 +122,15 @@ async fn three_nodes(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluste
     Ok((cluster, client))
 }
 
+/// Stores this many records, spread over all partitions.
+async fn publish(client: &Client, records: u32) -> anyhow::Result<()> {
+    let producer = client.producer(TOPIC).build().await?;
+    for number in 0..records {
+        drop(producer.send(Record::new("x").key(number.to_string())).await?);
+    }
+    Ok(producer.flush().await?)
+}
+
 /// Waits until all stored records are acknowledged.
 async fn drained(client: &Client, log: &Shared) -> anyhow::Result<u64> {
     let stored = topic::stored(client, TOPIC).await?;
@@ -214,7 +223,8 @@ async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> anyhow::Result<()> {
     let (cluster, client) = three_nodes(&[]).await?;
-    let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
+    // The survivor tries each inherited record alone. Under a steady load, a slower machine would give it more of them.
+    publish(&client, 600).await?;
     let log = Shared::default();
     let builder = || member(&client).session_timeout(Duration::from_secs(5));
     let mut crashing = builder().build().await?;
@@ -233,8 +243,7 @@ async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> an
         "an ack succeeded after the consumer was dropped"
     );
     let survivor = Worker::start(&client, &log).await?;
-    load.acknowledged(STEADY, RESUME_LIMIT).await?;
-    load.stop().await?;
+    publish(&client, 100).await?;
     let stored = topic::stored(&client, TOPIC).await?;
     eventually(DRAIN_LIMIT, "everything is processed", || async {
         let acked = log.lock().expect("no panic").records.len() as u64;
