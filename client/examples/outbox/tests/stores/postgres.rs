@@ -108,7 +108,7 @@ impl Drop for Postgres {
 
 /// The directory of PostgreSQL's programs. It is a copy in `scratch` if `nobody` may be unable to reach them.
 fn find_programs(scratch: &Path) -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/postgres");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../.ci/postgres");
     let output = Command::new(script).arg(scratch).output().expect("the script starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     PathBuf::from(String::from_utf8_lossy(&output.stdout).trim_end())
