@@ -2,8 +2,8 @@
 //! it is not a stable API.
 //!
 //! tonic compiles its framing, body and stream code again for each pair of message types, and Busbar has a hundred
-//! pairs. With boxed messages, all unary calls share one copy, for a few allocations in each call. Streams carry the
-//! records, and keep their types.
+//! pairs. With boxed messages, all unary calls share one copy, for a few allocations in each call. The streams that
+//! publish and subscribe keep their types.
 
 use std::any::Any;
 
