@@ -7,7 +7,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use object_store::{
     BackoffConfig, Certificate, ClientOptions, CredentialProvider, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
-    azure::MicrosoftAzureBuilder,
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
     gcp::GoogleCloudStorageBuilder,
 };
 
@@ -26,6 +26,10 @@ const RETRY: RetryConfig = RetryConfig {
 
 /// The value of `AWS_CHECKSUM_ALGORITHM` for a service that refuses uploads with a checksum.
 const NO_CHECKSUM: &str = "none";
+
+/// The library's options that turn off TLS or certificate checks. A variable that was set for another program must not
+/// expose the records and the credentials.
+const IGNORED_OPTIONS: [&str; 2] = ["_ALLOW_HTTP", "_ALLOW_INVALID_CERTIFICATES"];
 
 type Login = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>> + Send + Sync>;
 
@@ -77,11 +81,20 @@ impl SystemBuckets {
         self.endpoint.as_ref().map_or(self.allow_http, |endpoint| endpoint.starts_with("http://"))
     }
 
-    /// The provider's variables that are set. None of them can turn TLS off.
-    fn keys<K: FromStr>(&self, prefix: &str) -> impl Iterator<Item = (K, &String)> {
-        let is_used = move |name: &str| name.starts_with(prefix) && !name.ends_with("_ALLOW_HTTP");
-        let set = self.variables.iter().filter(move |(name, value)| is_used(name) && !value.is_empty());
-        set.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)))
+    /// The provider's variables that are set, without [`IGNORED_OPTIONS`].
+    fn keys<K: FromStr>(&self, prefix: &str) -> Vec<(K, &String)> {
+        let mut keys = Vec::new();
+        for (name, value) in self.variables.iter().filter(|(name, value)| name.starts_with(prefix) && !value.is_empty())
+        {
+            if IGNORED_OPTIONS.iter().any(|option| name.to_ascii_uppercase().ends_with(option)) {
+                tracing::warn!(
+                    "{name} is ignored: set remote.ca_file to trust a private CA, or remote.allow_http to connect without TLS"
+                );
+            } else if let Ok(key) = name.to_ascii_lowercase().parse() {
+                keys.push((key, value));
+            }
+        }
+        keys
     }
 }
 
@@ -91,10 +104,11 @@ fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_
     let mut builder = AmazonS3Builder::new().with_client_options(options).with_unsigned_payload(!is_exposed);
     // The service then refuses an upload that was damaged on its way. With Object Lock it refuses one without.
     let is_chosen = |(key, _): &(AmazonS3ConfigKey, _)| *key == AmazonS3ConfigKey::Checksum;
-    if !settings.keys("AWS_").any(|pair| is_chosen(&pair)) {
+    let keys = settings.keys("AWS_");
+    if !keys.iter().any(is_chosen) {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    for (key, value) in settings.keys("AWS_").filter(|pair| !(is_chosen(pair) && pair.1 == NO_CHECKSUM)) {
+    for (key, value) in keys.into_iter().filter(|pair| !(is_chosen(pair) && pair.1 == NO_CHECKSUM)) {
         builder = builder.with_config(key, value);
     }
     if let Some(endpoint) = &settings.endpoint {
@@ -109,7 +123,8 @@ fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_
 
 fn google(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_store::Result<Client> {
     let builder = GoogleCloudStorageBuilder::new().with_client_options(options);
-    let mut builder = settings.keys("GOOGLE_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    let mut builder =
+        settings.keys("GOOGLE_").into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value));
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_base_url(endpoint.trim_end_matches('/'));
     }
@@ -119,7 +134,11 @@ fn google(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> obj
 
 fn azure(settings: &SystemBuckets, container: &str, options: ClientOptions) -> object_store::Result<Client> {
     let builder = MicrosoftAzureBuilder::new().with_client_options(options);
-    let mut builder = settings.keys("AZURE_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    let mut builder =
+        settings.keys("AZURE_").into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    if builder.get_config_value(&AzureConfigKey::UseEmulator).is_some_and(|value| value != "false") {
+        tracing::warn!("AZURE_STORAGE_USE_EMULATOR is set: requests to an emulator need no TLS");
+    }
     if let Some((_, endpoint)) = settings.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
         builder = builder.with_msi_endpoint(endpoint);
     }
@@ -128,4 +147,27 @@ fn azure(settings: &SystemBuckets, container: &str, options: ClientOptions) -> o
     }
     let store = builder.with_container_name(container).with_retry(RETRY).build()?;
     Ok(Client::new(store.credentials().clone(), store))
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::{ClientConfigKey, gcp::GoogleConfigKey};
+
+    use super::*;
+
+    fn accepted_keys<K: FromStr>(prefix: &str) -> Vec<K> {
+        let options =
+            ["ALLOW_INVALID_CERTIFICATES", "allow_invalid_certificates", "ALLOW_HTTP", "Allow_Http", "HTTP1_ONLY"];
+        let variables = options.map(|option| (format!("{prefix}{option}"), "true".to_owned())).to_vec();
+        let settings = SystemBuckets { variables, ..SystemBuckets::default() };
+        settings.keys(prefix).into_iter().map(|(key, _)| key).collect()
+    }
+
+    #[test]
+    fn no_variable_turns_off_tls_or_certificate_checks() {
+        let harmless = ClientConfigKey::Http1Only;
+        assert_eq!(accepted_keys::<AmazonS3ConfigKey>("AWS_"), [AmazonS3ConfigKey::Client(harmless)]);
+        assert_eq!(accepted_keys::<GoogleConfigKey>("GOOGLE_"), [GoogleConfigKey::Client(harmless)]);
+        assert_eq!(accepted_keys::<AzureConfigKey>("AZURE_"), [AzureConfigKey::Client(harmless)]);
+    }
 }

@@ -1,4 +1,4 @@
-//! A directory as a bucket. `object_store`'s own lists in no order, keeps the files of killed writers, and takes a
+//! A directory as a bucket. `object_store`'s own keeps the files of killed writers, and takes a
 //! missing directory for an empty one.
 //!
 //! The directory must exist and have an entry, such as [`MARKER`]: an empty one may be the mount point of a share that
@@ -15,7 +15,7 @@ use std::{
 
 use busbar_env::{
     Bucket, BucketError,
-    bucket::{Listed, Request},
+    bucket::{Page, Request},
     bucket_url::is_plain_path,
 };
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::{
     check_length, ends_before, invalid_path,
-    listing::{self, Listings},
+    listing::{self, Listing},
     missing,
 };
 
@@ -46,6 +46,7 @@ pub fn mark_directory(root: &Path) -> io::Result<()> {
     File::open(root)?.sync_all()
 }
 
+#[derive(Clone)]
 pub(crate) struct Directory {
     files: Arc<Files>,
     threads: Arc<Semaphore>,
@@ -53,8 +54,18 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(root: PathBuf) -> Self {
-        let files = Arc::new(Files { root, listings: Listings::default() });
+        let files = Arc::new(Files { root });
         Self { files, threads: Arc::new(Semaphore::new(THREADS_MAX)) }
+    }
+
+    fn next_page(self, dir: String, mut listing: Listing) -> Request<'static, Page> {
+        let bucket = self.clone();
+        let read = move |files: &Files| {
+            let objects = files.list(&dir, |path| listing.next_page(path))?;
+            let next = (!listing.is_finished()).then(|| bucket.next_page(dir, listing));
+            Ok(Page { objects, next })
+        };
+        async move { self.run(read).await }.boxed()
     }
 
     /// Runs `work` on a thread of its own. A share that hangs must not take the threads that read the node's log.
@@ -98,12 +109,8 @@ impl Bucket for Directory {
         self.run(move |files| files.read(&path, select))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
-        let dir = dir.to_owned();
-        let after = after.map(str::to_owned);
-        self.run(move |files| {
-            files.list(&dir, |dir| listing::with_lengths(dir, files.listings.page(dir, after.as_deref())?))
-        })
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page> {
+        self.clone().next_page(dir.to_owned(), Listing::new(after))
     }
 
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
@@ -123,7 +130,6 @@ impl Bucket for Directory {
 /// The blocking side.
 struct Files {
     root: PathBuf,
-    listings: Listings,
 }
 
 impl Files {
@@ -238,6 +244,8 @@ fn remove_stale(staging: &Path) -> io::Result<()> {
 mod tests {
     use std::time::SystemTime;
 
+    use busbar_env::bucket::Listed;
+
     use super::*;
 
     fn marked() -> (tempfile::TempDir, Directory) {
@@ -255,7 +263,7 @@ mod tests {
             let bucket = Directory::new(root);
             for error in [
                 bucket.get("a", 1).await.unwrap_err(),
-                bucket.list("a", None).await.unwrap_err(),
+                bucket.list("a", None).await.map(drop).unwrap_err(),
                 bucket.list_dirs("").await.unwrap_err(),
                 bucket.put("a/b", vec![]).await.unwrap_err(),
                 bucket.delete(vec!["a".into()]).await.unwrap_err(),
@@ -274,7 +282,7 @@ mod tests {
         File::create(&old).unwrap().set_modified(SystemTime::now() - 2 * STAGED_AGE_MAX).unwrap();
         File::create(&new).unwrap();
         bucket.put("a", vec![]).await.unwrap();
-        assert_eq!(bucket.list("", None).await.unwrap(), [Listed { name: "a".to_owned(), bytes: 0 }]);
+        assert_eq!(bucket.list("", None).await.unwrap().objects, [Listed { name: "a".to_owned(), bytes: 0 }]);
         assert!(!old.exists());
         assert!(new.exists());
     }

@@ -46,7 +46,7 @@ impl Buckets for SystemBuckets {
                 let secrets = explain::secrets(&self.variables);
                 let target =
                     explain::Target { provider, bucket: bucket.to_owned(), endpoint: self.endpoint.clone(), secrets };
-                Ok(Arc::new(service::Service { client, target, prefix: prefix.to_owned() }))
+                Ok(Arc::new(service::Service { client, target: Arc::new(target), prefix: prefix.to_owned() }))
             }
         }
     }

@@ -1,13 +1,17 @@
 //! A prefix in an object store as a bucket.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use busbar_env::{
     Bucket, BucketError,
-    bucket::{LIST_NAMES_MAX, Listed, Request},
+    bucket::{LIST_NAMES_MAX, Listed, Page, Request},
 };
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::ready, stream};
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    future::ready,
+    stream::{self, BoxStream},
+};
 use object_store::{Error, GetOptions, GetResult, ObjectStore, PutOptions, path::Path};
 
 use crate::{
@@ -20,7 +24,7 @@ use crate::{
 
 pub(crate) struct Service {
     pub(crate) client: Client,
-    pub(crate) target: Target,
+    pub(crate) target: Arc<Target>,
     pub(crate) prefix: String,
 }
 
@@ -75,6 +79,22 @@ fn relative(path: &Path, dir: &Path) -> Option<String> {
     if dir.as_ref().is_empty() { Some(rest) } else { rest.strip_prefix('/') }.map(Into::into)
 }
 
+/// Takes a page from one listing of the library, which follows the service's continuation tokens. A new listing after
+/// the last name would skip objects, because the library promises no order.
+fn next_page(mut listing: BoxStream<'static, Result<Listed, BucketError>>) -> Request<'static, Page> {
+    async move {
+        let mut objects = Vec::new();
+        while let Some(object) = listing.try_next().await? {
+            objects.push(object);
+            if objects.len() == LIST_NAMES_MAX {
+                return Ok(Page { objects, next: Some(next_page(listing)) });
+            }
+        }
+        Ok(Page { objects, next: None })
+    }
+    .boxed()
+}
+
 impl Bucket for Service {
     fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
         async move {
@@ -106,7 +126,7 @@ impl Bucket for Service {
         .boxed()
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page> {
         async move {
             let store = self.store().await?;
             let dir = self.path(dir)?;
@@ -117,15 +137,15 @@ impl Bucket for Service {
                     store.list_with_offset(Some(&dir), &offset)
                 }
             };
-            let names = objects.try_filter_map(|object| {
-                let name = relative(&object.location, &dir).filter(|name| Some(name.as_str()) > after);
+
+            let after = after.map(str::to_owned);
+            let listing = objects.try_filter_map(move |object| {
+                let name = relative(&object.location, &dir).filter(|name| Some(name) > after.as_ref());
                 ready(Ok(name.map(|name| Listed { name, bytes: object.size })))
             });
-            let names = names.take(LIST_NAMES_MAX).try_collect::<Vec<_>>().await;
-            let mut names = names.map_err(|error| self.unavailable(&error))?;
-            // The objects that mark directories have lost their last `/`, and with it their place.
-            names.sort_unstable();
-            Ok(names)
+            let target = self.target.clone();
+            let explain = move |error: Error| BucketError::Unavailable(target.explain(&Failure::of(&error)));
+            next_page(listing.map_err(explain).boxed()).await
         }
         .boxed()
     }
@@ -154,5 +174,22 @@ impl Bucket for Service {
             Ok(())
         }
         .boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unordered_listing_of_several_pages_has_each_object_once() {
+        for count in [0, LIST_NAMES_MAX, 2 * LIST_NAMES_MAX + 1] {
+            let sorted: Vec<_> = (0..count).map(|number| Listed { name: format!("{number:04}"), bytes: 1 }).collect();
+            let descending = stream::iter(sorted.clone().into_iter().rev().map(Ok));
+
+            let first = next_page(descending.boxed()).await.unwrap();
+            assert_eq!(first.objects.len(), count.min(LIST_NAMES_MAX));
+            assert_eq!(first.collect_sorted().await.unwrap(), sorted);
+        }
     }
 }

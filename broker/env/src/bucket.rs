@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 
-/// The most names in one response of [`Bucket::list`].
+/// The most names in one [`Page`].
 pub const LIST_NAMES_MAX: usize = 1000;
 
 /// A failed request. Its message names the cause, and has no secret.
@@ -38,6 +38,31 @@ pub struct Listed {
 /// A request in flight. Dropping it cancels it.
 pub type Request<'a, T> = BoxFuture<'a, Result<T, BucketError>>;
 
+/// A part of a listing. Objects are in no order, within a page or between pages.
+pub struct Page {
+    /// At most [`LIST_NAMES_MAX`] objects. A short page does not end the listing.
+    pub objects: Vec<Listed>,
+    /// The request for the next page, which is sent when first polled; `None` on the last page.
+    pub next: Option<Request<'static, Self>>,
+}
+
+impl Page {
+    /// The objects of this page and of all later pages, sorted by name.
+    ///
+    /// # Errors
+    /// The request for a page has failed.
+    pub async fn collect_sorted(mut self) -> Result<Vec<Listed>, BucketError> {
+        while let Some(request) = self.next {
+            let page = request.await?;
+            self.objects.extend(page.objects);
+            self.next = page.next;
+        }
+
+        self.objects.sort_unstable();
+        Ok(self.objects)
+    }
+}
+
 /// The objects under one URL. The caller limits the time and the number of requests.
 pub trait Bucket: Send + Sync + 'static {
     /// Stores the concatenation of `chunks`, atomically and durably.
@@ -46,10 +71,10 @@ pub trait Bucket: Send + Sync + 'static {
     fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes>;
     /// A part of an object. An object that ends before the range does counts as damaged.
     fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes>;
-    /// The first [`LIST_NAMES_MAX`] objects at any depth under `dir` that sort after `after`, ascending. Both `after`
-    /// and the results are relative to `dir`.
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>>;
-    /// The names of the directories directly under `dir`, which may be empty for the root. Ascending.
+    /// Begins to list the objects at any depth under `dir` whose names sort after `after`. Both `after` and the results
+    /// are relative to `dir`. An object that is stored or deleted during the listing may or may not appear.
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page>;
+    /// The names of the directories directly under `dir`, which may be empty for the root, in no order.
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>>;
     /// Deletes objects. One that is missing is no error.
     fn delete(&self, paths: Vec<String>) -> Request<'_, ()>;
@@ -139,6 +164,14 @@ fn under(objects: &BTreeMap<String, Bytes>, dir: &str) -> impl Iterator<Item = L
     })
 }
 
+/// Pages from the end of `remaining`, so that a caller that relies on ascending names fails in tests.
+fn descending_pages(mut remaining: Vec<Listed>) -> Page {
+    let first = remaining.len().saturating_sub(LIST_NAMES_MAX);
+    let objects = remaining.drain(first..).rev().collect();
+    let next = (first > 0).then(|| futures::future::lazy(|_| Ok(descending_pages(remaining))).boxed());
+    Page { objects, next }
+}
+
 impl Bucket for MemoryBucket {
     fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
         self.respond(|objects| {
@@ -156,9 +189,9 @@ impl Bucket for MemoryBucket {
         self.read(path, |object| (range.end <= object.len() as u64).then(|| part(object)))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page> {
         self.respond(|objects| {
-            Ok(under(objects, dir).filter(|it| Some(it.name.as_str()) > after).take(LIST_NAMES_MAX).collect())
+            Ok(descending_pages(under(objects, dir).filter(|it| Some(it.name.as_str()) > after).collect()))
         })
     }
 

@@ -11,10 +11,10 @@ use busbar_machine::remote::Source;
 use busbar_proto::{PartitionId, TopicId};
 use bytes::Bytes;
 
-use super::{Operation, RemoteStore, store::Call};
+use super::{Operation, RemoteStore, losses::Suspects, store::Call};
 use crate::env::{
     BucketError,
-    bucket::{LIST_NAMES_MAX, Listed},
+    bucket::{LIST_NAMES_MAX, Listed, Page, Request},
 };
 
 /// The directories of a Raft group.
@@ -25,11 +25,13 @@ pub const DIVERGED: &str = "diverged";
 /// The longest download: the largest object, with a batch of the largest size at its end.
 const DOWNLOAD_BYTES_MAX: u64 = 384 << 20;
 
-/// A directory. It is only a name, and cheap to clone. All its requests are cancel safe.
+/// A directory. Clones are cheap, and all requests are cancel safe.
 #[derive(Clone)]
 pub struct Dir {
     store: Arc<RemoteStore>,
     at: Arc<Source>,
+    /// Shared by clones, so a Raft group's leader learns of the damage that any job or reader on this node has met.
+    pub(super) suspects: Arc<Suspects>,
 }
 
 impl fmt::Display for Dir {
@@ -41,7 +43,7 @@ impl fmt::Display for Dir {
 
 impl Dir {
     pub(crate) fn new(store: Arc<RemoteStore>, at: Source) -> Self {
-        Self { store, at: Arc::new(at) }
+        Self { store, at: Arc::new(at), suspects: Arc::default() }
     }
 
     pub(crate) fn store(&self) -> &Arc<RemoteStore> {
@@ -135,23 +137,25 @@ impl Dir {
         target.put(name, vec![bytes]).await
     }
 
-    /// The next objects at any depth, ascending. `after` is the last one so far. Fewer than [`LIST_NAMES_MAX`] end the
-    /// list.
-    pub async fn list_after(&self, after: Option<String>) -> Result<Vec<Listed>, BucketError> {
+    /// Begins to list the objects at any depth whose names sort after `after`.
+    pub(crate) async fn first_page(&self, after: Option<String>) -> Result<Page, BucketError> {
         let call = self.call(Operation::List, self, Some(0));
         let from = (self.at.path.clone(), after);
         self.store.request(call, &from, |bucket, (path, after)| bucket.list(path, after.as_deref())).await
     }
 
-    /// Passes each object at any depth that sorts after `after` to `visit`, ascending.
-    pub async fn visit(&self, mut after: Option<String>, mut visit: impl FnMut(&Listed)) -> Result<(), BucketError> {
+    /// Continues a listing with the request in [`Page::next`].
+    pub(crate) async fn next_page(&self, next: Request<'static, Page>) -> Result<Page, BucketError> {
+        self.store.request_once(self.call(Operation::List, self, Some(0)), next).await
+    }
+
+    /// Passes each object at any depth that sorts after `after` to `visit`, in no order.
+    pub async fn visit(&self, after: Option<String>, mut visit: impl FnMut(&Listed)) -> Result<(), BucketError> {
+        let mut page = self.first_page(after).await?;
         loop {
-            let mut page = self.list_after(after).await?;
-            page.iter().for_each(&mut visit);
-            if page.len() < LIST_NAMES_MAX {
-                return Ok(());
-            }
-            after = page.pop().map(|last| last.name);
+            page.objects.iter().for_each(&mut visit);
+            let Some(next) = page.next else { return Ok(()) };
+            page = self.next_page(next).await?;
         }
     }
 
@@ -168,10 +172,12 @@ impl Dir {
         Ok(names)
     }
 
-    /// The names of the directories in it.
+    /// The names of the subdirectories, ascending.
     pub async fn list_dirs(&self) -> Result<Vec<String>, BucketError> {
         let call = self.call(Operation::List, self, Some(0));
-        self.store.request(call, &self.at.path, |bucket, path| bucket.list_dirs(path)).await
+        let mut names = self.store.request(call, &self.at.path, |bucket, path| bucket.list_dirs(path)).await?;
+        names.sort_unstable();
+        Ok(names)
     }
 
     /// Deletes objects. One that is missing is no error.

@@ -125,7 +125,7 @@ impl Draft {
         let are_own_objects = parts.iter().all(|part| part.kind == PartKind::Footer && !part.has_foreign);
         if are_own_objects && parts.iter().map(Part::bytes).sum::<u64>() <= self.object_bytes() {
             match self.copy(&parts, rank).await {
-                // Use an index instead, so that uploads continue. A read of the object reports the error.
+                // Use an index instead, so that uploads continue. The failed read has made the object a suspect.
                 Err(BucketError::Missing(_) | BucketError::Damaged(_)) => {}
                 merged => return merged,
             }

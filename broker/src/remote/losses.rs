@@ -1,7 +1,7 @@
 //! Finds the objects that a manifest needs and the bucket has lost, without a reader.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::Range,
 };
 
@@ -11,6 +11,7 @@ use busbar_machine::{
 };
 use busbar_proto::{Offset, PartitionId};
 use futures::{FutureExt as _, StreamExt as _, stream};
+use parking_lot::Mutex;
 
 use super::{
     Dir, OBJECTS, Tree,
@@ -23,12 +24,56 @@ const PROBES_MAX: usize = 256;
 const PROBES_IN_FLIGHT: usize = 16;
 /// The most ranges that a message names.
 const NAMED_RANGES_MAX: usize = 8;
+/// The most suspects of one Raft group. A follower keeps them until it leads.
+const SUSPECTS_MAX: usize = 256;
 
 /// A footer or an index whose object is missing or damaged. No record below it can be read.
 #[derive(Clone, Debug)]
 pub struct Loss {
     pub part: Part,
     pub error: BucketError,
+}
+
+fn is_lost(known: &[Loss], part: &Part) -> bool {
+    known.iter().any(|loss| loss.part.place == part.place)
+}
+
+/// The objects that a read has found missing or damaged. A suspect need not be a loss, because the read may have used an
+/// outdated manifest.
+#[derive(Default)]
+pub(super) struct Suspects(Mutex<BTreeSet<ObjectId>>);
+
+impl Suspects {
+    pub(super) fn add(&self, object: ObjectId) {
+        let mut suspects = self.0.lock();
+        suspects.insert(object);
+        if suspects.len() > SUSPECTS_MAX {
+            // The replicas are least likely to have the records of the oldest object.
+            suspects.pop_first();
+        }
+    }
+}
+
+/// Verifies the suspects that `tree` needs and that are not `known` losses. Without such suspects, no request is made.
+pub(crate) async fn examine_suspects(tree: &Tree, known: &[Loss]) -> Result<Vec<Loss>, BucketError> {
+    let suspects = {
+        let mut suspects = tree.dir.suspects.0.lock();
+        suspects.retain(|object| known.iter().all(|loss| loss.part.place.object != *object));
+        suspects.clone()
+    };
+    let Some(&oldest) = suspects.first() else { return Ok(Vec::new()) };
+
+    let mut search = Search::new(tree);
+    while let Some(part) = search.next() {
+        // An index lists only older objects.
+        if part.place.source == 0 && part.place.object >= oldest {
+            let checked = if suspects.contains(&part.place.object) { tree.verify(&part).await } else { Ok(()) };
+            search.enter(part, checked).await?;
+        }
+    }
+
+    tree.dir.suspects.0.lock().retain(|object| !suspects.contains(object));
+    Ok(search.losses)
 }
 
 /// The objects of one Raft group's directory, with their lengths.
@@ -52,11 +97,15 @@ impl Inventory {
     }
 
     /// The losses of a tree in this directory. It leaves out what is still in the source of a restore.
-    pub(crate) async fn losses(&self, tree: &Tree) -> Result<Vec<Loss>, BucketError> {
+    pub(crate) async fn losses(&self, tree: &Tree, known: &[Loss]) -> Result<Vec<Loss>, BucketError> {
         let mut search = Search::new(tree);
         while let Some(part) = search.next() {
             if part.place.source == 0 {
-                let checked = self.check(&part);
+                let mut checked = self.check(&part);
+                // The right length does not show that a damaged object was put back.
+                if checked.is_ok() && is_lost(known, &part) {
+                    checked = tree.verify(&part).await;
+                }
                 search.enter(part, checked).await?;
             }
         }
@@ -134,10 +183,12 @@ pub(crate) struct Seen {
     pub(crate) losses: Vec<Loss>,
 }
 
-/// Looks at the objects with the `wanted` records, and at the indexes above them, past the caches.
+/// Looks at the objects with the `wanted` records, and at the indexes above them, past the caches. A `known`
+/// loss counts as not seen, because the damage may be in a part that this does not read.
 pub(crate) async fn see_copies(
     tree: &Tree,
     wanted: &BTreeMap<PartitionId, Range<Offset>>,
+    known: &[Loss],
 ) -> Result<Seen, BucketError> {
     let is_wanted = |it: &Extent| {
         wanted.get(&it.partition).is_some_and(|range| !range.is_empty() && it.start < range.end && range.start < it.end)
@@ -146,7 +197,7 @@ pub(crate) async fn see_copies(
     let mut footers = Vec::new();
     while let Some(part) = search.next().filter(|_| footers.len() < PROBES_MAX) {
         match part.kind {
-            _ if !part.extents.iter().any(is_wanted) => {}
+            _ if !part.extents.iter().any(is_wanted) || is_lost(known, &part) => {}
             PartKind::Index => {
                 let probed = tree.probe(&part).await;
                 search.enter(part, probed).await?;

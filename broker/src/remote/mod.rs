@@ -26,7 +26,7 @@ pub use backups::{BackupName, Newest};
 pub use dir::{DIVERGED, Dir, MANIFESTS, OBJECTS};
 pub(crate) use draft::{Draft, Roots};
 pub use losses::Loss;
-pub(crate) use losses::{Inventory, find_losses, lost_ranges, ranges_text, see_copies};
+pub(crate) use losses::{Inventory, examine_suspects, find_losses, lost_ranges, ranges_text, see_copies};
 pub use source_cluster::{ClusterChoice, SourceCluster};
 pub(crate) use source_cluster::{newest_tree, refusal};
 pub use store::{Operation, RemoteStore, RequestCounts};

@@ -10,9 +10,10 @@ use std::{
 };
 
 use busbar_machine::remote::{Manifest, Part, Source};
+use busbar_macros::boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::{Dir, cache::Cache};
 use crate::{
@@ -82,16 +83,70 @@ pub(super) struct Call<'a> {
     pub(super) bytes: Option<u64>,
 }
 
+impl Call<'_> {
+    /// Adds the name of the object or directory to an error.
+    fn explain(&self, error: BucketError) -> BucketError {
+        let Self { operation, name, .. } = self;
+        match error {
+            BucketError::Missing(_) => BucketError::Missing(format!("{name} is missing")),
+            BucketError::Damaged(cause) => BucketError::Damaged(format!("{name} is damaged: {cause}")),
+            BucketError::Unavailable(cause) => {
+                BucketError::Unavailable(format!("can't {} {name}: {cause}", operation.name()))
+            }
+        }
+    }
+}
+
+struct OpenBucket {
+    client: Arc<dyn Bucket>,
+    /// Counts successful requests, which tell a slow link from an outage.
+    successes: AtomicU64,
+}
+
+/// Why one attempt at a request has no result.
+enum AttemptError {
+    Failed(BucketError),
+    /// The transfer ran out of time while the bucket responded to other requests.
+    TooSlow,
+}
+
+impl From<BucketError> for AttemptError {
+    fn from(error: BucketError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Counts a transfer's bytes in `total` until dropped.
+struct SlowTransfer<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl<'a> SlowTransfer<'a> {
+    fn new(total: &'a AtomicU64, bytes: u64) -> Self {
+        total.fetch_add(bytes, Relaxed);
+        Self { total, bytes }
+    }
+}
+
+impl Drop for SlowTransfer<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
 /// A node's access to buckets.
 pub struct RemoteStore {
     buckets: Arc<dyn Buckets>,
     /// By URL, and whether it is opened for this cluster's own directory.
-    open: Mutex<BTreeMap<(String, bool), Arc<dyn Bucket>>>,
+    open: Mutex<BTreeMap<(String, bool), Arc<OpenBucket>>>,
     own_dir: OnceLock<Source>,
     clock: Arc<dyn Clock>,
     timeout: Duration,
     /// By operation: how long recent large transfers took for a KiB.
     time_per_kib: Mutex<[Duration; 4]>,
+    /// By operation: the bytes of the transfers that have been in flight for half of the timeout.
+    slow_bytes: [AtomicU64; 4],
     slow_log: LogRateLimiter,
     downloads: Semaphore,
     other_requests: Semaphore,
@@ -126,6 +181,7 @@ impl RemoteStore {
             clock: clock.clone(),
             timeout: remote.request_timeout_ms.duration(),
             time_per_kib: Mutex::default(),
+            slow_bytes: Default::default(),
             slow_log: LogRateLimiter::default(),
             downloads: Semaphore::new(REQUESTS_MAX),
             other_requests: Semaphore::new(REQUESTS_MAX),
@@ -184,7 +240,7 @@ impl RemoteStore {
         Reservation(self.upload_budget.clone().acquire_many_owned(kib).await.ok())
     }
 
-    fn bucket(&self, dir: &Source) -> Result<Arc<dyn Bucket>, BucketError> {
+    fn bucket(&self, dir: &Source) -> Result<Arc<OpenBucket>, BucketError> {
         if dir.url.is_empty() {
             return Err(BucketError::Unavailable("this node has no remote.url: set the same one on all nodes".into()));
         }
@@ -197,7 +253,8 @@ impl RemoteStore {
         if open.len() == OPEN_BUCKETS_MAX {
             open.clear();
         }
-        let bucket = if is_own { self.buckets.open(&dir.url)? } else { self.buckets.open_source(&dir.url)? };
+        let client = if is_own { self.buckets.open(&dir.url)? } else { self.buckets.open_source(&dir.url)? };
+        let bucket = Arc::new(OpenBucket { client, successes: AtomicU64::new(0) });
         open.insert(key, bucket.clone());
         Ok(bucket)
     }
@@ -212,46 +269,125 @@ impl RemoteStore {
         arguments: &A,
         send: impl for<'a> Fn(&'a dyn Bucket, &'a A) -> Request<'a, T> + Send + Sync,
     ) -> Result<T, BucketError> {
-        let Call { operation, name, .. } = &call;
-        let slots = if *operation == Operation::Get { &self.downloads } else { &self.other_requests };
-        let counts = self.counts(*operation);
+        let bucket = self.bucket_for(&call)?;
         let mut limit = self.first_limit(&call);
-        let error = loop {
-            let began = self.clock.now();
-            let sent = async {
-                let bucket = self.bucket(call.dir)?;
-                let _slot = slots.acquire().await;
-                send(&*bucket, arguments).await
-            };
-            let response = tokio::time::timeout(limit, sent).await;
-            counts.requests.fetch_add(1, Relaxed);
-            let failure = match response {
-                Ok(Ok(value)) => {
-                    self.note_time(&call, self.clock.now().saturating_duration_since(began));
-                    return Ok(value);
-                }
-                Ok(Err(error)) => Some(error),
-                Err(_) => None,
-            };
-            counts.failures.fetch_add(1, Relaxed);
-            if let Some(error) = failure {
-                break error;
+        loop {
+            let request = Box::pin(async { send(&*bucket.client, arguments).await });
+            match self.attempt(&call, &bucket, limit, request).await {
+                Ok(value) => return Ok(value),
+                Err(AttemptError::Failed(error)) => return Err(call.explain(error)),
+                Err(AttemptError::TooSlow) => limit = limit.saturating_mul(2),
             }
-            if !self.may_be_slow(&call, limit).await {
-                break BucketError::Unavailable(format!("no response within {limit:?}"));
+        }
+    }
+
+    /// Like [`Self::request`], for a request that can't be repeated.
+    pub(super) async fn request_once<T>(&self, call: Call<'_>, request: Request<'_, T>) -> Result<T, BucketError> {
+        let bucket = self.bucket_for(&call)?;
+        self.attempt(&call, &bucket, self.timeout, request).await.map_err(|error| match error {
+            AttemptError::Failed(error) => call.explain(error),
+            AttemptError::TooSlow => call.explain(no_response(self.timeout)),
+        })
+    }
+
+    /// A bucket that can't be opened counts as a failed request.
+    fn bucket_for(&self, call: &Call<'_>) -> Result<Arc<OpenBucket>, BucketError> {
+        self.bucket(call.dir).map_err(|error| {
+            self.count_failure(call);
+            call.explain(error)
+        })
+    }
+
+    fn count_failure(&self, call: &Call<'_>) {
+        let counts = self.counts(call.operation);
+        counts.requests.fetch_add(1, Relaxed);
+        counts.failures.fetch_add(1, Relaxed);
+    }
+
+    async fn attempt<T>(
+        &self,
+        call: &Call<'_>,
+        bucket: &OpenBucket,
+        limit: Duration,
+        request: Request<'_, T>,
+    ) -> Result<T, AttemptError> {
+        let _slot = self.wait_for_slot(call, bucket).await.inspect_err(|_| self.count_failure(call))?;
+
+        let began = self.clock.now();
+        let result = tokio::select! {
+            biased;
+            response = request => response.map_err(AttemptError::Failed),
+            error = self.time_out(call, bucket, limit) => Err(error),
+        };
+        let value = result.inspect_err(|_| self.count_failure(call))?;
+
+        self.counts(call.operation).requests.fetch_add(1, Relaxed);
+        bucket.successes.fetch_add(1, Relaxed);
+        self.note_time(call, self.clock.now().saturating_duration_since(began));
+        Ok(value)
+    }
+
+    /// Waits in line while the bucket responds. The wait is no part of a request's time limit: in a long line, every
+    /// request would otherwise begin just before its deadline, and none would finish.
+    async fn wait_for_slot(&self, call: &Call<'_>, bucket: &OpenBucket) -> Result<SemaphorePermit<'_>, BucketError> {
+        let slots = if call.operation == Operation::Get { &self.downloads } else { &self.other_requests };
+        let outage = async {
+            loop {
+                let successes = bucket.successes.load(Relaxed);
+                tokio::time::sleep(self.timeout).await;
+                if !self.responds(bucket, successes).await {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            Ok(slot) = slots.acquire() => Ok(slot),
+            () = outage => Err(no_response(self.timeout)),
+        }
+    }
+
+    /// Returns when a request in flight must be given up.
+    ///
+    /// Slow transfers share the link, so each gets `limit` once for every full object that they amount to. Starting them
+    /// all again would waste what they have sent. A connection that hangs alone gets `limit` only once.
+    #[boxed]
+    async fn time_out(&self, call: &Call<'_>, bucket: &OpenBucket, limit: Duration) -> AttemptError {
+        if matches!(call.operation, Operation::List | Operation::Delete) {
+            tokio::time::sleep(limit).await;
+            return no_response(limit).into();
+        }
+
+        let mut waited = self.timeout / 2;
+        tokio::time::sleep(waited).await;
+        let slow_bytes = &self.slow_bytes[call.operation as usize];
+        let _counted = SlowTransfer::new(slow_bytes, call.bytes.unwrap_or(LARGE_BYTES));
+
+        let mut shared_bytes = 0;
+        for round in 1..=TIMEOUTS_MAX {
+            let successes = bucket.successes.load(Relaxed);
+            let allowed = limit.saturating_mul(round);
+            tokio::time::sleep(allowed.saturating_sub(waited)).await;
+            waited = allowed;
+
+            shared_bytes = slow_bytes.load(Relaxed).max(shared_bytes);
+            let may_be_slow = shared_bytes >= LARGE_BYTES && waited <= self.timeout.saturating_mul(TIMEOUTS_MAX / 2);
+            if !may_be_slow || !self.responds(bucket, successes).await {
+                break;
             }
             if let Some(count) = self.slow_log.note(self.clock.now()) {
-                tracing::warn!(object = name, ?limit, count, "the link to the bucket is slow; retrying with more time");
+                tracing::warn!(
+                    object = call.name,
+                    ?waited,
+                    count,
+                    "the link to the bucket is slow; allowing more time"
+                );
             }
-            limit *= 2;
-        };
-        Err(match error {
-            BucketError::Missing(_) => BucketError::Missing(format!("{name} is missing")),
-            BucketError::Damaged(cause) => BucketError::Damaged(format!("{name} is damaged: {cause}")),
-            BucketError::Unavailable(cause) => {
-                BucketError::Unavailable(format!("can't {} {name}: {cause}", operation.name()))
+            if u64::from(round) >= shared_bytes / self.object_bytes {
+                return AttemptError::TooSlow;
             }
-        })
+        }
+        no_response(waited).into()
     }
 
     fn first_limit(&self, call: &Call<'_>) -> Duration {
@@ -266,15 +402,20 @@ impl RemoteStore {
         *estimate = (took / kib).max(*estimate - *estimate / 8);
     }
 
-    /// Whether a request that has exceeded `limit` deserves more time.
-    async fn may_be_slow(&self, call: &Call<'_>, limit: Duration) -> bool {
-        let is_small = call.bytes.is_some_and(|bytes| bytes < LARGE_BYTES);
-        if is_small || limit > self.timeout.saturating_mul(TIMEOUTS_MAX / 2) {
-            return false;
+    /// Whether any request has succeeded since the bucket had `successes_before`. If none has, a probe is sent.
+    async fn responds(&self, bucket: &OpenBucket, successes_before: u64) -> bool {
+        if bucket.successes.load(Relaxed) == successes_before {
+            let probe = tokio::time::timeout(self.timeout, bucket.client.list(PROBED_DIR, None)).await;
+            if matches!(probe, Ok(Ok(_))) {
+                bucket.successes.fetch_add(1, Relaxed);
+            }
         }
-        let Ok(bucket) = self.bucket(call.dir) else { return false };
-        matches!(tokio::time::timeout(self.timeout, bucket.list(PROBED_DIR, None)).await, Ok(Ok(_)))
+        bucket.successes.load(Relaxed) > successes_before
     }
+}
+
+fn no_response(limit: Duration) -> BucketError {
+    BucketError::Unavailable(format!("no response within {limit:?}"))
 }
 
 fn large_kib(call: &Call<'_>) -> Option<u32> {

@@ -120,6 +120,17 @@ impl Tree {
         load_place(&self.dir_of(&part.place)?, &part.place).await.map(drop)
     }
 
+    /// Checks every byte of the object that ends with a footer or an index, past the caches.
+    #[boxed]
+    pub(super) async fn verify(&self, part: &Part) -> Result<(), BucketError> {
+        if part.kind == PartKind::Index {
+            return self.probe(part).await;
+        }
+
+        let _memory = self.dir.store().reserve_object().await;
+        self.download(part).await.map(drop)
+    }
+
     /// Whether `wanted` may be below `part`.
     pub(super) fn may_list(&self, part: &Part, wanted: &Part) -> bool {
         let overlaps =
@@ -222,7 +233,7 @@ impl Tree {
     /// All blocks of the object that ends with `footer`, with one request and past the cache.
     pub async fn download(&self, footer: &Part) -> Result<Vec<(Block, Bytes)>, BucketError> {
         let dir = self.dir_of(&footer.place)?;
-        let object = dir.get_range(&object_name(&footer.place), 0..footer.place.end()).await?;
+        let object = read_object(&dir, &footer.place, 0..footer.place.end()).await?;
         let part_of = |place: &Place| {
             let part = object.get(place.position as usize..place.end() as usize).unwrap_or_default();
             verified(&dir, place, object.slice_ref(part))
@@ -280,6 +291,7 @@ pub(super) fn object_name(place: &Place) -> String {
 }
 
 fn damaged(dir: &Dir, place: &Place, cause: impl std::fmt::Display) -> BucketError {
+    dir.suspects.add(place.object);
     dir.damaged(&object_name(place), format_args!("in bytes {} to {}, {cause}", place.position, place.end()))
 }
 
@@ -316,14 +328,23 @@ async fn load_manifest(dir: Dir, id: ObjectId) -> Result<Arc<Manifest>, BucketEr
 
 /// The error for the records that a placeholder stands for.
 pub(super) fn lost_manifest(dir: &Dir, id: ObjectId) -> BucketError {
-    BucketError::Missing(format!("{} is missing", dir.join(MANIFESTS).join(id)))
+    BucketError::Missing(format!("{} is missing or damaged", dir.join(MANIFESTS).join(id)))
+}
+
+/// Reads a range of the object that has `place`.
+async fn read_object(dir: &Dir, place: &Place, range: Range<u64>) -> Result<Bytes, BucketError> {
+    let read = dir.get_range(&object_name(place), range).await;
+    if matches!(read, Err(BucketError::Missing(_) | BucketError::Damaged(_))) {
+        dir.suspects.add(place.object);
+    }
+    read
 }
 
 async fn load_place(dir: &Dir, place: &Place) -> Result<Bytes, BucketError> {
     if let Some(id) = place.lost_manifest() {
         return Err(lost_manifest(dir, id));
     }
-    verified(dir, place, dir.get_range(&object_name(place), place.position..place.end()).await?)
+    verified(dir, place, read_object(dir, place, place.position..place.end()).await?)
 }
 
 fn load_list(dir: &Dir, place: Place) -> Load<Arc<Vec<Part>>> {

@@ -12,6 +12,7 @@ use busbar_machine::{
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
     FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders as LeaderReport,
+    ProbeManifestRequest, ProbeManifestResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -26,7 +27,9 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, read_barrier, uploads, usage},
-    controller::{cluster::quotas, replicas::stale_replica, retention::tombstones, transactions},
+    controller::{
+        cluster::quotas, remote::shared_bucket, replicas::stale_replica, retention::tombstones, transactions,
+    },
     raft::{network::PeerHooks, recovery::repair},
 };
 
@@ -152,6 +155,17 @@ impl PeerHooks for PeerHandler {
     fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { usage::describe(&serving(&cell)?).await })
+    }
+
+    fn probe_manifest(
+        &self,
+        request: ProbeManifestRequest,
+    ) -> BoxFuture<'static, Result<ProbeManifestResponse, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move {
+            let node = serving(&cell)?;
+            Ok(shared_bucket::probe(&node, topic_id(&request.topic_id)?, &request).await)
+        })
     }
 
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {

@@ -46,7 +46,7 @@ pub struct RemotePartition {
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 pub struct RemoteFailure {
-    /// `upload`, `rewrite`, `retention`, `sweep`, `restore` or `repair`.
+    /// `upload`, `rewrite`, `retention`, `sweep`, `restore`, `repair` or `shared_bucket`.
     pub job: String,
     pub message: String,
 }

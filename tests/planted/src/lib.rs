@@ -126,6 +126,8 @@ bugs! {
     IgnoreOtherHistory = "ignore-other-history",
     /// A sweep does not notice that objects are missing.
     OverlookLostObjects = "overlook-lost-objects",
+    /// A sweep does not have a missing or damaged manifest replaced.
+    OverlookLostManifest = "overlook-lost-manifest",
     /// A restore does not check that the objects of its manifests are there.
     RestoreUnchecked = "restore-unchecked",
     /// A restore takes the newest offsets, whatever records the bucket has.

@@ -8,8 +8,8 @@ use busbar_peer::{
     DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse,
     DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
-    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest,
-    ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
+    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ProbeManifestRequest,
+    ProbeManifestResponse, ReadIndexRequest, ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
@@ -172,6 +172,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     ) -> Result<Response<DescribeUsageResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
         Ok(Response::new(self.hooks.describe_usage().await?))
+    }
+
+    async fn probe_manifest(
+        &self,
+        request: Request<ProbeManifestRequest>,
+    ) -> Result<Response<ProbeManifestResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.probe_manifest(request.into_inner()).await?))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {

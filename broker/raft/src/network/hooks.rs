@@ -6,7 +6,8 @@ use busbar_machine::{
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
-    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
+    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders, ProbeManifestRequest,
+    ProbeManifestResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
@@ -44,6 +45,11 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal>;
     /// Measures this node's disk and replicas.
     fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>>;
+    /// Looks for a leader's manifest in this node's bucket.
+    fn probe_manifest(
+        &self,
+        request: ProbeManifestRequest,
+    ) -> BoxFuture<'static, Result<ProbeManifestResponse, Refusal>>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

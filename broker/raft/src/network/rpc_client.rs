@@ -22,7 +22,8 @@ use busbar_peer::{
     DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
     FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
     GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
-    ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
+    ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest, ResetGroupCall, TransactRequest,
+    peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, headers,
@@ -400,6 +401,19 @@ impl RpcClient {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = DescribeUsageRequest { hello: self.hello_to(callee) };
         optional_call(&callee.peer_address, limit, client.describe_usage(request)).await
+    }
+
+    /// Has `callee` look for a manifest in its bucket. `None` if its release lacks the call.
+    #[boxed]
+    pub async fn probe_manifest(
+        &self,
+        callee: &Callee,
+        request: ProbeManifestRequest,
+        limit: Duration,
+    ) -> Result<Option<ProbeManifestResponse>, Refusal> {
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let request = ProbeManifestRequest { hello: self.hello_to(callee), ..request };
+        optional_call(&callee.peer_address, limit, client.probe_manifest(request)).await
     }
 
     fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {

@@ -16,6 +16,7 @@ use busbar_machine::{
 use busbar_proto::{GroupId, Reason, Refusal, Term, TopicId};
 use bytes::Bytes;
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 
@@ -75,7 +76,8 @@ async fn keep(node: Arc<LocalNode>, shard: Option<Arc<Shard>>) {
     let shard = shard.as_deref();
     let history = History::new(&node, shard.map_or(Owner::Catalog, Owner::Shard));
     let what = shard.map_or_else(|| "the catalog".to_owned(), |shard| format!("shard {}", shard.partition()));
-    let keeper = Keeper { node: &node, shard, history, what, newest: watch::Sender::new(None) };
+    let keeper =
+        Keeper { node: &node, shard, history, what, newest: watch::Sender::new(None), damaged: Mutex::default() };
     let is_catalog = shard.is_none();
     tokio::select! {
         biased;
@@ -96,6 +98,8 @@ pub(super) struct Keeper<'a> {
     pub(super) what: String,
     /// The last backup that this leader has stored.
     pub(super) newest: watch::Sender<Option<BackupName>>,
+    /// The newest backup that the deletion of old backups has found damaged.
+    pub(super) damaged: Mutex<Option<BackupName>>,
 }
 
 /// A backup that need not be stored again while the state stays the same.
@@ -185,6 +189,11 @@ impl Keeper<'_> {
 
     async fn forget_if_lost(&self, stored: &mut Option<Stored>) -> Result<(), RemoteError> {
         let Some(wanted) = stored.as_ref().map(|stored| stored.object.clone()) else { return Ok(()) };
+        if self.damaged.lock().is_some_and(|name| name.to_string() == wanted.name) {
+            *stored = None;
+            return Ok(());
+        }
+
         let mut is_there = false;
         self.history.dir.visit(None, |listed| is_there |= *listed == wanted).await?;
         if !is_there {

@@ -12,7 +12,7 @@ use busbar_machine::{
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use busbar_storage::{ReadError, ReadMode};
 
-use super::{RemoteError, committed_id, first_state};
+use super::{RemoteError, committed_id, first_state, repair};
 use crate::{
     cluster::LocalNode,
     env::BucketError,
@@ -27,7 +27,15 @@ const CANDIDATES_MAX: usize = 8;
 pub(super) async fn choose(node: &LocalNode, set: &Arc<PartitionSet>) -> Result<Manifest, RemoteError> {
     let now_ms = node.clock.unix_ms();
     let Some(id) = committed_id(set) else { return Ok(empty(set, now_ms)) };
-    let mut found = if_intact(Tree::open(set.remote().dir(), MANIFESTS, id).await)?;
+    let stored = repair::read_manifest(set, id).await?;
+    // After a take-over, the operator knows that the other history may have swept the manifest.
+    if let Err(error) = &stored
+        && (matches!(error, BucketError::Damaged(_)) || !has_diverged(set).await?)
+    {
+        repair::note_lost_manifest(node, set, id, error);
+    }
+
+    let mut found = stored.ok();
     // The bucket's copy of a compacted log is right only together with the log's tombstone horizon.
     if !set.config().cleanup.compacts() && (found.is_none() || has_diverged(set).await?) {
         found = substitute(set, found).await?;

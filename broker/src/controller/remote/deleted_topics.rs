@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::{RemoteError, base::if_intact, delete_delay, history, jobs::Retries, longest_wait};
 use crate::{
     cluster::LocalNode,
-    env::{BucketError, bucket::LIST_NAMES_MAX, clock::Downtime},
+    env::{BucketError, clock::Downtime},
     remote::{BackupName, Dir, MANIFESTS, OBJECTS, Tree},
 };
 
@@ -138,18 +138,16 @@ async fn is_read_by_restore(node: &LocalNode, dir: &Dir) -> Result<bool, BucketE
 
 /// Returns whether the directory had any object.
 async fn delete_if(node: &LocalNode, dir: &Dir, is_due: fn(&str) -> bool) -> Result<bool, RemoteError> {
-    let mut after = None;
+    let mut page = dir.first_page(None).await?;
     let mut had_any = false;
     loop {
-        let page = dir.list_after(after).await?;
-        had_any |= !page.is_empty();
-        after = page.last().filter(|_| page.len() == LIST_NAMES_MAX).map(|last| last.name.clone());
-        let names: Vec<String> = page.into_iter().map(|listed| listed.name).filter(|name| is_due(name)).collect();
+        had_any |= !page.objects.is_empty();
+        let names: Vec<String> =
+            page.objects.into_iter().map(|listed| listed.name).filter(|name| is_due(name)).collect();
         // Another history may still have the topic.
         history::require_own_bucket(node).await?;
         dir.delete(&names).await?;
-        if after.is_none() {
-            return Ok(had_any);
-        }
+        let Some(next) = page.next else { return Ok(had_any) };
+        page = dir.next_page(next).await?;
     }
 }

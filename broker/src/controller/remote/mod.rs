@@ -10,6 +10,7 @@
 //! | `repair`, `replacement`, `rewriter` | the uploader's other work: lost objects, compacted logs, erasure |
 //! | `retention`, `sweeper` | which records expire, and which objects are garbage or lost |
 //! | `history`, `heartbeats` | whether the bucket is still this history's |
+//! | `shared_bucket` | whether the other nodes have the same bucket |
 //! | `backup`, `old_backups` | the copies of the catalog and of the groups' offsets |
 //! | `dead_letters`, `deleted_topics` | the work of the catalog's leader on whole topics |
 //! | `restore`, `adopt` | a leader's part in a restore |
@@ -30,6 +31,7 @@ mod replacement;
 pub(crate) mod restore;
 mod retention;
 mod rewriter;
+pub(crate) mod shared_bucket;
 mod sweeper;
 mod uploader;
 mod writer;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use busbar_machine::catalog::Catalog;
+use busbar_machine::{catalog::Catalog, remote::Backup};
 use busbar_proto::TopicId;
 
-use super::{RemoteError, backup::Keeper, base::if_intact, delete_delay, history, jobs::Retries, longest_wait};
-use crate::{cluster::uploads, remote::BackupName};
+use super::{RemoteError, backup::Keeper, base::if_intact, delete_delay, history, jobs::Retries, longest_wait, repair};
+use crate::{cluster::uploads, env::BucketError, remote::BackupName};
 
 /// A copy is deleted a delay after a newer one was stored. The last but one stays longer, in case the last is damaged,
 /// but not so long that a deleted user or group outlives `retention.erase_within_ms`.
@@ -46,7 +46,8 @@ async fn delete(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> Result<
     let history = &keeper.history;
     let names = history.dir.names::<BackupName>().await?;
     let mut old: Vec<_> = names[..names.len().saturating_sub(kept)].iter().copied().filter(|it| *it < before).collect();
-    if old.is_empty() {
+    // While their successor can't be read, the old backups may be all that a restore has.
+    if old.is_empty() || read(keeper, before).await?.is_none() {
         return Ok(names.len());
     }
     if keeper.shard.is_some() && history.announces() {
@@ -59,6 +60,19 @@ async fn delete(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> Result<
     history.require_own(&names, &|_| false).await?;
     history.dir.delete(&old).await?;
     Ok(names.len() - old.len())
+}
+
+/// Reads a backup; `None` if it is missing or damaged. Damage is reported, and the keeper replaces its current backup.
+async fn read(keeper: &Keeper<'_>, name: BackupName) -> Result<Option<Backup>, BucketError> {
+    let read = keeper.history.dir.backup(name, |_| Ok(())).await;
+    if let Err(error @ BucketError::Damaged(_)) = &read {
+        let mut newest_damaged = keeper.damaged.lock();
+        if *newest_damaged != Some(name) {
+            repair::note_lost(keeper.node, &keeper.what, 1, error);
+        }
+        *newest_damaged = Some(name).max(*newest_damaged);
+    }
+    if_intact(read.map(|((), backup)| backup))
 }
 
 /// The last backup with the offsets of each deleted topic that can be restored.
@@ -75,7 +89,7 @@ async fn fallbacks(keeper: &Keeper<'_>, names: &[BackupName]) -> Result<Vec<Back
     let exists = |id: TopicId| keeper.node.catalog.read(|catalog| catalog.topics().by_id(id).is_some());
     let mut next = None;
     for &name in names.iter().rev() {
-        let Some(((), backup)) = if_intact(keeper.history.dir.backup(name, |_| Ok(())).await)? else { continue };
+        let Some(backup) = read(keeper, name).await? else { continue };
         if backup.needs.first_beyond(&uploaded, exists).is_none() {
             return Ok(next.into_iter().chain([name]).collect());
         }

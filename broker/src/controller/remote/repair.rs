@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use busbar_machine::remote::{Extent, Part};
+use busbar_machine::remote::{Extent, ObjectId, Part};
 use busbar_proto::Offset;
 
 use super::{RemoteError, base::if_intact, report, writer::Writer};
@@ -16,7 +16,7 @@ use crate::{
         PartitionSet, Replica,
         remote::{RemoteJob, UploadSource, lost_records},
     },
-    remote::{Loss, MANIFESTS, Roots, Tree, ranges_text},
+    remote::{self, Loss, MANIFESTS, Roots, Tree, ranges_text},
 };
 
 /// Records losses, and reports those that are new.
@@ -26,6 +26,33 @@ pub(super) fn add_losses(node: &LocalNode, set: &PartitionSet, mut found: Vec<Lo
     let Some(first) = found.first() else { return };
     note_lost(node, &node.display_name(set.group_id()), found.len(), &first.error);
     set.remote().status.lock().losses.extend(found);
+}
+
+pub(super) fn known_losses(set: &PartitionSet) -> Vec<Loss> {
+    set.remote().status.lock().losses.clone()
+}
+
+/// Records the damage that merges, erasure, retention and readers have met in `tree` as losses.
+pub(super) async fn examine_suspects(node: &LocalNode, set: &PartitionSet, tree: &Tree) -> Result<(), BucketError> {
+    let found = remote::examine_suspects(tree, &known_losses(set)).await?;
+    add_losses(node, set, found);
+    Ok(())
+}
+
+/// Reads a manifest past the caches. The outer error is an outage, and the inner one says how the manifest is lost.
+pub(super) async fn read_manifest(set: &PartitionSet, id: ObjectId) -> Result<Result<Tree, BucketError>, BucketError> {
+    match Tree::open(set.remote().dir(), MANIFESTS, id).await {
+        Err(outage @ BucketError::Unavailable(_)) => Err(outage),
+        read => Ok(read),
+    }
+}
+
+/// Logs and counts a manifest that is missing or damaged, unless that one was the last to be reported.
+pub(super) fn note_lost_manifest(node: &LocalNode, set: &PartitionSet, id: ObjectId, error: &BucketError) {
+    let reported = set.remote().status.lock().last_lost_manifest.replace(id);
+    if reported != Some(id) {
+        note_lost(node, &node.display_name(set.group_id()), 1, error);
+    }
 }
 
 /// Logs and counts objects that the bucket has lost.

@@ -13,7 +13,7 @@ use super::{
     base::if_intact,
     claimed_epoch, committed_id, delete_delay,
     history::{self, History, Owner},
-    longest_wait, repair, report_result,
+    longest_wait, repair, report_result, shared_bucket,
 };
 use crate::{
     cluster::LocalNode,
@@ -38,7 +38,8 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
         let is_recent = last.is_some_and(|(swept, at)| swept == id && now < at + 4 * longest_wait(node));
         // An operator may be putting lost objects back.
         let has_losses = !set.remote().status.lock().losses.is_empty();
-        if is_recent && !has_losses {
+        let is_unshared = set.remote().status.lock().failures.contains_key(&RemoteJob::SharedBucket);
+        if is_recent && !has_losses && !is_unshared {
             continue;
         }
         let result = sweep(node, set, id).await;
@@ -58,11 +59,25 @@ async fn sweep(node: &LocalNode, set: &Arc<PartitionSet>, around: ObjectId) -> R
     // It is read before the listing, which therefore has all of its objects that are not lost.
     let current_id = committed_id(set).unwrap_or(around);
     let current = if_intact(set.remote().tree(current_id).await)?;
+    let mut known = repair::known_losses(set);
+    known.retain(|loss| loss.part.place.object < current_id);
     let objects = Inventory::of(dir).await?;
     let losses = match current.as_ref().filter(|_| !planted(Bug::OverlookLostObjects)) {
-        Some(tree) => objects.losses(tree).await?,
+        Some(tree) => objects.losses(tree, &known).await?,
         None => Vec::new(),
     };
+
+    // The copy in memory says nothing about the manifest that a restart or a restore would read.
+    let stored = repair::read_manifest(set, current_id).await?;
+    if stored.is_ok() {
+        shared_bucket::confirm(node, set, current_id).await;
+    }
+    let delayed = if around == current_id { stored.clone() } else { repair::read_manifest(set, around).await? };
+    let is_manifest_back = match current.as_ref().and_then(|tree| tree.manifest().placeholder()) {
+        Some(placeholder) => repair::read_manifest(set, placeholder.place.object).await?.is_ok(),
+        None => false,
+    };
+
     // The look for another history comes after the long listing, just before the deletions.
     let history = History::new(node, Owner::Set(set));
     let manifests = history.dir.names::<ObjectId>().await?;
@@ -70,29 +85,29 @@ async fn sweep(node: &LocalNode, set: &Arc<PartitionSet>, around: ObjectId) -> R
     if history.announces() {
         history.require_own(&manifests, &|id| id.epoch > claimed_epoch(set)).await?;
     }
-    let is_manifest_lost = !manifests.contains(&current_id);
-    if is_manifest_lost {
-        let error = BucketError::Missing(format!("{} is missing", history.dir.join(current_id)));
-        repair::note_lost(node, &node.display_name(set.group_id()), 1, &error);
+
+    for (id, read) in [(around, &delayed), (current_id, &stored)] {
+        if let Err(error) = read {
+            repair::note_lost_manifest(node, set, id, error);
+        }
     }
-    let placeholder = current.as_ref().and_then(|tree| tree.manifest().placeholder());
-    let is_manifest_back = placeholder.is_some_and(|part| manifests.contains(&part.place.object));
     keep_earlier_copies(node, set, &losses, &manifests).await?;
-    record(node, set, losses, is_manifest_lost || is_manifest_back);
-    // Without its manifest, nothing is known to be garbage. The uploader writes a new one.
-    if !is_manifest_lost && let Some(tree) = if_intact(Tree::open(dir, MANIFESTS, around).await)? {
+    let is_manifest_lost = stored.is_err() && !planted(Bug::OverlookLostManifest);
+    set.remote().status.lock().needs_manifest |= is_manifest_lost || is_manifest_back;
+    record(node, set, &known, losses);
+
+    // Without the current manifest, nothing is known to be garbage. The uploader writes a new one.
+    if !is_manifest_lost && let Ok(tree) = delayed {
         remote::sweep(&tree, &manifests, &objects).await?;
     }
     Ok(objects.ids().len())
 }
 
-/// Tells the uploader. `losses` are all that there are.
-fn record(node: &LocalNode, set: &PartitionSet, losses: Vec<Loss>, needs_manifest: bool) {
-    {
-        let mut status = set.remote().status.lock();
-        status.losses.retain(|known| losses.iter().any(|loss| loss.part.place == known.part.place));
-        status.needs_manifest |= needs_manifest;
-    }
+/// Tells the uploader of `losses`, and forgets the `checked` ones that are over. A loss that another job has found during
+/// the sweep stays.
+fn record(node: &LocalNode, set: &PartitionSet, checked: &[Loss], losses: Vec<Loss>) {
+    let is_among = |list: &[Loss], wanted: &Loss| list.iter().any(|loss| loss.part.place == wanted.part.place);
+    set.remote().status.lock().losses.retain(|known| is_among(&losses, known) || !is_among(checked, known));
     repair::add_losses(node, set, losses);
     set.remote().changed.notify_one();
 }

@@ -171,6 +171,9 @@ impl<'a> Uploader<'a> {
             self.drop_writer();
         }
         let committed = self.committed().await?;
+        if let Some(newest) = self.writer.as_ref().map(|writer| writer.draft.tree()).or(committed.as_ref()) {
+            repair::examine_suspects(self.node, self.set, newest).await?;
+        }
         let manifest = committed.as_ref().map(Tree::manifest);
         let mut chore = manifest.and_then(|manifest| self.next_chore(manifest));
         let is_rewrite = matches!(chore, Some(Chore::Rewrite));

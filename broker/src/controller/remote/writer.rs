@@ -4,7 +4,7 @@
 //! last committed, and all that it stores has higher ids than anything of earlier writers. It outlasts an outage, with
 //! the objects that it has stored.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use busbar_machine::remote::{ObjectId, OffsetRange, Part, RemoteChange, Upload};
 use busbar_planted::{Bug, planted};
@@ -14,7 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::{
     RemoteError, base, claimed_epoch, committed_id,
     history::{self, Claim, History, Owner},
-    repair, wait_for_sync,
+    repair, shared_bucket, wait_for_sync,
 };
 use crate::{
     cluster::LocalNode,
@@ -29,6 +29,9 @@ use crate::{
 /// The most objects between two commits, and how many of them are in flight.
 const STEP_OBJECTS_MAX: usize = 16;
 const PUTS_MAX: usize = 4;
+/// A commit waits for the check of the other nodes' buckets. A pause of this many times the check's duration keeps a slow
+/// node from throttling the uploads.
+const TRIM_PAUSE_FACTOR: u32 = 4;
 
 /// An offset for each of some partitions.
 pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
@@ -42,6 +45,8 @@ pub(super) struct Writer<'a> {
     pub(super) draft: Draft,
     /// For each partition, the append time of the last batch that this writer has added.
     last_append_ms: BTreeMap<PartitionId, i64>,
+    /// No commit before this time moves the local starts.
+    next_trim_at: Instant,
 }
 
 impl<'a> Writer<'a> {
@@ -58,7 +63,7 @@ impl<'a> Writer<'a> {
             None => claim_unannounced(node, set, &history, floor, lost).await?,
         };
         let draft = Draft::new(Tree::new(set.remote().dir().clone(), base::choose(node, set).await?), epoch);
-        Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new() })
+        Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new(), next_trim_at: node.clock.now() })
     }
 
     /// Whether the group needs a new writer, after a rise of the feature level or a take-over.
@@ -161,8 +166,9 @@ impl<'a> Writer<'a> {
         self.history.require_own(&names, &|_| true).await
     }
 
-    /// Lowers `local_starts` to the records whose objects it has just seen.
-    async fn seen_part(&self, local_starts: &Offsets) -> Result<Offsets, BucketError> {
+    /// Lowers `local_starts` to the records whose copy is beyond doubt: this node has just read the manifest and seen the
+    /// objects, and the other nodes have the same bucket.
+    async fn seen_part(&mut self, local_starts: &Offsets) -> Result<Offsets, BucketError> {
         if planted(Bug::TrimBeforeUpload) {
             return Ok(local_starts.clone());
         }
@@ -176,7 +182,26 @@ impl<'a> Writer<'a> {
         if planted(Bug::TrimUnseenCopy) {
             return Ok(wanted.into_iter().map(|(partition, range)| (partition, range.end)).collect());
         }
-        let seen = see_copies(tree, &wanted).await?;
+        if wanted.values().all(|range| range.is_empty()) || self.node.clock.now() < self.next_trim_at {
+            return Ok(Offsets::new());
+        }
+
+        let id = tree.manifest().id;
+        if let Err(error) = repair::read_manifest(self.set, id).await? {
+            repair::note_lost_manifest(self.node, self.set, id, &error);
+            return Err(error);
+        }
+
+        let began = self.node.clock.now();
+        let is_shared = shared_bucket::confirm(self.node, self.set, id).await;
+        let ended = self.node.clock.now();
+        self.next_trim_at = ended + ended.saturating_duration_since(began) * TRIM_PAUSE_FACTOR;
+        if !is_shared {
+            return Ok(Offsets::new());
+        }
+
+        repair::examine_suspects(self.node, self.set, tree).await?;
+        let seen = see_copies(tree, &wanted, &repair::known_losses(self.set)).await?;
         repair::add_losses(self.node, self.set, seen.losses);
         Ok(seen.ends)
     }

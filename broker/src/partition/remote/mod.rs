@@ -51,10 +51,13 @@ pub enum RemoteJob {
     Restore,
     /// Uploading again what the bucket has lost. It fails while there are records that no replica has.
     Repair,
+    /// Checking that the other nodes have the leader's bucket. While this fails, the replicas keep their records.
+    SharedBucket,
 }
 
 impl RemoteJob {
-    pub const ALL: [Self; 6] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep, Self::Restore, Self::Repair];
+    pub const ALL: [Self; 7] =
+        [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep, Self::Restore, Self::Repair, Self::SharedBucket];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -64,6 +67,7 @@ impl RemoteJob {
             Self::Sweep => "sweep",
             Self::Restore => "restore",
             Self::Repair => "repair",
+            Self::SharedBucket => "shared_bucket",
         }
     }
 }
@@ -83,6 +87,8 @@ pub struct RemoteStatus {
     pub is_replacing: bool,
     /// What the bucket has lost, and is not repaired yet.
     pub losses: Vec<Loss>,
+    /// The last manifest that was reported as missing or damaged.
+    pub last_lost_manifest: Option<ObjectId>,
     /// Whether a manifest is due because the committed one is lost, or a lost one is back.
     pub needs_manifest: bool,
     /// Whether the next upload is due at once, because the topic is about to be deleted.

@@ -1,10 +1,11 @@
-//! The simulated object store. A write takes effect at its own time, whatever has become of its caller.
+//! The simulated object store. A write takes effect at its own time, whatever has become of its caller. Listings come in
+//! a random order, and in pages of random lengths.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_env::{
     Bucket, BucketError, Buckets,
-    bucket::{Listed, MemoryBucket, Request},
+    bucket::{LIST_NAMES_MAX, Listed, MemoryBucket, Page, Request},
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -20,6 +21,8 @@ const HIT_PERCENT: u64 = 40;
 const LATE_MS: Range<u64> = 500..20_000;
 /// The latency of a slow request, each way.
 const SLOW_MS: Range<u64> = 50..1_000;
+/// The share of pages that end before their listing does.
+const SHORT_PAGE_PERCENT: u64 = 20;
 
 /// What goes wrong with the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,6 +209,33 @@ impl Access {
         })
     }
 
+    fn shuffled<T>(&self, mut items: Vec<T>) -> Vec<T> {
+        let rng = &mut self.bucket.state.lock().rng;
+        items.sort_by_cached_key(|_| rng.draw());
+        items
+    }
+
+    /// The first page of `objects`. Each later page is another request, which faults can hit.
+    fn paged(&self, mut objects: Vec<Listed>) -> Page {
+        let mut state = self.bucket.state.lock();
+        let mut length = objects.len().min(LIST_NAMES_MAX);
+        if length > 0 && state.rng.percent(SHORT_PAGE_PERCENT) {
+            length = state.rng.within(0..length as u64) as usize;
+            state.audit.count("short-pages");
+        }
+
+        let rest = objects.split_off(length);
+        if rest.is_empty() {
+            return Page { objects, next: None };
+        }
+        let access = self.clone();
+        let next = async move {
+            access.request(Vec::new(), |_| std::future::ready(Ok(())).boxed()).await?;
+            Ok(access.paged(rest))
+        };
+        Page { objects, next: Some(next.boxed()) }
+    }
+
     fn write(&self, writes: Vec<Write>) -> Request<'_, ()> {
         self.request(writes, |_| std::future::ready(Ok(())).boxed())
     }
@@ -230,12 +260,19 @@ impl Bucket for Access {
         self.request(Vec::new(), move |objects| objects.get_range(path, range))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
-        self.request(Vec::new(), move |objects| objects.list(dir, after))
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page> {
+        Box::pin(async move {
+            let first = self.request(Vec::new(), move |objects| objects.list(dir, after)).await?;
+            let objects = first.collect_sorted().await?;
+            Ok(self.paged(self.shuffled(objects)))
+        })
     }
 
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
-        self.request(Vec::new(), move |objects| objects.list_dirs(dir))
+        Box::pin(async move {
+            let names = self.request(Vec::new(), move |objects| objects.list_dirs(dir)).await?;
+            Ok(self.shuffled(names))
+        })
     }
 
     fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {

@@ -1,10 +1,7 @@
 //! One Raft group's directory in the bucket, and what a restore would find there. It shares only the decoders with the
 //! brokers. Objects never change, so each part is verified once.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::{Context as _, ensure};
 use busbar_machine::remote::{Manifest, ObjectId, Part, PartKind, Place, decode_list, logged_batches};
@@ -43,7 +40,7 @@ pub(super) struct Restored {
 
 #[derive(Default)]
 pub(super) struct Directory {
-    pub(super) manifests: BTreeSet<ObjectId>,
+    pub(super) manifests: BTreeMap<ObjectId, Bytes>,
     pub(super) objects: BTreeMap<ObjectId, Object>,
     /// Of the newest manifest.
     pub(super) restored: Restored,
@@ -76,13 +73,17 @@ impl Directory {
 
     /// Stores or deletes a manifest. If it is the newest, returns what the one before it restored.
     pub(super) fn write_manifest(&mut self, id: ObjectId, bytes: Option<Bytes>) -> anyhow::Result<Option<Restored>> {
-        let newest = self.manifests.last().copied();
+        let newest = self.manifests.keys().next_back().copied();
         let Some(bytes) = bytes else {
             self.manifests.remove(&id);
             ensure!(Some(id) != newest, "the newest manifest is deleted");
             return Ok(None);
         };
-        ensure!(self.manifests.insert(id), "it is written twice");
+        // An upload that seems slow is repeated.
+        if let Some(before) = self.manifests.insert(id, bytes.clone()) {
+            ensure!(before == bytes, "the manifest is overwritten with other content");
+            return Ok(None);
+        }
         if Some(id) < newest {
             return Ok(None);
         }

@@ -23,7 +23,7 @@ async fn check_reads(bucket: &dyn Bucket) -> anyhow::Result<()> {
     bucket.put("a/object", vec!["replaced".into()]).await?;
     bucket.put("a/object", vec!["0123".into(), Bytes::new(), "456789".into()]).await?;
     ensure!(bucket.get("a/object", 10).await? == "0123456789");
-    ensure!(bucket.list("a", None).await? == [Listed { name: "object".to_owned(), bytes: 10 }]);
+    ensure!(bucket.list("a", None).await?.objects == [Listed { name: "object".to_owned(), bytes: 10 }]);
     ensure!(bucket.get_range("a/object", 3..10).await? == "3456789");
     for result in [
         bucket.get("a/object", 9).await,
@@ -47,15 +47,20 @@ async fn check_lists(bucket: &dyn Bucket) -> anyhow::Result<()> {
     let paths: Vec<_> = names.iter().map(|name| format!("d/{name}")).chain(["d2/beside".into()]).collect();
     stream::iter(&paths).map(|path| bucket.put(path, vec![])).buffer_unordered(16).try_collect::<()>().await?;
     let (first, second) = names.split_at(LIST_NAMES_MAX);
-    let list =
-        async |dir, after| anyhow::Ok(bucket.list(dir, after).await?.into_iter().map(|it| it.name).collect::<Vec<_>>());
-    ensure!(list("d", None).await? == first);
+    let list = async |dir, after| {
+        let objects = bucket.list(dir, after).await?.collect_sorted().await?;
+        anyhow::Ok(objects.into_iter().map(|it| it.name).collect::<Vec<_>>())
+    };
+    ensure!(list("d", None).await? == names);
     ensure!(list("d", first.last().map(String::as_str)).await? == second);
     ensure!(list("", Some("d/x/a")).await? == ["d/x0", "d2/beside"]);
-    ensure!(bucket.list_dirs("d").await? == ["x", "x-y"]);
-    ensure!(bucket.list_dirs("").await? == ["d", "d2"]);
+    for (dir, expected) in [("d", ["x", "x-y"]), ("", ["d", "d2"])] {
+        let mut found = bucket.list_dirs(dir).await?;
+        found.sort();
+        ensure!(found == expected, "the directories under '{dir}' are {found:?}");
+    }
     bucket.delete(paths).await?;
-    ensure!(bucket.list("d", None).await?.is_empty());
+    ensure!(list("d", None).await?.is_empty());
     ensure!(bucket.list_dirs("").await?.is_empty());
     Ok(())
 }
@@ -134,7 +139,9 @@ async fn minio_keeps_the_contract_and_wrong_settings_are_named() -> anyhow::Resu
     // The response to a deletion does not name the right one.
     let refused = elsewhere.open(BUCKET_URL)?.get("a", 1).await.err().context("the region was accepted")?;
     ensure!(refused.to_string().ends_with(&format!("set remote.region to {REGION}")), "{refused}");
-    check_refused(&SystemBuckets { ca_file: None, ..right.clone() }, BUCKET_URL, "remote.ca_file").await?;
+    let mut untrusting = SystemBuckets { ca_file: None, ..right.clone() };
+    untrusting.variables.push(("AWS_ALLOW_INVALID_CERTIFICATES".to_owned(), "true".to_owned()));
+    check_refused(&untrusting, BUCKET_URL, "remote.ca_file").await?;
     check_log(&minio).await?;
     minio.kill().await?;
     check_refused(&right, BUCKET_URL, "can't reach https://127.0.0.1").await

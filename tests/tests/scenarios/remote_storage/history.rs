@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range, process::Stdio};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, Compression, Delivery, OnLoss, Producer, Record, StartAt};
-use busbar_env::{Buckets as _, bucket::LIST_NAMES_MAX};
+use busbar_env::Buckets as _;
 use busbar_tests::{
     cli::{Busbar, wait_for_output},
     http::Scrape,
@@ -200,16 +200,11 @@ async fn read_through_an_outage(
 async fn fingerprint(minio: &Minio, url: &str) -> anyhow::Result<BTreeMap<String, (usize, u32)>> {
     let bucket = minio.buckets().open(url)?;
     let mut objects = BTreeMap::<String, _>::new();
-    loop {
-        let names = bucket.list("", objects.keys().next_back().map(String::as_str)).await?;
-        for name in names.iter().map(|listed| &listed.name) {
-            let bytes: Bytes = bucket.get(name, u64::MAX).await?;
-            objects.insert(name.clone(), (bytes.len(), crc32c::crc32c(&bytes)));
-        }
-        if names.len() < LIST_NAMES_MAX {
-            return Ok(objects);
-        }
+    for listed in bucket.list("", None).await?.collect_sorted().await? {
+        let bytes: Bytes = bucket.get(&listed.name, u64::MAX).await?;
+        objects.insert(listed.name, (bytes.len(), crc32c::crc32c(&bytes)));
     }
+    Ok(objects)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -68,7 +68,7 @@ impl Site {
     }
 
     async fn objects(&self, with: &str) -> anyhow::Result<Vec<String>> {
-        let listed = self.minio.buckets().open(BUCKET_URL)?.list("", None).await?;
+        let listed = self.minio.buckets().open(BUCKET_URL)?.list("", None).await?.collect_sorted().await?;
         Ok(listed.into_iter().map(|it| it.name).filter(|name| name.contains(with)).collect())
     }
 

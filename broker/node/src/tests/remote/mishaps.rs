@@ -1,35 +1,20 @@
-//! A bucket that loses objects, has another history, or is behind a bad link.
+//! A bucket that loses objects, or has another history.
 
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use busbar_broker::{
-    config::{Config, Millis},
+    config::Millis,
     partition::{
         reader::Isolation,
         remote::{RemoteJob, lost_records},
     },
-    remote::{Operation, RemoteStore},
 };
-use busbar_env::{
-    Bucket, BucketError, Buckets, Env, StateStore as _, SystemClock, Tasks,
-    bucket::{Listed, MemoryBucket, Request},
-    state::MemoryState,
-};
+use busbar_env::{StateStore as _, state::MemoryState};
 use busbar_machine::catalog::{Cleanup, FeatureLevel, TopicConfig};
 use busbar_proto::{Offset, Reason};
-use bytes::Bytes;
-use futures::FutureExt as _;
 
-use super::{BACKED_UP, TIERED, URL, World, assert_has, read, send, value};
-use crate::tests::{CONTEXT, Node, TestDisk, until};
+use super::{BACKED_UP, TIERED, World, assert_has, read, send, value};
+use crate::tests::{CONTEXT, TestDisk, until};
 
 async fn backed_up(partitions: u32, cleanup: Cleanup) -> World {
     World::start(partitions, TopicConfig { remote: BACKED_UP, cleanup, ..TopicConfig::default() }, 1 << 10).await
@@ -251,90 +236,4 @@ async fn below_level_9_a_lost_history_is_set_aside_at_once_and_the_upgrade_needs
     assert!(!is_stopped(&world));
     assert!(!world.replicas()[0].read_state(|state| state.lineage().is_empty()));
     world.node.shutdown().await;
-}
-
-/// A link on which a KiB takes a time, and only some uploads of records arrive.
-#[derive(Clone)]
-struct BadLink {
-    bucket: Arc<MemoryBucket>,
-    time_per_kib: Duration,
-    /// Every such upload fails; 0 = none.
-    fails_every: u32,
-    uploads: Arc<AtomicU32>,
-}
-
-impl Buckets for BadLink {
-    fn open(&self, _url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
-        Ok(Arc::new(self.clone()))
-    }
-}
-
-impl Bucket for BadLink {
-    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
-        async move {
-            tokio::time::sleep(self.time_per_kib * (chunks.iter().map(Bytes::len).sum::<usize>() / 1024) as u32).await;
-            if path.contains("/objects/") && (self.uploads.fetch_add(1, Relaxed) + 1).is_multiple_of(self.fails_every) {
-                return Err(BucketError::Unavailable("the connection was reset".to_owned()));
-            }
-            self.bucket.put(path, chunks).await
-        }
-        .boxed()
-    }
-
-    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
-        self.bucket.get(path, bytes_max)
-    }
-
-    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes> {
-        self.bucket.get_range(path, range)
-    }
-
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
-        self.bucket.list(dir, after)
-    }
-
-    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
-        self.bucket.list_dirs(dir)
-    }
-
-    fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
-        self.bucket.delete(paths)
-    }
-}
-
-#[tokio::test]
-async fn finished_objects_are_kept_when_others_fail() {
-    for cleanup in [Cleanup::Delete, Cleanup::Compact] {
-        let world = World::start(1, TopicConfig { cleanup, ..TopicConfig::default() }, 1 << 10).await;
-        for number in 0..60 {
-            send(&world.replicas()[0], 1, &number.to_string(), Some(&value(number))).await.await.unwrap().unwrap();
-        }
-        world.node.shutdown().await;
-        let bucket = world.buckets.bucket(URL);
-        let link = BadLink { bucket, time_per_kib: Duration::ZERO, fails_every: 6, uploads: Arc::default() };
-        let env = Env { buckets: Arc::new(link), ..Env::system(world.disk.clone()) };
-        let world = World { node: Node::start(world.config.clone(), env).await.unwrap(), ..world }.leading().await;
-        world.reconfigure(|config| config.remote = BACKED_UP).await.unwrap();
-        world.wait_until_uploaded().await;
-        world.node.shutdown().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_slow_transfer_gets_more_time_while_the_bucket_responds() {
-    let bucket = Arc::<MemoryBucket>::default();
-    let link = BadLink {
-        bucket: bucket.clone(),
-        time_per_kib: Duration::from_secs(1),
-        fails_every: 0,
-        uploads: Arc::default(),
-    };
-    let store = RemoteStore::new(Arc::new(link), &Config::default(), Arc::new(SystemClock), Tasks::new());
-    let put = async || store.root(URL).put("object", vec![vec![0; 200 << 10].into()]).await;
-    *bucket.is_down.lock() = true;
-    assert!(put().await.unwrap_err().to_string().ends_with("no response within 30s"));
-    *bucket.is_down.lock() = false;
-    assert_eq!(put().await, Ok(()));
-    // One in the outage, and then those of 30, 60 and 120 s.
-    assert_eq!(store.counts(Operation::Put).failures.load(Relaxed), 4);
 }

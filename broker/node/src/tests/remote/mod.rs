@@ -1,7 +1,10 @@
 //! Tests of remote storage on one node, with a bucket in memory. The simulator has the failovers and moves.
 
+mod damage;
+mod link;
 mod mishaps;
 mod retention_hold;
+mod shared_bucket;
 
 use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
