@@ -1,6 +1,8 @@
 //! Access to the applied state machine. The apply task changes it through `Applier`. All other tasks read it and watch
 //! its progress through [`AppliedMachine`].
 
+use std::io;
+
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
@@ -53,6 +55,9 @@ pub trait Applier: Send + Sync + 'static {
     fn applied_index(&self) -> LogIndex;
     fn encode(&self) -> Bytes;
     fn restore(&self, encoded: &[u8], installed: bool) -> Result<(), MachineError>;
+    /// Decodes a peer's checkpoint, calls `persist`, and then replaces the live state. In that order, an undecodable
+    /// checkpoint is never stored, and no reader sees a state that a crash would undo.
+    fn install(&self, encoded: &[u8], persist: &dyn Fn() -> io::Result<()>) -> io::Result<()>;
     fn forget_below(&self, index: LogIndex);
     fn publish(&self, state: AppliedState);
     /// A separate machine of the same type, in its initial state.
@@ -82,6 +87,17 @@ impl<M: Machine> Applier for AppliedMachine<M> {
 
     fn restore(&self, encoded: &[u8], installed: bool) -> Result<(), MachineError> {
         self.machine.write().restore(encoded, installed)
+    }
+
+    fn install(&self, encoded: &[u8], persist: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        let is_from_peer = true;
+        let mut replacement = M::default();
+        replacement.restore(encoded, is_from_peer).map_err(io::Error::other)?;
+
+        persist()?;
+
+        *self.machine.write() = replacement;
+        Ok(())
     }
 
     fn forget_below(&self, index: LogIndex) {

@@ -372,10 +372,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let checkpoints = self.checkpoints.clone();
         let mark_floor = self.mark_floor.clone();
         let installed = self.offload(row.state.len(), move || {
-            // Decode before storing: bytes that this version can't read must not replace a usable state.
-            applier.restore(&row.state, true).map_err(io::Error::other)?;
+            applier.install(&row.state, &|| checkpoints.save(&row))?;
             mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
-            checkpoints.save(&row).map(|()| row)
+            Ok(row)
         });
         let row = installed.await?;
         self.checkpoints.raise_start(at.index());

@@ -1,8 +1,11 @@
 //! Tests of the state machine's checkpoints, without an openraft core.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use busbar_env::state::MemoryState;
+use busbar_env::{
+    StateError,
+    state::{MemoryState, Pair},
+};
 use busbar_machine::partition::SetMachine;
 use busbar_proto::{LogIndex, LogPosition};
 use busbar_storage::{Entry, LogEngine, LogOptions, Position, vfs::real::RealVfs};
@@ -259,6 +262,59 @@ async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
     assert!(!checkpoints.take_checkpoint_miss());
     checkpoints.allow_purge_to(5);
     assert!(checkpoints.can_seed_replica(5), "retention has released them");
+}
+
+/// An empty state store that refuses all writes.
+#[derive(Debug)]
+struct FullStore;
+
+impl StateStore for FullStore {
+    fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        Ok(None)
+    }
+
+    fn put(&self, _: &[u8], _: &[u8]) -> Result<(), StateError> {
+        self.write(&[], &[])
+    }
+
+    fn delete_range(&self, _: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn write(&self, _: &[Pair], _: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+        Err(StateError("the disk is full".to_owned()))
+    }
+
+    fn scan(&self, _: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
+        Ok(Vec::new())
+    }
+}
+
+#[tokio::test]
+async fn a_peers_checkpoint_replaces_the_live_state_only_after_it_is_stored() {
+    let fixture = Fixture::new();
+    let live = Arc::new(AppliedMachine::new(SetMachine::new()));
+    let parts = StateMachineParts {
+        group: GroupId::new(1),
+        store: Arc::new(FullStore),
+        log: fixture.log(),
+        tasks: Tasks::new(),
+        applier: live.clone(),
+    };
+    let mut machine = StateMachine::open(parts, Arc::default()).await.unwrap();
+
+    let at = convert::log_id(1, 7);
+    let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::default() };
+    let mut peer = SetMachine::new();
+    peer.advance(convert::log_position(&at));
+
+    let error = machine.install_snapshot(&meta, peer.encode()).await.unwrap_err();
+    assert!(error.to_string().contains("the disk is full"), "{error}");
+    assert_eq!(live.read().applied(), None);
+
+    let mut machine = fixture.open_with(live.clone()).await.unwrap();
+    machine.install_snapshot(&meta, peer.encode()).await.unwrap();
+    assert_eq!(live.read().applied(), Some(convert::log_position(&at)));
 }
 
 /// A machine with records whose state has a fixed size.
