@@ -107,6 +107,19 @@ class Chart(unittest.TestCase):
             self.assertIn(f"feature_level_max = {level}\n", node_toml(first_pod(objects[NODES], {})))
             self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": level})
 
+    def test_the_nodes_keep_the_level_unless_the_values_name_one(self) -> None:
+        cases: list[tuple[Object, str]] = [
+            ({}, "true"),
+            ({"image": {"tag": "build-9"}}, "true"),
+            ({"featureLevel": pods.LATEST_LEVEL}, "false"),
+            ({"featureLevel": None}, "false"),
+        ]
+        for values, keeps in cases:
+            objects = render(values)
+            self.assertIn(f"keep_feature_level = {keeps}", check_config(objects, {}, []), values)
+            # Any tag may name an older image, which refuses an unknown key in a file, a flag or a variable.
+            self.assertNotRegex(json.dumps(objects), "keep_feature_level|__KEEP_FEATURE_LEVEL")
+
     def test_defaults(self) -> None:
         objects = render({})
         host = "shop-busbar-0.shop-busbar-nodes.prod.svc.cluster.local"

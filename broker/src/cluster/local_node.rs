@@ -37,13 +37,17 @@ use crate::{
 };
 
 /// This node, as handlers and controllers see it.
-pub struct LocalNode(Erased<Components>);
+pub struct LocalNode {
+    components: Erased<Components>,
+    /// Whether the data directory had a log other than the catalog's when the node started.
+    started_with_replicas: bool,
+}
 
 impl Deref for LocalNode {
     type Target = Components;
 
     fn deref(&self) -> &Components {
-        &self.0
+        &self.components
     }
 }
 
@@ -99,7 +103,8 @@ pub struct AdvertisedAddresses {
 
 impl LocalNode {
     pub fn new(components: Components) -> Arc<Self> {
-        Arc::new(Self(Erased::new(components)))
+        let started_with_replicas = components.engine.groups().iter().any(|log| log.0 != GroupId::CATALOG.get());
+        Arc::new(Self { components: Erased::new(components), started_with_replicas })
     }
 
     pub fn id(&self) -> NodeId {
@@ -113,7 +118,15 @@ impl LocalNode {
 
     /// The highest feature level that this node agrees to.
     pub(crate) fn supported_level(&self) -> FeatureLevel {
-        FeatureLevel::shared_with(self.config.cluster.feature_level_max.unwrap_or(u32::MAX))
+        let limit = FeatureLevel::shared_with(self.config.cluster.feature_level_max.unwrap_or(u32::MAX));
+        if !self.config.cluster.keep_feature_level {
+            return limit;
+        }
+
+        // A new cluster starts at level 1 and rises in one step. Stored replicas mark an existing cluster at that level.
+        let current = self.catalog.read(|catalog| catalog.feature_level());
+        let is_new_cluster = current == FeatureLevel::V1 && !self.started_with_replicas;
+        if is_new_cluster { limit } else { limit.min(current) }
     }
 
     /// This node's replica of a partition.

@@ -51,6 +51,9 @@ pub use units::{ByteSize, HostPort, InitialNode, Millis};
 const ENV_PREFIX: &str = "BUSBAR_";
 /// Variables with this prefix only replace defaults. A container image sets them, and a file still overrides them.
 const DEFAULT_ENV_PREFIX: &str = "BUSBAR_DEFAULT_";
+/// Sets the default of `cluster.keep_feature_level`. The Helm chart can't know the version of every image, and an older
+/// version refuses an unknown variable only if the name has a `__`.
+const KEEP_LEVEL_VARIABLE: &str = "BUSBAR_KEEP_FEATURE_LEVEL";
 
 impl Cluster {
     /// The configured peer addresses at which any node of the cluster may be.
@@ -97,6 +100,10 @@ impl Config {
     ) -> Result<(Self, MemorySource), ConfigErrors> {
         let mut config = Self::default();
         let mut errors = Vec::new();
+        let env = env.map(|(variable, value)| match variable.as_str() {
+            KEEP_LEVEL_VARIABLE => (format!("{DEFAULT_ENV_PREFIX}CLUSTER__KEEP_FEATURE_LEVEL"), value),
+            _ => (variable, value),
+        });
         let (defaults, env) = env.partition(|(variable, _)| variable.starts_with(DEFAULT_ENV_PREFIX));
         let mut seen: [Vec<&'static str>; 4] = Default::default();
         config.read_variables(DEFAULT_ENV_PREFIX, defaults, &mut seen[0], &mut errors);

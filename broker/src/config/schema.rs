@@ -51,6 +51,10 @@ schema! {
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.
         feature_level_max: Option<u32> = None;
+        /// Whether this node holds an existing cluster at its current feature level. A new cluster still gets the
+        /// highest level that its nodes agree to. The variable `BUSBAR_KEEP_FEATURE_LEVEL`, which older versions
+        /// ignore, sets the default.
+        keep_feature_level: bool = false;
     }
 
     /// The addresses that this node listens on and advertises.

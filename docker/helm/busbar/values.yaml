@@ -13,7 +13,7 @@ replicas: 3
 
 # The cluster rises to this feature level and no further, so an upgrade can be rolled back. With `keep`, a new cluster
 # gets the latest level, and an existing one keeps its own. With null, the level rises with the last upgraded pod.
-# Set a number for `helm template` and Argo CD: they can't see the cluster, so `keep` gives them the latest level.
+# With `helm template` or Argo CD, `keep` needs an image of 0.5.0 or later: set a number for an older one.
 featureLevel: keep
 
 # How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.

@@ -63,7 +63,7 @@ impl FeatureLevel {
         let message = format!(
             "this needs feature level {level}, and the cluster is at level {self}. The level rises when every node \
              is running and supports it: upgrade, start or remove the nodes that do not (`busbar cluster status`), \
-             and raise cluster.feature_level_max where it is set"
+             and raise cluster.feature_level_max where it is set, or turn off cluster.keep_feature_level"
         );
         Err(refusal(Reason::FailedPrecondition, message))
     }

@@ -2,6 +2,7 @@
 
 mod availability;
 mod canary;
+mod feature_level;
 mod group_init;
 mod handover;
 mod healing;

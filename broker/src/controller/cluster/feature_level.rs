@@ -38,9 +38,12 @@ impl FeatureLevelController {
     /// The level that all nodes have recently reported, if it is above the cluster's, and those nodes.
     fn next_level(&self) -> Option<(FeatureLevel, Vec<NodeId>)> {
         let catalog = &self.node.catalog;
-        if !catalog.group().leadership().is_self {
+        let leadership = catalog.group().leadership();
+        // Until an entry of this term is applied, the catalog may still be replaying, and look like a new cluster's.
+        if !leadership.is_self || catalog.group().machine().applied().at.term != leadership.term {
             return None;
         }
+
         // An initial node replicates the catalog before it has registered.
         let (voters, learners) = catalog.group().members();
         let mut nodes: BTreeSet<NodeId> = voters.into_iter().chain(learners).collect();
@@ -52,7 +55,9 @@ impl FeatureLevelController {
         let now = self.node.clock.now();
         let reported = nodes.iter().map(|node| self.node.leaders.supported_level(*node, now));
         // `None` sorts first, so one node without a recent report holds the level.
-        let level = reported.min().flatten()?;
+        let lowest_reported = reported.min().flatten()?;
+        // This node's own report may date from the replay.
+        let level = lowest_reported.min(self.node.supported_level());
         (level > current).then(|| (level, nodes.into_iter().collect()))
     }
 }
