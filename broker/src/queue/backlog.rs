@@ -3,7 +3,11 @@
 //!
 //! Invariant: no record is finished in silence. One that expires or that retention removes is counted in `totals`.
 
-use std::{collections::BTreeSet, ops::Bound, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    ops::{Bound, Range},
+    sync::Arc,
+};
 
 use busbar_delivery::{
     queue_state::{Removed, SavedQueue},
@@ -61,6 +65,8 @@ pub(crate) struct Backlog {
     last_letter: Option<Offset>,
     /// Compaction has removed this job's record, and probably those of the next jobs.
     recheck_from: Option<Offset>,
+    /// See [`Self::awaited_records`].
+    awaited: Vec<Offset>,
 }
 
 impl Backlog {
@@ -87,6 +93,7 @@ impl Backlog {
             jobs_max: usize::MAX,
             last_letter: None,
             recheck_from: None,
+            awaited: Vec::new(),
         }
     }
 
@@ -122,10 +129,31 @@ impl Backlog {
         self.saver.room(self.source()).min(window).min(memory).max(usize::from(self.jobs.len() == 0))
     }
 
-    /// The offset to read next, if any. `end` is how far the log can be read.
-    pub(crate) fn next_read(&mut self, end: Offset, clock: &Clock) -> Option<Offset> {
+    /// The offset within `readable` to read next, or at its end to wait at.
+    pub(crate) fn next_read(&mut self, mut readable: Range<Offset>, clock: &Clock) -> Option<Offset> {
+        // Suspended jobs don't count as read ahead, so nothing would limit how many more are read.
+        readable.start = readable.start.max(self.jobs.index().suspended_below);
+
         let room = self.room();
-        self.recheck_from.filter(|from| *from < end).or_else(|| self.intake.next_read(&self.jobs, room, end, clock))
+        let recheck = self.recheck_from.filter(|from| readable.contains(from));
+        recheck.or_else(|| self.intake.next_read(&self.jobs, room, readable, clock))
+    }
+
+    /// Stops leasing the jobs below `local_start`, because the bucket has not delivered the records of a lease with these
+    /// `offsets`. Otherwise later leases would fail too, together with their local records.
+    pub(crate) fn suspend_remote_jobs(&mut self, local_start: Offset, offsets: &[Offset]) {
+        self.awaited = offsets.iter().copied().filter(|offset| *offset < local_start).collect();
+        self.jobs.suspend_below(if self.awaited.is_empty() { Offset::ZERO } else { local_start });
+    }
+
+    /// The records that the bucket must deliver before [`Self::resume_remote_jobs`]. Empty if no job is suspended.
+    pub(crate) fn awaited_records(&self) -> &[Offset] {
+        &self.awaited
+    }
+
+    pub(crate) fn resume_remote_jobs(&mut self) {
+        self.awaited = Vec::new();
+        self.jobs.suspend_below(Offset::ZERO);
     }
 
     /// How many records the next read should take.

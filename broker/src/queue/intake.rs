@@ -96,17 +96,24 @@ impl Intake {
         self.ranges.as_slice()
     }
 
-    /// The offset to read next, if any. `room` is how many jobs may be added, and `end` how far the log can be read.
-    pub(super) fn next_read(&mut self, jobs: &Jobs, room: usize, end: Offset, clock: &Clock) -> Option<Offset> {
-        if let Some(&unread) = jobs.index().unread.first().filter(|offset| **offset < end) {
+    /// The offset within `readable` to read next, or at its end to wait at. `room` is how many jobs may be added.
+    pub(super) fn next_read(
+        &mut self,
+        jobs: &Jobs,
+        room: usize,
+        readable: Range<Offset>,
+        clock: &Clock,
+    ) -> Option<Offset> {
+        let Range { start, end } = readable;
+        if let Some(&unread) = jobs.index().unread.range(start..).next().filter(|offset| **offset < end) {
             return Some(unread);
         }
         if room == 0 || (planted(Bug::BackoffBlocksQueue) && !jobs.index().backoffs.is_empty()) {
             return None;
         }
         self.next = jobs.first_unknown(self.next);
-        let new = (jobs.index().new.len() < READ_AHEAD).then_some(self.next);
-        let rescan = self.rescan_position(clock);
+        let new = (jobs.index().new.len() < READ_AHEAD && self.next >= start).then_some(self.next);
+        let rescan = self.rescan_position(clock).filter(|position| *position >= start);
         let is_turn_of_new = self.has_rescanned_last && self.next < end;
         if is_turn_of_new { new.or(rescan) } else { rescan.or(new) }
     }

@@ -45,6 +45,8 @@ pub(super) struct Index {
     pub(super) tried: usize,
     /// Those that take no place in the window.
     pub(super) parked: usize,
+    /// The jobs below this offset are not leased, because their records are in a bucket that does not respond.
+    pub(super) suspended_below: Offset,
 }
 
 impl Index {
@@ -57,7 +59,7 @@ impl Index {
             Phase::Leased(lease) => set(&mut self.leases, (lease.until, offset), is_present),
             Phase::GivenUp { .. } | Phase::Due { .. } if !is_read => set(&mut self.unread, offset, is_present),
             Phase::GivenUp { .. } => set(&mut self.letters, offset, is_present),
-            Phase::Due { .. } if job.is_behind_key => {}
+            Phase::Due { .. } if job.is_behind_key || offset < self.suspended_below => {}
             Phase::Due { .. } if job.is_suspect => set(&mut self.suspects, offset, is_present),
             Phase::Due { turn } if job.is_tried => set(&mut self.redeliveries, (*turn, offset), is_present),
             Phase::Due { .. } => set(&mut self.new, offset, is_present),
@@ -158,6 +160,20 @@ impl Jobs {
             Pick::New => self.index.new.first().copied(),
             Pick::Redelivery => self.index.redeliveries.first().map(|(_, offset)| *offset),
             Pick::Suspect => self.index.suspects.first().copied(),
+        }
+    }
+
+    /// Sets [`Index::suspended_below`]. A suspended job keeps its turn and its key.
+    pub(super) fn suspend_below(&mut self, end: Offset) {
+        let before = self.index.suspended_below;
+        let affected = self.by_offset.range(before.min(end)..before.max(end));
+
+        for (&offset, job) in affected.clone() {
+            self.index.set(offset, job, self.by_key, false);
+        }
+        self.index.suspended_below = end;
+        for (&offset, job) in affected {
+            self.index.set(offset, job, self.by_key, true);
         }
     }
 

@@ -96,6 +96,8 @@ pub(crate) struct Subscription {
     /// The position, if the broker's last message said that nothing follows. An open transaction keeps it below the
     /// high watermark.
     caught_up_at: Option<Offset>,
+    /// The last position since a seek at which the broker had to wait for its bucket, or was overloaded.
+    stalled_at: Option<StartAt>,
     /// The high watermark when the subscription first opened.
     first_end: Option<Offset>,
     skipped: u64,
@@ -122,6 +124,7 @@ impl Subscription {
             held: 0,
             high_watermark: None,
             caught_up_at: None,
+            stalled_at: None,
             first_end: None,
             skipped: 0,
             backoff: RETRY_BACKOFF,
@@ -184,6 +187,11 @@ impl Subscription {
     /// Where the records that can be read now end, if the subscription is open, so that this is recent.
     pub(crate) fn readable_end(&self) -> Option<Offset> {
         self.caught_up_at.or(self.high_watermark).filter(|_| matches!(self.phase, Phase::Open { .. }))
+    }
+
+    /// Whether the subscription is at `offset`, and the broker has said that it can't serve that offset now.
+    pub(crate) fn is_stalled_at(&self, offset: Offset) -> bool {
+        self.stalled_at == Some(self.next) && self.next == StartAt::Offset(offset.get())
     }
 
     /// Records that retention removed before they could be read.
@@ -311,6 +319,8 @@ impl Subscription {
         self.granted = self.granted.saturating_sub_unsigned(limits::PASSED_CREDIT_BYTES as u64);
         self.observe_high_watermark(high_watermark);
         if next.get() <= at {
+            // A broker skips no offsets to say that it waits for its bucket.
+            self.stalled_at = Some(StartAt::Offset(next.get()));
             return Ok(None);
         }
         self.held += limits::PASSED_CREDIT_BYTES as u64;
@@ -398,6 +408,9 @@ impl Subscription {
     pub(crate) fn ended(&mut self, refusal: Refusal, now: Instant, random: u64) -> Option<Refusal> {
         self.back_off(refusal.retry_after, now, random);
         self.lagged |= refusal.reason == Reason::NotLeader;
+        if refusal.reason == Reason::Overloaded {
+            self.stalled_at = Some(self.next);
+        }
         let out = self.errors_in_a_row + 1 >= ERRORS_IN_A_ROW_MAX;
         let halt = match refusal.reason {
             // A new leader may not know the end of the log yet, a new node may not know the topic, and another replica
@@ -417,6 +430,7 @@ impl Subscription {
     /// Moves the position, and reopens the subscription there no earlier than `at`. The caller closes its stream.
     pub(crate) fn seek(&mut self, offset: Offset, at: Instant) {
         self.next = StartAt::Offset(offset.get());
+        self.stalled_at = None;
         if !matches!(self.phase, Phase::Halted | Phase::Closed) {
             self.phase = Phase::BackingOff { until: at };
         }

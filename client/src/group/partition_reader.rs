@@ -38,6 +38,10 @@ const RECORD_OVERHEAD_BYTES: usize = 200;
 /// this many offsets away or this many unwanted bytes have arrived.
 const SEEK_OFFSETS: u64 = 1 << 16;
 const SEEK_BYTES: usize = 1 << 20;
+/// How often a reader that waits for old records checks whether the subscription has stalled.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Deferred rescans are logged from this many in a row on, each time the count has doubled.
+const DEFERRALS_LOGGED_MIN: u32 = 4;
 
 /// A record in the window, with the credit of the batch that it keeps in memory.
 #[derive(Debug)]
@@ -117,6 +121,8 @@ pub(super) struct PartitionReader {
     read_up_to: Offset,
     /// Bytes of the batches that were dropped since the last one that was wanted.
     unwanted_bytes: usize,
+    /// How many rescans were deferred since one last got a batch.
+    deferrals: u32,
     /// Where a batch that cannot be decoded has stopped the partition.
     undecodable_at: Option<Offset>,
     /// Records that the filter did not match, since the last call of `take_events`.
@@ -143,6 +149,7 @@ impl PartitionReader {
             opener: BatchOpener::default(),
             cursor: None,
             unwanted_bytes: 0,
+            deferrals: 0,
             undecodable_at: None,
             filtered: 0,
             malformed: 0,
@@ -271,11 +278,43 @@ impl PartitionReader {
             self.opener = BatchOpener::default();
             return self.open_batch(owned, fetched, opened.flatten());
         }
+        self.wait_for_batch(owned, position, clock)
+    }
+
+    /// Decides how to reach `position` once all fetched batches are read. Returns `None` if the position has changed.
+    fn wait_for_batch(&mut self, owned: &AssignedPartition, position: Offset, clock: &Clock) -> Option<Next> {
         let distance = position.distance_from(self.read_up_to);
-        if distance >= SEEK_OFFSETS || (distance > 0 && self.unwanted_bytes >= SEEK_BYTES) {
+        if distance == 0 && !self.window.is_rescanning() {
+            return Some(self.nothing(clock));
+        }
+
+        // The subscription is among old records, which may be only in the bucket. New records must not wait for them.
+        let subscription = self.core.one(owned.claim.partition);
+        let is_stalled = subscription.is_some_and(|subscription| subscription.lock().is_stalled_at(self.read_up_to));
+        if is_stalled && distance == 0 {
+            self.defer_rescan(owned, position, clock);
+            return None;
+        }
+        if is_stalled || distance >= SEEK_OFFSETS || (distance > 0 && self.unwanted_bytes >= SEEK_BYTES) {
             self.seek(owned, position, Duration::ZERO);
         }
-        Some(self.nothing(clock))
+
+        let timers = [self.wake_at(clock), self.window.rescan_at(clock), Some(clock.now + STALL_CHECK_INTERVAL)];
+        Some(Next::Nothing(timers.into_iter().flatten().min()))
+    }
+
+    fn defer_rescan(&mut self, owned: &AssignedPartition, offset: Offset, clock: &Clock) {
+        self.window.defer_rescan(clock);
+
+        self.deferrals = self.deferrals.saturating_add(1);
+        if self.deferrals >= DEFERRALS_LOGGED_MIN && self.deferrals.is_power_of_two() {
+            tracing::warn!(
+                topic = %owned.topic,
+                partition = %owned.claim.partition,
+                %offset,
+                "delayed records are late, because the broker is overloaded or can't read them from its bucket"
+            );
+        }
     }
 
     /// When the next lease, backoff or delay ends.
@@ -318,6 +357,9 @@ impl PartitionReader {
         self.window.skip_to(fetched.from);
         let (header, batch) = fetched.into_batch()?;
         if let Some(records) = records {
+            if self.window.is_rescanning() {
+                self.deferrals = 0;
+            }
             self.unwanted_bytes = 0;
             self.cursor = Some(BatchCursor { records, batch, credit });
         } else {

@@ -3,6 +3,7 @@
 use std::{fs, time::Duration};
 
 use anyhow::ensure;
+use busbar_client::Record;
 use busbar_kafka::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use busbar_tests::{
     cli::Busbar,
@@ -79,5 +80,63 @@ async fn an_existing_topic_gets_remote_storage_and_shows_an_outage() -> anyhow::
     fs::remove_file(&bucket)?;
     fs::rename(&away, &bucket)?;
     wait_for(&busbar, "the upload catches up", |it| it["uploaded_end"] == 3 && it["upload_lag_ms"] == 0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_records_in_an_unavailable_bucket_hold_up_no_local_record() -> anyhow::Result<()> {
+    // More than a group's member keeps in memory.
+    const DELAYED: usize = 600;
+    // Long enough that both readers pass the delayed records first.
+    const DELAY: Duration = Duration::from_secs(15);
+
+    let dir = tempfile::tempdir()?;
+    let bucket = dir.path().join("bucket");
+    let away = dir.path().join("away");
+    fs::create_dir(&bucket)?;
+    let url = format!("file://{}", bucket.display());
+    let cluster =
+        ProcessCluster::start_with(1, &[("remote.url", &url), ("retention.check_interval_ms", "100")]).await?;
+    let busbar = Busbar::new(cluster.servers());
+    let read_with_both = async |count: usize| {
+        let count = count.to_string();
+        let member = ["sub", "t", "--group=g", "-n", &count];
+        let worker = ["sub", "t", "--group=q", "--queue", "-n", &count];
+        tokio::try_join!(busbar.text(&member), busbar.text(&worker)).map(<[String; 2]>::from)
+    };
+
+    // The groups are created before the delay begins.
+    busbar.text(&["topic", "create", "t", "--replicas=1"]).await?;
+    busbar.text(&["pub", "t", "first"]).await?;
+    assert_eq!(read_with_both(1).await?, ["first\n"; 2]);
+
+    let client = cluster.client().await?;
+    let producer = client.producer("t").build().await?;
+    for _ in 0..DELAYED {
+        drop(producer.send(Record::new("delayed").deliver_after(DELAY)).await?);
+    }
+    producer.send(Record::new("second")).await?.await?;
+    let all_due = tokio::time::sleep(DELAY);
+    assert_eq!(read_with_both(1).await?, ["second\n"; 2]);
+
+    busbar.text(&["topic", "set", "t", "--remote", "--local-retention=1ms", "--upload-within=100ms"]).await?;
+    wait_for(&busbar, "the records leave the node", |it| it["local_start"] == DELAYED + 2).await?;
+    fs::rename(&bucket, &away)?;
+    fs::write(&bucket, "")?;
+    all_due.await;
+
+    // The pause lets both readers get to the delayed records before there is a new one.
+    let publish_later = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        busbar.text(&["pub", "t", "local"]).await
+    };
+    let (received, _) = tokio::try_join!(read_with_both(1), publish_later)?;
+    assert_eq!(received, ["local\n"; 2]);
+
+    fs::remove_file(&bucket)?;
+    fs::rename(&away, &bucket)?;
+    for received in read_with_both(DELAYED).await? {
+        assert_eq!(received, "delayed\n".repeat(DELAYED));
+    }
     cluster.finish().await
 }

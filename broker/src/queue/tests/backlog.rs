@@ -234,3 +234,33 @@ fn letters_that_are_set_aside_hold_neither_their_key_nor_the_window() {
     queue.partition.backlog.set_letters_aside();
     assert_eq!((queue.lease(1, 10), queue.given_up().len()), (vec![1], 1));
 }
+
+#[test]
+fn delayed_and_inherited_jobs_in_a_hanging_bucket_hold_up_no_local_job() {
+    let mut queue = Fixture::plain(2);
+    queue.log[1].due_ms = Some(START_MS + 1_000);
+    assert_eq!(queue.lease(1, 10), [0]);
+    queue.settle(1, 0, &nack_after(SECOND));
+
+    queue.readable_from = Offset::new(2);
+    queue.elect();
+    queue.advance(MINUTE);
+    queue.log.push(Logged::default());
+    assert_eq!(queue.lease(1, 10), [2]);
+
+    queue.readable_from = Offset::ZERO;
+    assert_eq!(queue.lease(1, 10), [0, 1]);
+}
+
+#[test]
+fn suspended_jobs_hold_up_only_their_own_keys() {
+    let by_key = true;
+    let mut queue = Fixture::new((0..600).chain([0, 600]).map(Some), by_key);
+    queue.read();
+
+    queue.partition.backlog.suspend_remote_jobs(Offset::new(500), &[Offset::ZERO]);
+    assert_eq!(queue.lease(1, 1_000), (500..600).chain([601]).collect::<Vec<_>>());
+
+    queue.partition.backlog.resume_remote_jobs();
+    assert_eq!(queue.work(|_| false), (0, 501));
+}

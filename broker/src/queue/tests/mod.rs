@@ -39,6 +39,8 @@ struct Logged {
 struct Fixture {
     log: Vec<Logged>,
     log_start: Offset,
+    /// The records below this offset are in a bucket that hangs.
+    readable_from: Offset,
     settings: PartitionSettings,
     rules: Rules,
     has_level_10: bool,
@@ -76,6 +78,7 @@ impl Fixture {
         Self {
             log: keys.into_iter().map(|key| Logged { key, ..Logged::default() }).collect(),
             log_start: Offset::ZERO,
+            readable_from: Offset::ZERO,
             partition: QueuePartition::new(&committed, settings.clone(), Arc::new(rules.clone()), &clock),
             settings,
             rules,
@@ -104,7 +107,7 @@ impl Fixture {
         self.partition.tick(&mut self.workers, &self.clock);
         let backlog = &mut self.partition.backlog;
         backlog.truncate(self.log_start);
-        while let Some(from) = backlog.next_read(end, &self.clock).filter(|from| *from < end) {
+        while let Some(from) = backlog.next_read(self.readable_from..end, &self.clock).filter(|from| *from < end) {
             let present = (from.get()..end.get()).filter(|at| !self.log[*at as usize].is_compacted);
             let offsets = from..present.clone().nth(backlog.read_limit()).map_or(end, Offset::new);
             let records = present.take(backlog.read_limit()).map(|at| {

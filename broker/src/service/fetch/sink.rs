@@ -10,6 +10,7 @@ pub enum FetchEvent {
     /// Consecutive record batches, as stored.
     Batches { batches: Bytes, high_watermark: Offset },
     /// The offsets before `next_offset` hold nothing for this client: they are filtered, compacted, aborted or markers.
+    /// A skip of no offsets says that the next records are slow to arrive from the bucket.
     Skipped { next_offset: Offset, high_watermark: Offset },
     /// The subscription has reached the last stable offset, which is the high watermark unless a transaction is open.
     CaughtUp { high_watermark: Offset },

@@ -1,6 +1,6 @@
 //! The read loop of one subscription.
 
-use std::{ops::Range, pin::pin, sync::Arc};
+use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use busbar_proto::{Offset, Reason, Refusal, limits};
 use futures::FutureExt as _;
@@ -31,6 +31,8 @@ use crate::{
 
 /// The maximum bytes of one read.
 const READ_BYTES: usize = 1 << 20;
+/// A client is told about a download from the bucket that takes longer than this.
+const SLOW_DOWNLOAD: Duration = Duration::from_millis(250);
 
 /// One open subscription and the node-wide resources that it reads with.
 pub(super) struct Subscription<'a, S> {
@@ -98,6 +100,13 @@ impl<S: FetchSink> Subscription<'_, S> {
         let mut contact_check = pin!(tokio::time::sleep(CONTACT_CHECK_INTERVAL));
         loop {
             let (bytes, slot) = self.ready(pacer).await?;
+            let slot = if reader.is_downloaded() {
+                slot
+            } else {
+                drop(slot);
+                Box::pin(self.wait_for_download(reader)).await;
+                self.sink.slot().await
+            };
             let before = reader.next_offset();
             let ReadResult { mut runs, slot, resume_at } =
                 self.throttle.read(reader, bytes.min(READ_BYTES), slot).await?;
@@ -140,6 +149,20 @@ impl<S: FetchSink> Subscription<'_, S> {
                 readable = reader.readable() => readable?,
                 () = &mut contact_check => require_contact(self.node, &reader.replica().group().watch_leadership())?,
             }
+        }
+    }
+
+    /// Waits for the bucket. If that is slow, the client gets a skip of no offsets, which older clients ignore. A group's
+    /// member can then leave its delayed records for later, and read new ones. Cancel safe.
+    async fn wait_for_download(&self, reader: &mut Reader) {
+        if tokio::time::timeout(SLOW_DOWNLOAD, reader.downloaded()).await.is_ok() {
+            return;
+        }
+
+        self.credit.spend(limits::PASSED_CREDIT_BYTES);
+        let notice = FetchEvent::Skipped { next_offset: reader.next_offset(), high_watermark: reader.high_watermark() };
+        if self.sink.send(notice).await {
+            reader.downloaded().await;
         }
     }
 

@@ -133,6 +133,7 @@ impl QueueHandler {
             local_letters_log: Default::default(),
             redirected_letters_log: Default::default(),
             dropped_log: Default::default(),
+            bucket_log: Default::default(),
         });
         shared.node.tasks.spawn("resume queues", leader::resume_partitions(shared.clone()));
         Self { shared }
@@ -393,7 +394,19 @@ impl QueueHandler {
         let is_remote = offsets.first().is_some_and(|first| handle.batches.replica.is_remote(*first));
         let loaded = async {
             let load = handle.batches.load(&offsets);
-            if is_remote { within_download_time(load).await } else { load.await }
+            if !is_remote {
+                return load.await;
+            }
+
+            let loaded = within_download_time(load).await;
+            if loaded.as_ref().is_err_and(|refusal| refusal.reason == Reason::Overloaded) {
+                let local_start = handle.batches.replica.remote_only().end;
+                if let Some(partition) = queue.state.lock().partition(handle) {
+                    partition.backlog.suspend_remote_jobs(local_start, &offsets);
+                }
+                handle.wake.notify_one();
+            }
+            loaded
         };
         let (loaded, ()) = tokio::try_join!(loaded, committed)?;
         if !loaded.missing.is_empty() {

@@ -42,10 +42,21 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 /// What the task has to do next.
 struct Plan {
     wake_at: Option<Instant>,
-    /// The offset to read from, and the number of records.
-    read: Option<(Offset, usize)>,
+    /// The offsets to read from. The two reads run side by side, so that local records never wait for the bucket.
+    remote_read: Option<Offset>,
+    local_read: Option<Offset>,
+    /// The most records of a read.
+    read_limit: usize,
     isolation: Isolation,
     has_letters: bool,
+    has_suspended_jobs: bool,
+}
+
+/// A read in progress.
+struct Reading<'a> {
+    from: Offset,
+    isolation: Isolation,
+    done: BoxFuture<'a, ()>,
 }
 
 /// What the request that opens a partition contributes.
@@ -210,14 +221,17 @@ impl Leader {
     /// Returns why the partition is closed.
     async fn serve(&self, shard: GroupId) -> Refusal {
         let mut leadership = self.handle.batches.replica.group().watch_leadership();
-        let mut reading: Option<((Offset, Isolation), BoxFuture<'_, ()>)> = None;
+        let mut remote_read = None;
+        let mut local_read = None;
+        let mut resuming: Option<BoxFuture<'_, ()>> = None;
         let mut storing: Option<BoxFuture<'_, ()>> = None;
         let mut check_at = clock(&self.shared.node).now + CHECK_INTERVAL;
         loop {
             let Some(plan) = self.step(shard) else { return reopen("the partition was closed") };
-            let running = reading.as_ref().map(|(read, _)| *read);
-            if let Some((from, limit)) = plan.read.filter(|(from, _)| running != Some((*from, plan.isolation))) {
-                reading = Some(((from, plan.isolation), Box::pin(self.read(from, limit, plan.isolation))));
+            self.start_read(&mut remote_read, plan.remote_read, &plan);
+            self.start_read(&mut local_read, plan.local_read, &plan);
+            if plan.has_suspended_jobs && resuming.is_none() {
+                resuming = Some(Box::pin(self.try_resume()));
             }
             if plan.has_letters && storing.is_none() {
                 storing = Some(Box::pin(dead_letters::store(self)));
@@ -230,7 +244,9 @@ impl Leader {
                 } else {
                     return Refusal::new(Reason::NotLeader, "the partition left this node: look it up again");
                 },
-                Some(()) = OptionFuture::from(reading.as_mut().map(|(_, read)| read)) => reading = None,
+                Some(()) = OptionFuture::from(remote_read.as_mut().map(|read| &mut read.done)) => remote_read = None,
+                Some(()) = OptionFuture::from(local_read.as_mut().map(|read| &mut read.done)) => local_read = None,
+                Some(()) = OptionFuture::from(resuming.as_mut()) => resuming = None,
                 Some(()) = OptionFuture::from(storing.as_mut()) => storing = None,
                 () = self.handle.wake.notified() => {}
                 () = tokio::time::sleep_until(plan.wake_at.map_or(check_at, |at| at.min(check_at))) => {}
@@ -244,6 +260,43 @@ impl Leader {
                     return refusal;
                 }
             }
+        }
+    }
+
+    /// Replaces the `running` read if another one is wanted.
+    fn start_read<'a>(&'a self, running: &mut Option<Reading<'a>>, from: Option<Offset>, plan: &Plan) {
+        let Some(from) = from else { return };
+        let isolation = plan.isolation;
+        if running.as_ref().is_none_or(|read| read.from != from || read.isolation != isolation) {
+            *running = Some(Reading { from, isolation, done: Box::pin(self.read(from, plan.read_limit, isolation)) });
+        }
+    }
+
+    /// Tries once to load the records for which jobs are suspended, and resumes the jobs if the bucket responds. Cancel
+    /// safe.
+    async fn try_resume(&self) {
+        let awaited = match self.queue.state.lock().partition(&self.handle) {
+            Some(partition) => partition.backlog.awaited_records().to_vec(),
+            None => return,
+        };
+
+        // Any other failure, such as a lost object, is for the workers to see.
+        if let Err(refusal) = self.handle.batches.load(&awaited).await
+            && refusal.reason == Reason::Overloaded
+        {
+            self.report_bucket_failure(&refusal);
+            return tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+
+        if let Some(partition) = self.queue.state.lock().partition(&self.handle) {
+            partition.backlog.resume_remote_jobs();
+        }
+    }
+
+    fn report_bucket_failure(&self, refusal: &Refusal) {
+        if self.shared.bucket_log.note(self.shared.node.clock.now()).is_some() {
+            let partition = self.handle.key.partition;
+            tracing::warn!(group = %self.queue.name, topic = %self.topic, %partition, %refusal, "a queue's older jobs wait for the bucket");
         }
     }
 
@@ -261,12 +314,21 @@ impl Leader {
         backlog.set_jobs_max(self.memory.lock().update(backlog.job_count()));
         let isolation = backlog.settings.isolation;
         let end = self.handle.batches.end(isolation);
-        let from = backlog.next_read(end, &clock);
+        let remote_only = self.handle.batches.replica.remote_only();
+        let from = backlog.next_read(Offset::ZERO..end, &clock);
+        let remote_read = from.filter(|from| remote_only.contains(from));
+        let local_read = if remote_read.is_some() { backlog.next_read(remote_only.end..end, &clock) } else { from };
         slot.is_behind = from.is_some_and(|from| from < end);
         let needs_commit = backlog.is_dirty() || slot.needs_check;
-        let read = from.map(|from| (from, backlog.read_limit()));
-        let has_letters = backlog.has_letters();
-        let plan = Plan { wake_at: partition.wake_at(&clock), read, isolation, has_letters };
+        let plan = Plan {
+            remote_read,
+            local_read,
+            read_limit: backlog.read_limit(),
+            isolation,
+            has_letters: backlog.has_letters(),
+            has_suspended_jobs: !backlog.awaited_records().is_empty(),
+            wake_at: partition.wake_at(&clock),
+        };
         let injected = std::mem::take(&mut partition.gate.injected);
         drop(state);
         if needs_commit {
@@ -366,6 +428,9 @@ impl Leader {
             }
             Err(refusal) => {
                 tracing::debug!(group = %self.queue.name, topic = %self.topic, %from, %refusal, "a queue can't read; retrying");
+                if batches.replica.is_remote(from) {
+                    self.report_bucket_failure(&refusal);
+                }
                 tokio::time::sleep(CHECK_INTERVAL / 4).await;
             }
         }

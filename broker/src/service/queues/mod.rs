@@ -57,6 +57,8 @@ struct Shared {
     local_letters_log: LogRateLimiter,
     redirected_letters_log: LogRateLimiter,
     dropped_log: LogRateLimiter,
+    /// Limits the warnings about jobs that wait for the bucket.
+    bucket_log: LogRateLimiter,
 }
 
 impl Shared {

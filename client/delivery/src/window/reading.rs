@@ -62,6 +62,16 @@ impl<R> Window<R> {
         position
     }
 
+    /// Interrupts the rescan, or the pass over postponed records, because the broker can't serve [`Self::position`] now.
+    /// New records are read until the next attempt, and no record is skipped.
+    pub fn defer_rescan(&mut self, clock: &Clock) {
+        if self.postponed.runs.position().is_some() {
+            self.postponed.runs.defer_pass(clock.now);
+        } else {
+            self.turns.defer_rescan(clock.now);
+        }
+    }
+
     fn rescan_position(&mut self) -> Option<Offset> {
         self.ranges.rescan_position(self.cutoff_ms).filter(|&position| position < self.stop)
     }

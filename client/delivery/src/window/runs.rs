@@ -69,6 +69,8 @@ pub(super) struct Runs {
     by_start: BTreeMap<Offset, Run>,
     pass: Option<Pass>,
     next_pass_at: Option<Instant>,
+    /// Where the next pass starts: at 0, unless the last pass was deferred.
+    next_pass_from: Offset,
 }
 
 impl Runs {
@@ -127,13 +129,23 @@ impl Runs {
 
     /// Starts, continues or ends a pass. It reads nothing from `stop` on.
     pub(super) fn advance(&mut self, stop: Offset, now: Instant) {
-        let new = || self.next_pass_at.filter(|at| *at <= now).map(|_| Pass { started: now, position: Offset::ZERO });
+        let new =
+            || self.next_pass_at.filter(|at| *at <= now).map(|_| Pass { started: now, position: self.next_pass_from });
         let Some(Pass { started, position }) = self.pass.or_else(new) else { return };
         let due = self.by_start.range(position..).find(|(start, run)| **start < stop && run.until <= started);
         self.pass = due.map(|(&position, _)| Pass { started, position });
         if self.pass.is_none() {
+            self.next_pass_from = Offset::ZERO;
             self.next_pass_at = self.by_start.range(..stop).map(|(_, run)| run.until.max(now + PAUSE)).min();
         }
+    }
+
+    /// Pauses the pass at a run that can't be read now. The pass resumes behind that run, because later runs may be
+    /// readable.
+    pub(super) fn defer_pass(&mut self, now: Instant) {
+        let Some(pass) = self.pass.take() else { return };
+        self.next_pass_from = pass.position.advance(1);
+        self.next_pass_at = Some(now + PAUSE);
     }
 
     /// The record that the pass reads next, as of the last [`Self::advance`].

@@ -1,7 +1,7 @@
 //! Shares a partition's subscription between new records and rescans of the delayed ranges. Pure.
 //!
-//! Invariants: a turn does not end before it has made progress, however slow the broker is. While both sides have
-//! records to read, neither waits much longer than [`TURN`].
+//! Invariants: a turn does not end before it has made progress, however slow the broker is, unless the broker says that it
+//! can't serve a rescan now. While both sides have records to read, neither waits much longer than [`TURN`].
 
 use std::time::Duration;
 
@@ -56,6 +56,11 @@ impl Turns {
     pub(super) fn end_rescan(&mut self, is_complete: bool, now: Instant) {
         let pause = if is_complete { (PAUSE_PER_RECORD * self.read_in_vain).clamp(PAUSE_MIN, TURN) } else { PAUSE_MIN };
         *self = Self { paused_until: Some(now + pause), ..Self::default() };
+    }
+
+    /// Gives a whole turn to the new records, even if there are none yet.
+    pub(super) fn defer_rescan(&mut self, now: Instant) {
+        *self = Self { paused_until: Some(now + TURN), ..Self::default() };
     }
 
     /// When to check again whether a rescan for records that are due at `due_at` can start. Always later than `now`.

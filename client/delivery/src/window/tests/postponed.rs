@@ -107,3 +107,24 @@ fn spilled_records_that_the_log_has_lost_free_their_keys() {
     assert_eq!(work(&mut fixture, &log, |_| None), [(2, 2), (4, 1)]);
     assert_eq!(fixture.commit().offset, Offset::new(5));
 }
+
+#[test]
+fn a_deferred_pass_lets_new_records_through_and_loses_no_postponed_one() {
+    let mut fixture = Fixture::fresh(policy());
+    let mut log = vec![None; 300];
+    work(&mut fixture, &log, |_| Some(HOUR));
+    fixture.advance(HOUR);
+    assert!(fixture.window.prepare_read(&fixture.clock));
+    assert_eq!(fixture.window.position(&fixture.clock, |_| true), Offset::ZERO);
+
+    fixture.window.defer_rescan(&fixture.clock);
+    log.push(None);
+    assert_eq!(work(&mut fixture, &log, |_| None), [(300, 1)]);
+
+    let mut redelivered = Vec::new();
+    for _ in 0..2 {
+        fixture.advance(Duration::from_secs(1));
+        redelivered.extend(work(&mut fixture, &log, |_| None));
+    }
+    assert_eq!(redelivered, (0..300).map(|offset| (offset, 2)).collect::<Vec<_>>());
+}
