@@ -15,6 +15,7 @@ mod inspect;
 pub mod log;
 mod open_entry;
 mod opener;
+pub(crate) mod partly_deleted;
 pub(crate) mod readable_end;
 pub mod reader;
 mod record_times;

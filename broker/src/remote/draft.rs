@@ -18,8 +18,8 @@ use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Offset, PartitionId};
 use futures::future::{BoxFuture, try_join_all};
 
-use super::{MANIFESTS, Tree, store::Reservation, tree::object_name};
-use crate::env::BucketError;
+use super::{MANIFESTS, Tree, store::Reservation, tree::object_name, without_deleted};
+use crate::env::{BucketError, Tasks};
 
 /// How many roots are joined.
 const FANOUT: usize = 16;
@@ -37,6 +37,7 @@ pub(crate) struct Draft {
     tree: Tree,
     epoch: u64,
     numbers: AtomicU64,
+    tasks: Tasks,
 }
 
 /// The progress of [`Draft::rewrite`].
@@ -49,8 +50,8 @@ struct Rewrite<'a> {
 
 impl Draft {
     /// A draft that continues `base`. No other writer of the group may ever have `epoch`. Number 0 stands for its claim.
-    pub(crate) fn new(base: Tree, epoch: u64) -> Self {
-        Self { tree: base, epoch, numbers: AtomicU64::new(1) }
+    pub(crate) fn new(base: Tree, epoch: u64, tasks: Tasks) -> Self {
+        Self { tree: base, epoch, numbers: AtomicU64::new(1), tasks }
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -150,11 +151,15 @@ impl Draft {
         blocks.sort_by_key(|(block, _)| block.extent.partition);
         for (block, bytes) in blocks {
             let Extent { partition, end, .. } = block.extent;
-            let start = block.extent.start.max(self.tree.manifest.offsets_of(partition).start);
+            let log_start = self.tree.manifest.offsets_of(partition).start;
+            let start = block.extent.start.max(log_start);
             if start < end {
                 writer.seek(partition, start);
                 for batch in logged_batches(&bytes, start..end) {
-                    writer.push(&batch.map_err(|error| self.tree.damaged(&block, error))?);
+                    let batch = batch.map_err(|error| self.tree.damaged(&block, error))?;
+                    if let Some(retained) = without_deleted(&self.tasks, batch, log_start).await {
+                        writer.push(&retained);
+                    }
                 }
                 writer.skip_to(end);
             }

@@ -20,6 +20,7 @@ pub(crate) mod offsets;
 mod source_cluster;
 mod store;
 mod sweep;
+mod thinning;
 mod tree;
 
 pub use backups::{BackupName, Newest};
@@ -31,4 +32,5 @@ pub use source_cluster::{ClusterChoice, SourceCluster};
 pub(crate) use source_cluster::{newest_tree, refusal};
 pub use store::{Operation, RemoteStore, RequestCounts};
 pub(crate) use sweep::sweep;
+pub(crate) use thinning::without_deleted;
 pub use tree::{Block, Tree, Walk};

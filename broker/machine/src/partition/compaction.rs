@@ -257,21 +257,8 @@ impl CompactionFilter {
             *spare -= new.as_ref().map_or(0, |new| new.len().saturating_sub(batch.bytes.len()));
             replacements.push(new);
         }
-        if replacements.iter().all(Option::is_none) {
-            return None;
-        }
-        let mut left = Vec::with_capacity(batches.len());
-        let mut parts = [const { Vec::new() }; 3];
-        for (batch, new) in entry.batches().zip(&replacements) {
-            left.push(new.as_ref().map_or(batch.summary, |new| batch.summary.thinned(new.len() as u32)));
-            parts[0].push(new.as_deref().unwrap_or(batch.bytes));
-            if new.is_none() {
-                parts[1].push(batch.header_digest);
-                parts[2].push(batch.key_digest);
-            }
-        }
-        let head = EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: left };
-        Some((head, parts.concat().concat().into()))
+        let (batches, body) = entry.replaced(&replacements)?;
+        Some((EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches }, body))
     }
 
     /// The bytes that replace a batch, at most `bytes_max` and none for a placeholder; `None` if it stays as it is.

@@ -42,6 +42,26 @@ impl<'a> KeyedEntry<'a> {
         self.aborted.binary_search(&batch.base_offset).is_ok()
     }
 
+    /// The summaries and the body after each batch is replaced as `replacements` says: `None` keeps a batch, and empty
+    /// bytes leave a placeholder. Returns `None` if no batch changes.
+    pub(super) fn replaced(&self, replacements: &[Option<Bytes>]) -> Option<(Vec<BatchSummary>, Bytes)> {
+        if replacements.iter().all(Option::is_none) {
+            return None;
+        }
+
+        let mut summaries = Vec::with_capacity(self.batches.len());
+        let mut parts = [const { Vec::new() }; 3];
+        for (batch, new) in self.batches().zip(replacements) {
+            summaries.push(new.as_ref().map_or(batch.summary, |new| batch.summary.thinned(new.len() as u32)));
+            parts[0].push(new.as_deref().unwrap_or(batch.bytes));
+            if new.is_none() {
+                parts[1].push(batch.header_digest);
+                parts[2].push(batch.key_digest);
+            }
+        }
+        Some((summaries, parts.concat().concat().into()))
+    }
+
     /// All batches, including compacted placeholders.
     pub(super) fn batches(&self) -> impl Iterator<Item = KeyedBatch<'a>> {
         let [mut batches, mut digests, mut keys] = self.parts;

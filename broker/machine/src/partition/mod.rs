@@ -17,6 +17,7 @@
 mod checkpoint;
 pub mod compaction;
 mod entry;
+pub mod erasure;
 mod expired;
 mod fences;
 mod horizon;

@@ -39,7 +39,7 @@ async fn retry<T>(cluster: &TestCluster, call: impl AsyncFn(&Broker) -> Result<O
     tokio::time::timeout(TIMEOUT, attempts).await.expect("a result")
 }
 
-fn request(topic: TopicId, settlement: Option<Settlement>) -> (Worker, Exchange) {
+pub(super) fn request(topic: TopicId, settlement: Option<Settlement>) -> (Worker, Exchange) {
     let key = PartitionKey { topic, partition: PartitionId::new(0) };
     let exchange = Exchange {
         records_max: usize::from(settlement.is_none()),

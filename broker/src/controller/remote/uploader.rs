@@ -174,6 +174,9 @@ impl<'a> Uploader<'a> {
         if let Some(newest) = self.writer.as_ref().map(|writer| writer.draft.tree()).or(committed.as_ref()) {
             repair::examine_suspects(self.node, self.set, newest).await?;
         }
+        if let Some(tree) = &committed {
+            self.rewriter.check_first_batches(tree).await;
+        }
         let manifest = committed.as_ref().map(Tree::manifest);
         let mut chore = manifest.and_then(|manifest| self.next_chore(manifest));
         let is_rewrite = matches!(chore, Some(Chore::Rewrite));

@@ -62,7 +62,8 @@ impl<'a> Writer<'a> {
             Some(claim) => claim.epoch,
             None => claim_unannounced(node, set, &history, floor, lost).await?,
         };
-        let draft = Draft::new(Tree::new(set.remote().dir().clone(), base::choose(node, set).await?), epoch);
+        let base = Tree::new(set.remote().dir().clone(), base::choose(node, set).await?);
+        let draft = Draft::new(base, epoch, node.tasks.clone());
         Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new(), next_trim_at: node.clock.now() })
     }
 

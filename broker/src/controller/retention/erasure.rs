@@ -2,7 +2,8 @@
 //!
 //! Retention and compaction alone free only sealed segments, which a quiet partition may never have. So each run purges
 //! every log up to its start, has the log engine erase what is purged, and has compacted partitions compacted in full.
-//! Shared groups are rewritten without the records below their partitions' log starts.
+//! Shared groups are rewritten without the records below their partitions' log starts, and so is any entry in which a
+//! partition starts.
 //! A run is local to this node and wakes no hibernating partition.
 //!
 //! A group whose records have waited for their topic's maximum compaction lag gets an extra run, which leaves the
@@ -10,6 +11,7 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
+use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::LogIndex;
 use busbar_storage::{Eraser, Removal};
 use tokio::sync::Notify;
@@ -18,7 +20,7 @@ use super::compaction::{compacted_replicas, compaction_options};
 use crate::{
     cluster::LocalNode,
     env::clock::{deadline_after, timer_now},
-    partition::PartitionSet,
+    partition::{PartitionSet, partly_deleted::PartlyDeleted},
 };
 
 /// The latest time of the first run, so that frequent restarts do not postpone erasure forever.
@@ -83,12 +85,20 @@ impl ErasureController {
         let journal = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal()).await;
         let journal = journal.unwrap_or_else(|_| Err(io::Error::other("the journal is too busy, or the disk is full")));
         let torn_tails = if is_full { self.eraser.erase_torn_tails().await } else { Ok(()) };
+
+        // A node of release 0.1.0 would send a thinned batch to consumers that can't read one.
+        let may_thin = self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         let mut groups = BTreeMap::new();
+        let mut partly_deleted = Vec::new();
         for set in &sets {
-            groups.insert(set.group().log().id(), removal(set).await);
+            let entries = if may_thin { PartlyDeleted::find(set).await } else { PartlyDeleted::default() };
+            groups.insert(set.group().log().id(), removal(set, &entries).await);
+            partly_deleted.push(entries);
         }
+
         let mut segments = self.eraser.erase_segments(&groups).await;
-        for set in &sets {
+        for (set, entries) in sets.iter().zip(partly_deleted) {
+            segments = segments.and(entries.erase(set).await);
             set.compactor().request_run();
             // The engine has sealed the segment that was open.
             if let Some(Removal::Rewrites | Removal::RewritesTo(_)) = groups.get(&set.group().log().id()) {
@@ -133,8 +143,9 @@ async fn overdue_sets(local: &LocalNode) -> Vec<Arc<PartitionSet>> {
 
 /// How the set's records are deleted. To find that out, it erases deleted sections from the sealed segments. What fails
 /// there is tried again later in the run.
-async fn removal(set: &PartitionSet) -> Removal {
-    match set.reclaimer().erase().await.0 {
+async fn removal(set: &PartitionSet, partly_deleted: &PartlyDeleted) -> Removal {
+    let (last_reclaimed, _) = set.reclaimer().erase().await;
+    match last_reclaimed.max(partly_deleted.last_entry()) {
         _ if set.config().cleanup.compacts() => Removal::Rewrites,
         Some(last) => Removal::RewritesTo(last.get()),
         None => Removal::Purges,

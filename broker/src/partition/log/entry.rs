@@ -62,7 +62,7 @@ pub(super) fn open_stored(entry: &Entry) -> Option<(u32, Vec<OpenSection>)> {
 }
 
 /// The set size and the sections that [`assemble`] was given; `None` if the entry is malformed.
-pub(super) fn open(head: &[u8], body: &Bytes) -> Option<(u32, Vec<OpenSection>)> {
+pub(in crate::partition) fn open(head: &[u8], body: &Bytes) -> Option<(u32, Vec<OpenSection>)> {
     if !SetHead::is_shared(head) {
         return Some((1, vec![OpenSection { slot: None, head: EntryHead::decode(head).ok()?, body: body.clone() }]));
     }

@@ -11,9 +11,12 @@ use busbar_machine::{
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, Reason, Refusal};
 
-use crate::partition::{
-    Replica,
-    log::{Cursor, Listing, Outcomes, Selection},
+use crate::{
+    partition::{
+        Replica,
+        log::{Cursor, Listing, Outcomes, Selection},
+    },
+    remote::without_deleted,
 };
 
 /// The most bytes of one read.
@@ -54,7 +57,11 @@ impl UploadSource {
             }
             let (batches, next) = read?;
             object.seek(self.replica.partition(), from);
-            batches.iter().for_each(|batch| object.push(batch));
+            for batch in batches {
+                if let Some(retained) = without_deleted(self.replica.set().tasks(), batch, log_start).await {
+                    object.push(&retained);
+                }
+            }
             object.skip_to(next.offset());
             self.cursor = next;
             // A read from memory does not yield, and publishes share the thread.

@@ -1,8 +1,10 @@
 //! Tests of remote storage on one node, with a bucket in memory. The simulator has the failovers and moves.
 
 mod damage;
+mod erasure;
 mod link;
 mod mishaps;
+mod queues;
 mod retention_hold;
 mod shared_bucket;
 
@@ -185,6 +187,10 @@ pub(super) async fn send(
 ) -> oneshot::Receiver<PublishResult> {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     builder.push(time_ms, Some(key.as_bytes()), value.map(str::as_bytes), NO_HEADERS).unwrap();
+    send_batch(replica, builder).await
+}
+
+async fn send_batch(replica: &Replica, builder: BatchBuilder) -> oneshot::Receiver<PublishResult> {
     let (respond, response) = oneshot::channel();
     let request = PublishBatch {
         batch: builder.build(ProducerState::NONE).into(),

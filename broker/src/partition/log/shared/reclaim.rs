@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use busbar_machine::partition::{Section, SetHead, SetMachine};
+use busbar_machine::partition::{Section, SetHead, SetMachine, Slot};
 use busbar_proto::{LogIndex, Offset, PartitionId};
 use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
 use parking_lot::Mutex;
@@ -36,7 +36,10 @@ const SLACK_SEGMENTS: u64 = 2;
 #[derive(Clone, Debug, Default)]
 struct Snapshot {
     at: u64,
+    /// The local starts of a shared group.
     starts: LogStarts,
+    /// The log starts that clients see, in either layout.
+    deleted_below: BTreeMap<Slot, Offset>,
 }
 
 /// What a replica has learned. It is not persisted.
@@ -57,7 +60,11 @@ struct State {
 impl State {
     /// Until a partition's log start has moved, no section is deleted.
     fn has_log_starts(&self) -> bool {
-        !self.pending.is_empty() || !self.safe.starts.is_empty()
+        !self.newest().starts.is_empty()
+    }
+
+    fn newest(&self) -> &Snapshot {
+        self.pending.last().unwrap_or(&self.safe)
     }
 }
 
@@ -87,7 +94,7 @@ impl Reclaimer {
     pub(crate) async fn observe(&self) -> bool {
         let mut state = self.state.lock().await;
         let current = self.snapshot();
-        if current.starts != state.pending.last().unwrap_or(&state.safe).starts {
+        if current.starts != state.newest().starts || current.deleted_below != state.newest().deleted_below {
             state.pending.truncate(1);
             state.pending.push(current);
         }
@@ -103,7 +110,18 @@ impl Reclaimer {
         let machine = self.group.machine().read();
         let starts = machine.partitions().filter_map(|(slot, partition)| Some((slot?, partition.local_start())));
         let starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
-        Snapshot { at: machine.applied().map_or(0, |at| at.index.get()), starts }
+        let deleted_below = machine.partitions().map(|(slot, partition)| (slot, partition.log_start()));
+        let deleted_below = deleted_below.filter(|(_, start)| *start > Offset::ZERO).collect();
+        Snapshot { at: machine.applied().map_or(0, |at| at.index.get()), starts, deleted_below }
+    }
+
+    /// The newest observed log starts that this replica can't lose, for the partitions that have deleted records.
+    pub(in crate::partition) async fn safe_log_starts(&self) -> BTreeMap<Slot, Offset> {
+        let mut state = self.state.lock().await;
+        if !state.pending.is_empty() {
+            self.refresh(&mut state).await;
+        }
+        state.safe.deleted_below.clone()
     }
 
     /// Adopts the log starts that have become safe, and drops outdated scans. Returns the applied segments.

@@ -1,0 +1,38 @@
+//! Keeps deleted records out of the bucket when a log start lies inside a batch.
+
+use busbar_machine::{
+    partition::{
+        compaction::growth_max,
+        erasure::{erase_in_batch, may_have_deleted},
+    },
+    remote::LoggedBatch,
+};
+use busbar_proto::Offset;
+use bytes::Bytes;
+
+use crate::env::Tasks;
+
+/// The batch without the records below `log_start`; `None` if no record is left. A batch that can't be thinned is
+/// returned whole, with a warning, because the retained records must still reach the bucket. Cancel safe.
+pub(crate) async fn without_deleted(tasks: &Tasks, logged: LoggedBatch, log_start: Offset) -> Option<LoggedBatch> {
+    let summary = logged.summary;
+    if !may_have_deleted(&summary, log_start) {
+        return Some(logged);
+    }
+
+    let batch = logged.batch.clone();
+    let thinning = tasks.spawn_blocking(move || erase_in_batch(&summary, &batch, log_start, growth_max(batch.len())));
+    let error = match thinning.await {
+        Ok(Ok(None)) => return Some(logged),
+        Ok(Ok(Some(batch))) if batch.is_empty() => return None,
+        Ok(Ok(Some(batch))) => {
+            let summary = summary.thinned(batch.len() as u32);
+            return Some(LoggedBatch { summary, batch, digest: Bytes::new(), keys: Bytes::new(), ..logged });
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+
+    tracing::warn!(%log_start, error, "some deleted records stay in the bucket until their whole batch is deleted");
+    Some(logged)
+}
