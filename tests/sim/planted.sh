@@ -54,6 +54,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
     trim-unseen-copy | overlook-lost-objects) option=--drill=loss ;;
+    overlook-lost-manifest) option=--drill=damaged-manifest ;;
     ignore-other-history) option=--drill=fork ;;
     restore-unchecked) option=--drill=damaged-source ;;
     restore-skips-work) option=--drill=disaster ;;

@@ -148,8 +148,8 @@ fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
 #[test]
 fn no_mishap_with_the_bucket_costs_a_record_or_skips_work() {
     // Two seeds for each kind of drill.
-    let traces_of_drills = traces("--drill --seeds 12");
-    assert_eq!(traces_of_drills.len(), 12);
+    let traces_of_drills = traces("--drill --seeds 14");
+    assert_eq!(traces_of_drills.len(), 14);
     assert_eq!(traces("--drill --seed 1"), traces_of_drills[..1]);
 }
 

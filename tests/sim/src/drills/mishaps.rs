@@ -8,6 +8,7 @@
 //! | `damaged-source` | The restore is not called complete. |
 //! | `disaster` | No work is skipped. |
 //! | `power` | The bucket has nothing that the replicas have lost. |
+//! | `damaged-manifest` | The leader replaces the manifest. Without a leader, a restore that lacks records says so. |
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -17,6 +18,7 @@ use busbar_proto::ops;
 use super::{
     Drill,
     checks::{diverged_orders, require_all, require_no_skipped_work},
+    manifests,
     rehearsal::{ERASE_WITHIN, Rehearsal},
     shop::{DEAD_LETTERS, ORDERS, PAYMENTS, Records},
 };
@@ -45,6 +47,7 @@ pub(super) fn rehearse(it: &mut Rehearsal, drill: Drill) -> anyhow::Result<()> {
         Drill::DamagedSource => damaged_source(it),
         Drill::Disaster => disaster(it),
         Drill::Power => power(it),
+        Drill::DamagedManifest => damaged_manifest(it),
     }
 }
 
@@ -160,6 +163,34 @@ fn lose_objects(it: &mut Rehearsal, is_emptied: bool) {
     it.timeline
         .note(format!("the bucket loses {}", if is_emptied { "everything".to_owned() } else { paths.join(" ") }));
     it.bucket.objects().retain(|path, _| !paths.contains(path));
+}
+
+fn damaged_manifest(it: &mut Rehearsal) -> anyhow::Result<()> {
+    wait_for_writes(it)?;
+    // Under load, the next upload replaces the manifest. In an idle group only a sweep can.
+    manifests::damage_until_replaced(it, FIRST)?;
+    it.settle(FIRST)?;
+    manifests::damage_until_replaced(it, FIRST)?;
+
+    it.timeline.note("all nodes restart, and forget the manifests");
+    it.site(FIRST).cut_power();
+    it.site(FIRST).start();
+    if it.rng.percent(60) {
+        return settle_and_restore(it, FIRST);
+    }
+
+    it.settle(FIRST)?;
+    let orders = it.read(FIRST, ORDERS)?;
+    let (topic, _) = it.sites[FIRST].topic(ORDERS).context("there are no orders")?;
+    let acknowledged = it.destroy(FIRST);
+    require_all("the restarted cluster", &acknowledged, &orders)?;
+
+    wait_for_writes(it)?;
+    manifests::damage_newest(it, topic)?;
+    if restore(it, |_| {})?.is_complete {
+        require_all("a complete restore", &acknowledged, &it.read(RESTORED, ORDERS)?)?;
+    }
+    Ok(())
 }
 
 fn damaged_source(it: &mut Rehearsal) -> anyhow::Result<()> {

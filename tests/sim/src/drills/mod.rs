@@ -6,6 +6,7 @@
 //! Copies of a cluster break the invariants of an ordinary run, so a drill has its own small workload and checks.
 
 mod checks;
+mod manifests;
 mod mishaps;
 mod rehearsal;
 mod shop;
@@ -35,6 +36,8 @@ pub enum Drill {
     Disaster,
     /// All nodes lose power under a topic that acknowledges from memory
     Power,
+    /// Manifests are cut or changed while the cluster runs, and after it is gone
+    DamagedManifest,
 }
 
 /// Runs a seed on its own thread. Returns its summary and its timeline.
