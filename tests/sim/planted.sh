@@ -57,7 +57,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     overlook-lost-manifest) option=--drill=damaged-manifest ;;
     ignore-other-history) option=--drill=fork ;;
     restore-unchecked) option=--drill=damaged-source ;;
-    restore-skips-work) option=--drill=disaster ;;
+    restore-skips-work | restore-trusts-manifests) option=--drill=disaster ;;
     upload-before-sync) option=--drill=power ;;
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;

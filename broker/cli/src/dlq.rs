@@ -280,7 +280,7 @@ fn replayed_text(done: &Replay) -> String {
     text
 }
 
-fn time_text(time_ms: i64) -> String {
+pub(crate) fn time_text(time_ms: i64) -> String {
     let since = Duration::from_millis(u64::try_from(time_ms).unwrap_or(0));
     // The format has only four digits for the year.
     let time = UNIX_EPOCH.checked_add(since).filter(|_| since.as_secs() <= YEAR_9999_ENDS_SECS);

@@ -9,6 +9,7 @@ use busbar_proto::ops::{self, restored_topic::Status};
 use serde::Serialize;
 
 use crate::{
+    dlq::time_text,
     output::{self, Format, OutputArgs, Table, count, printable},
     progress::Progress,
     server::ServerArgs,
@@ -57,6 +58,7 @@ struct Report {
     cluster_id: String,
     catalog_age_ms: Option<u64>,
     complete: bool,
+    complete_until_ms: Option<i64>,
     topics: Vec<Topic>,
     groups: Vec<Group>,
     lagging_partitions: Vec<String>,
@@ -83,6 +85,7 @@ struct Partition {
     partition: u32,
     start_offset: u64,
     end_offset: u64,
+    source_end_offset: Option<u64>,
     newest_record_age_ms: Option<u64>,
     manifest_age_ms: Option<u64>,
 }
@@ -186,6 +189,7 @@ impl Report {
             partition: it.partition,
             start_offset: it.start_offset,
             end_offset: it.end_offset,
+            source_end_offset: it.source_end_offset,
             newest_record_age_ms: age(it.newest_record_at_ms),
             manifest_age_ms: age(it.manifest_written_at_ms),
         };
@@ -216,6 +220,7 @@ impl Report {
             cluster_id: started.cluster_id.clone(),
             catalog_age_ms: age(started.catalog_written_at_ms),
             complete: started.is_complete,
+            complete_until_ms: Some(started.complete_until_ms).filter(|time_ms| *time_ms != 0),
             topics: started.topics.iter().map(topic).collect(),
             groups: started.groups.iter().map(group).collect(),
             lagging_partitions: started.lagging_partitions.clone(),
@@ -230,12 +235,13 @@ impl Report {
 
     fn text(&self) -> String {
         let mut lines = vec![format!("source: {} (catalog: {})", self.source, age_text(self.catalog_age_ms))];
-        let mut table = Table::new(["topic", "partition", "start", "end", "newest record", "manifest"]);
+        let mut table = Table::new(["topic", "partition", "start", "end", "source end", "newest record", "manifest"]);
         for (topic, it) in self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it))) {
             let [partition, start, end] = [it.partition.into(), it.start_offset, it.end_offset].map(|n| n.to_string());
+            let source_end = it.source_end_offset.map_or_else(|| "unknown".to_owned(), |end| end.to_string());
             let newest = age_text(it.newest_record_age_ms);
             let manifest = age_text(it.manifest_age_ms);
-            table.row([topic.name.clone(), partition, start, end, newest, manifest]);
+            table.row([topic.name.clone(), partition, start, end, source_end, newest, manifest]);
         }
         if self.topics.iter().any(|topic| !topic.partitions.is_empty()) {
             lines.extend(table.to_string().lines().map(str::to_owned));
@@ -262,6 +268,10 @@ impl Report {
         note("created without records or offsets, because they had no remote storage", |it| it.status == "empty");
         note("retention by age pauses for a day from the restore", |topic| topic.expires_from_ms.is_some());
         note("keep the source until `busbar topic describe` no longer says that it is read", |it| it.reads_source);
+        lines.push(match self.complete_until_ms.map(time_text) {
+            Some(time) => format!("the topics with remote storage have every record acknowledged before {time}"),
+            None => "no time is known before which the topics have every acknowledged record".to_owned(),
+        });
         lines.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n")
     }
 
@@ -272,8 +282,8 @@ impl Report {
         let mut lines: Vec<_> = self.groups.iter().filter(|group| group.rewound_partitions > 0).map(line).collect();
         if !lines.is_empty() {
             lines.push(format!(
-                "these groups repeat work, because its results may be in {}, which had records to upload or no leader; \
-                 --newest-offsets would skip it",
+                "these groups repeat work, because its results may be in {}, which had records to upload, had no \
+                 leader or was restored earlier; --newest-offsets would skip it",
                 self.lagging_partitions.join(", ")
             ));
         }

@@ -132,6 +132,8 @@ bugs! {
     RestoreUnchecked = "restore-unchecked",
     /// A restore takes the newest offsets, whatever records the bucket has.
     RestoreSkipsWork = "restore-skips-work",
+    /// A restore takes the ends of the manifests for the ends of the source.
+    RestoreTrustsManifests = "restore-trusts-manifests",
     /// A manifest is stored before the replicas of a topic that acknowledges from memory have synced its records.
     UploadBeforeSync = "upload-before-sync",
 }

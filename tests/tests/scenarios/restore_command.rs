@@ -55,10 +55,25 @@ async fn a_bucket_is_restored_exported_and_verified() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
+
+    run(&new, &format!("restore {url}")).await?.success()?;
+    run(&old, "pub t d").await?.success()?;
+    eventually(LIMIT, "the bucket has the new record", || async {
+        ensure!(log(&url, "export --topic t").await?.success()?.json_lines()?.len() == 4, "not yet");
+        Ok(())
+    })
+    .await?;
     source.kill(1).await?;
+
+    let stale = run(&new, &format!("restore {url} -o json")).await?;
+    assert_eq!(stale.code, Some(1), "{stale:?}");
+    assert_eq!(stale.json()?["topics"][0]["partitions"][0]["source_end_offset"], 4);
+    assert!(stale.json()?["complete_until_ms"].is_i64(), "{stale:?}");
+    run(&new, "topic delete t").await?.success()?;
 
     let report = run(&new, &format!("restore {url} --topic t")).await?.success()?.stdout;
     ensure!(report.contains("retention by age pauses"), "no \"retention by age pauses\" in: {report}");
+    ensure!(report.contains("every record acknowledged before 2"), "no time in: {report}");
     ensure!(report.ends_with("the restore is complete\n"), "no \"the restore is complete\" at the end: {report}");
     assert_eq!(run(&new, "sub t -n 3 -o json").await?.success()?.json_lines()?, records);
     let unknown = run(&new, &format!("restore {url} --topic tt")).await?;

@@ -82,6 +82,14 @@ impl DeletedTopics {
         self.restorable.get_mut(&id).is_some_and(|topic| !std::mem::replace(&mut topic.is_uploaded, true))
     }
 
+    /// Release 0.4.0 noted a topic as uploaded without stopping publishes. From feature level 12, a restore takes that
+    /// note as proof that the bucket has every record, so the earlier notes are dropped.
+    pub(super) fn distrust_uploads(&mut self) {
+        for topic in self.restorable.values_mut() {
+            topic.is_uploaded = false;
+        }
+    }
+
     /// Returns whether it was there.
     pub(super) fn forget(&mut self, id: TopicId) -> bool {
         self.restorable.remove(&id);

@@ -108,6 +108,9 @@ impl Catalog {
         if self.feature_level < FeatureLevel::V11 && level >= FeatureLevel::V11 {
             self.placement.pin_moved_sets(&self.topics);
         }
+        if self.feature_level < FeatureLevel::V12 && level >= FeatureLevel::V12 {
+            self.deleted_topics.distrust_uploads();
+        }
         self.feature_level = level;
         Ok(Changed(Outcome::FeatureLevelRaised { level }))
     }

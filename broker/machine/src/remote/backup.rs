@@ -1,10 +1,11 @@
 //! A backup: a copy of the catalog, or of one shard's offsets, in the bucket.
 //!
 //! ```text
-//! backup = version u8 | written_ms | length, content | from version 2: needs | crc32 of all before, u32 big-endian
+//! backup = version u8 | written_ms | length, content | from version 2: needs | from version 3: untracked
+//!          | crc32 of all before, u32 big-endian
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{Offset, PartitionId, TopicId};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -20,6 +21,8 @@ const WHAT: &str = "the backup";
 const VERSION: u8 = 1;
 /// Needs feature level 9.
 const VERSION_WITH_NEEDS: u8 = 2;
+/// Needs feature level 12.
+const VERSION_WITH_UNTRACKED: u8 = 3;
 
 /// The envelope of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,19 +33,42 @@ pub struct Backup {
     pub content: Bytes,
     /// For offsets: the high watermarks just after the copy. The results and dead letters of the work that the offsets
     /// call done are below them, so a restore without those records would skip that work.
+    ///
+    /// For the catalog, from feature level 12: the high watermarks between `written_ms` and the copy.
     pub needs: RecordEnds,
+    /// The topics that `needs` says nothing about, because they had no remote storage or were being restored. `None`
+    /// below feature level 12, where such a topic can't be told from an empty one.
+    pub untracked: Option<BTreeSet<TopicId>>,
 }
 
 impl Backup {
+    /// A partition's high watermark when the backup was made; `None` if the backup does not say.
+    pub fn end_of(&self, key: PartitionKey) -> Option<Offset> {
+        let end = self.needs.get(key);
+        let is_tracked = match &self.untracked {
+            Some(untracked) => !untracked.contains(&key.topic),
+            None => self.needs.0.contains_key(&key.topic),
+        };
+        (is_tracked && end != RecordEnds::UNKNOWN).then_some(end)
+    }
+
     /// Encodes the backup, in the lowest version that holds it.
     pub fn encode(&self) -> Bytes {
-        let has_needs = !self.needs.0.is_empty();
+        let version = match self.untracked {
+            Some(_) => VERSION_WITH_UNTRACKED,
+            None if self.needs.0.is_empty() => VERSION,
+            None => VERSION_WITH_NEEDS,
+        };
+
         let mut out = BytesMut::new();
-        out.put_u8(if has_needs { VERSION_WITH_NEEDS } else { VERSION });
+        out.put_u8(version);
         self.written_ms.put(&mut out);
         self.content.put(&mut out);
-        if has_needs {
+        if version >= VERSION_WITH_NEEDS {
             self.needs.0.put(&mut out);
+        }
+        if let Some(untracked) = &self.untracked {
+            untracked.put(&mut out);
         }
         with_checksum(out)
     }
@@ -54,18 +80,20 @@ impl Backup {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, checked_body(WHAT, bytes)?);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_NEEDS).contains(&version) {
+        if !(VERSION..=VERSION_WITH_UNTRACKED).contains(&version) {
             return Err(DecodeError::UnknownVersion {
                 what: WHAT,
                 found: version.into(),
-                known: VERSION_WITH_NEEDS.into(),
+                known: VERSION_WITH_UNTRACKED.into(),
             });
         }
         let written_ms = Field::get(&mut reader, "written_ms")?;
         let content = Field::get(&mut reader, "content")?;
         let needs = if version == VERSION { BTreeMap::new() } else { Field::get(&mut reader, "needs")? };
+        let untracked =
+            (version >= VERSION_WITH_UNTRACKED).then(|| Field::get(&mut reader, "untracked")).transpose()?;
         reader.finish()?;
-        Ok(Self { written_ms, content, needs: RecordEnds(needs) })
+        Ok(Self { written_ms, content, needs: RecordEnds(needs), untracked })
     }
 }
 

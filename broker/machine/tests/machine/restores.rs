@@ -114,6 +114,63 @@ fn findings_have_stable_bytes_and_last_as_long_as_their_topic() {
 }
 
 #[test]
+fn pins_outlast_their_restore_from_level_12_and_have_stable_bytes() {
+    let mut dated = Pin::new(None, std::iter::once(OffsetRange::default()));
+    dated.complete_until_ms = Some(9);
+    let dated = Command::Restore(RestoreCommand::Pin { topic: TOPIC, pins: [(PartitionId::new(0), dated)].into() });
+    assert_eq!(dated.required_level(), FeatureLevel::V12);
+
+    let restored_at = |level, pin| {
+        let mut catalog = cluster();
+        let raise = Command::RaiseFeatureLevel { level, nodes: catalog.nodes().ids().collect() };
+        let start = start(|wanted| wanted.layout = vec![(1, 1)]);
+        for command in [raise, start, pin, finish_set(0), finish_shard(0), finish_shard(1)] {
+            let _ = apply(&mut catalog, &command).unwrap();
+        }
+        catalog
+    };
+    assert_eq!(restored_at(FeatureLevel::V11, pin(0, 1, 1)).restores().pins(TOPIC), None);
+
+    let mut catalog = restored_at(FeatureLevel::V12, dated);
+    let stored = String::from_utf8_lossy(&catalog.encode()).into_owned();
+    let pins = r#"{"0":{"manifest":null,"offsets":[[0,0]],"complete_until_ms":9}}"#;
+    assert!(stored.contains(&format!(r#""finished_pins":{{"{TOPIC}":{pins}}}"#)), "{stored}");
+
+    let _ = apply(&mut catalog, &Command::DeleteTopic { name: "events".to_owned(), id: None }).unwrap();
+    assert_eq!(catalog.restores().pins(TOPIC), None);
+}
+
+#[test]
+fn level_12_does_not_trust_the_last_upload_of_an_earlier_deletion() {
+    let mut catalog = cluster();
+    let nodes: Vec<_> = catalog.nodes().ids().collect();
+    let raise = |level| Command::RaiseFeatureLevel { level, nodes: nodes.clone() };
+    let create = start(|wanted| wanted.config.remote.is_restoring = false);
+    let delete = Command::DeleteTopic { name: "events".to_owned(), id: None };
+    let note = Command::Bucket(BucketCommand::NoteUploaded(TOPIC));
+    for command in [raise(FeatureLevel::V9), create, delete, note, raise(FeatureLevel::V11)] {
+        let _ = apply(&mut catalog, &command).unwrap();
+    }
+    assert!(catalog.deleted_topics().restorable()[&TOPIC].is_uploaded);
+
+    let _ = apply(&mut catalog, &raise(FeatureLevel::V12)).unwrap();
+    assert!(!catalog.deleted_topics().restorable()[&TOPIC].is_uploaded);
+}
+
+#[test]
+fn a_backup_of_level_12_tells_an_unknown_end_from_an_empty_partition_and_has_stable_bytes() {
+    let key = |topic| PartitionKey { topic, partition: PartitionId::new(0) };
+    let backup = Backup { written_ms: 9, untracked: Some([OTHER].into()), ..Backup::default() };
+    assert_eq!(backup.end_of(key(TOPIC)), Some(Offset::ZERO));
+    assert_eq!(backup.end_of(key(OTHER)), None);
+    assert_eq!(Backup::default().end_of(key(TOPIC)), None);
+
+    let bytes = backup.encode();
+    assert_eq!(hex(&bytes), "03120000010202020202020202020202020202020230f39007");
+    assert_eq!(Backup::decode(&bytes), Ok(backup));
+}
+
+#[test]
 fn a_restore_refuses_what_would_change_its_topic_or_another() {
     let mut catalog = cluster();
     for layout in [vec![], vec![(3, 4)], vec![(3, 1), (3, 1)], vec![(300, 1)]] {

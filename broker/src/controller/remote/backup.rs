@@ -1,7 +1,8 @@
 //! The leaders of the catalog and of each shard copy their state to the bucket.
 //!
 //! A leader stores one copy when its term begins, and then only a state that differs, or one that the bucket has lost.
-//! So an idle shard only lists its directory now and then, and stays asleep.
+//! So an idle shard only lists its directory now and then, and stays asleep. From feature level 12, the catalog's state
+//! includes the partitions' high watermarks.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +12,7 @@ use std::{
 
 use busbar_machine::{
     catalog::{Catalog, FeatureLevel, Topic},
-    remote::{Backup, RecordEnds},
+    remote::Backup,
 };
 use busbar_proto::{GroupId, Reason, Refusal, Term, TopicId};
 use bytes::Bytes;
@@ -21,14 +22,16 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 
 use super::{
-    CHECK_INTERVAL, RemoteError, dead_letters, delete_delay, deleted_topics, heartbeats,
+    CHECK_INTERVAL, RemoteError,
+    backup_ends::BackupEnds,
+    dead_letters, delete_delay, deleted_topics, heartbeats,
     history::{self, Claim, History, Owner},
     jobs::{Jobs, Retries},
     old_backups, repair,
     uploader::upload_delay,
 };
 use crate::{
-    cluster::{LocalNode, uploads},
+    cluster::LocalNode,
     env::{BucketError, bucket::Listed},
     groups::Shard,
     remote::{BackupName, offsets::drop_leases},
@@ -106,6 +109,7 @@ pub(super) struct Keeper<'a> {
 struct Stored {
     hash: Vec<u8>,
     object: Listed,
+    ends: Option<BackupEnds>,
 }
 
 /// A time on both clocks: the metric needs the one, and the timer the other.
@@ -133,21 +137,31 @@ impl Keeper<'_> {
             }
             retries.succeeded();
             drop(pending);
-            let mut since = began;
-            if stored.is_some() && !self.has_changed(seen) {
-                self.wait_until_outdated(seen, &mut stored).await;
-                since = self.now();
-            }
-            pending = self.node.remote.pending_backup(since.unix_ms);
-            // Without the catalog that names a topic, its records can't be restored.
-            let topics_changed = async {
-                while self.remote_topics() == topics {
-                    self.wait_for_change(self.position()).await;
-                    tokio::time::sleep(TICK).await;
+
+            let ends = stored.as_ref().and_then(|stored| stored.ends.clone());
+            let state_is_due = async {
+                let mut since = began;
+                if stored.is_some() && !self.has_changed(seen) {
+                    self.wait_until_outdated(seen, &mut stored).await;
+                    since = self.now();
                 }
+                let pending = self.node.remote.pending_backup(since.unix_ms);
+                // Without the catalog that names a topic, its records can't be restored.
+                let topics_changed = async {
+                    while self.remote_topics() == topics {
+                        self.wait_for_change(self.position()).await;
+                        tokio::time::sleep(TICK).await;
+                    }
+                };
+                let left = (since.at + delay).saturating_duration_since(self.node.clock.now());
+                let _ = tokio::time::timeout(left, topics_changed).await;
+                pending
             };
-            let left = (since.at + delay).saturating_duration_since(self.node.clock.now());
-            let _ = tokio::time::timeout(left, topics_changed).await;
+            pending = tokio::select! {
+                biased;
+                pending = state_is_due => pending,
+                () = self.wait_for_new_ends(ends, delay) => self.node.remote.pending_backup(self.now().unix_ms),
+            };
             tokio::time::sleep(TICK.min(delay / 4)).await;
         }
     }
@@ -184,6 +198,23 @@ impl Keeper<'_> {
             if self.forget_if_lost(stored).await.is_ok() && stored.is_none() {
                 return;
             }
+        }
+    }
+
+    /// Waits until the `ends` of the last backup call for a new one, even if the state is the same.
+    async fn wait_for_new_ends(&self, ends: Option<BackupEnds>, interval: Duration) {
+        let Some(ends) = ends else { return std::future::pending().await };
+        if self.shard.is_none() {
+            return ends.wait_for_change(self.node, interval).await;
+        }
+
+        // No restore takes offsets whose backup lacks the ends of a topic with remote storage.
+        let catalog = &self.node.catalog;
+        let mut applied = catalog.group().machine().watch();
+        while !catalog.read(|catalog| ends.misses_a_topic(catalog)) {
+            // The sender lives as long as the catalog's machine, which the node holds.
+            let _ = applied.changed().await;
+            tokio::time::sleep(TICK).await;
         }
     }
 
@@ -232,11 +263,22 @@ impl Keeper<'_> {
 
     /// Stores the state, unless it is that of `stored`.
     async fn store(&self, claim: &mut Option<Claim>, stored: &mut Option<Stored>) -> Result<(), RemoteError> {
+        let written_ms = self.node.clock.unix_ms();
+        let has_level_12 = self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V12;
+        // The catalog's ends come before the copy. Otherwise a topic that is deleted in between would seem empty.
+        let mut ends = None;
+        if self.shard.is_none() && has_level_12 {
+            ends = Some(BackupEnds::gather(self.node).await?);
+        }
+
         let (mut name, content) = self.copy();
         let hash = digest(&SHA256, &content).as_ref().to_vec();
         if self.history.is_take_over_due() {
             *claim = None;
-        } else if stored.as_ref().is_some_and(|stored| stored.hash == hash) {
+        } else if stored
+            .as_ref()
+            .is_some_and(|stored| stored.hash == hash && self.has_current_ends(stored, ends.as_ref()))
+        {
             // A busy leader never waits, so it looks here. In an outage, no change is waiting.
             let _ = self.forget_if_lost(stored).await;
             if stored.is_some() {
@@ -245,22 +287,39 @@ impl Keeper<'_> {
         }
         // A PUT that fails may take effect, so the last content is no longer known to be the newest.
         *stored = None;
-        let mut backup = Backup { written_ms: self.node.clock.unix_ms(), content, needs: RecordEnds::default() };
         if self.history.announces() {
             let claim = self.look(claim).await?;
-            backup.needs = self.needs().await?;
+            if self.shard.is_some() {
+                ends = Some(self.needs().await?);
+            }
             name.generation = claim.epoch;
             self.history.announce(claim, name.applied.1).await?;
         } else {
             name.generation = self.unannounced_generation().await?;
         }
+
+        let mut backup = Backup { written_ms, content, ..Backup::default() };
+        if let Some(ends) = ends.clone() {
+            backup.needs = ends.high_watermarks;
+            backup.untracked = has_level_12.then_some(ends.untracked);
+        }
         let encoded = backup.encode();
         let object = Listed { name: name.to_string(), bytes: encoded.len() as u64 };
         self.history.dir.put(&object.name, vec![encoded]).await?;
         // No restore takes offsets whose needs are unknown, so they are stored again.
-        *stored = backup.needs.are_known().then_some(Stored { hash, object });
+        let is_usable = self.shard.is_none() || backup.needs.are_known();
+        *stored = is_usable.then_some(Stored { hash, object, ends });
         self.newest.send_replace(Some(name));
         Ok(())
+    }
+
+    /// The catalog's backup follows the `gathered` ends. Unchanged offsets depend on no newer records, so a shard's
+    /// backup only needs the ends of all topics.
+    fn has_current_ends(&self, stored: &Stored, gathered: Option<&BackupEnds>) -> bool {
+        if self.shard.is_none() {
+            return stored.ends.as_ref() == gathered;
+        }
+        stored.ends.as_ref().is_none_or(|ends| !self.node.catalog.read(|catalog| ends.misses_a_topic(catalog)))
     }
 
     /// Looks for another history, and claims the directory unless this leader has done that.
@@ -276,19 +335,16 @@ impl Keeper<'_> {
     }
 
     /// The records that the offsets, which are copied by now, may depend on.
-    async fn needs(&self) -> Result<RecordEnds, Refusal> {
-        if self.shard.is_none() {
-            return Ok(RecordEnds::default());
-        }
+    async fn needs(&self) -> Result<BackupEnds, Refusal> {
         for _ in 1..NEEDS_ATTEMPTS {
-            let ends = uploads::gather(self.node).await?.high_watermarks;
-            if ends.are_known() {
+            let ends = BackupEnds::gather(self.node).await?;
+            if ends.high_watermarks.are_known() {
                 return Ok(ends);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        let ends = uploads::gather(self.node).await?.high_watermarks;
-        if !ends.are_known() {
+        let ends = BackupEnds::gather(self.node).await?;
+        if !ends.high_watermarks.are_known() {
             tracing::warn!(
                 "a restore would not use this backup of {}: a partition with remote storage has no leader",
                 self.what

@@ -11,7 +11,7 @@
 //! | `retention`, `sweeper` | which records expire, and which objects are garbage or lost |
 //! | `history`, `heartbeats` | whether the bucket is still this history's |
 //! | `shared_bucket` | whether the other nodes have the same bucket |
-//! | `backup`, `old_backups` | the copies of the catalog and of the groups' offsets |
+//! | `backup`, `backup_ends`, `old_backups` | the copies of the catalog and of the groups' offsets |
 //! | `dead_letters`, `deleted_topics` | the work of the catalog's leader on whole topics |
 //! | `restore`, `adopt` | a leader's part in a restore |
 //!
@@ -19,6 +19,7 @@
 
 mod adopt;
 pub(super) mod backup;
+pub(crate) mod backup_ends;
 mod base;
 pub(crate) mod dead_letters;
 pub(crate) mod deleted_topics;

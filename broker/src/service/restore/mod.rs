@@ -7,14 +7,17 @@
 //! | `topics` | plans the topics |
 //! | `records` | pins a Raft group's manifest, and checks its objects |
 //! | `offsets` | pins the backups of the groups' offsets |
+//! | `source_ends`, `comparison` | read how far the source had got, and compare the pins with that |
 //! | `settings` | plans the users, rules, configs and policies |
 //!
 //! Invariant: every command is tried on a copy of the catalog before the first one is submitted. Each can be repeated.
 
+mod comparison;
 mod offsets;
 mod records;
 mod settings;
 mod source;
+mod source_ends;
 mod topics;
 
 use std::{
@@ -41,7 +44,7 @@ const URL_BYTES_MAX: usize = 512;
 /// The commands in flight.
 const COMMANDS_MAX: usize = 8;
 /// What a pin takes in a command at most, for itself and for each partition.
-const PIN_BYTES: usize = 128;
+const PIN_BYTES: usize = 168;
 const PIN_PARTITION_BYTES: usize = 44;
 /// The warnings in a report.
 const WARNINGS_MAX: usize = 100;
@@ -173,6 +176,7 @@ impl RestoreHandler {
             ..refusal
         })?;
         self.authorizer.catch_up().await?;
+        node.catalog.read(|catalog| comparison::confirm_pins(catalog, &topics, &mut report));
         report.topics = topics.into_iter().map(|topic| topic.report).collect();
         self.finish_report(&mut report);
         Ok(report)

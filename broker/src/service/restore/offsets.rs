@@ -1,12 +1,12 @@
 //! Chooses the backups that the groups' offsets are restored from. It changes nothing.
 //!
-//! Invariant: a restore may repeat work, and never skips it. A backup's offsets are used only if the bucket has every
-//! record that was acknowledged before them, so the results and dead letters of what they call done are restored too.
+//! Invariant: a restore may repeat work, and never skips it. A backup's offsets are used only if every record that was
+//! acknowledged before them is restored or can be, so the results and dead letters of what they call done are too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::{
-    catalog::{FeatureLevel, OffsetPin, RestoredTopic, Topic},
+    catalog::{Catalog, FeatureLevel, OffsetPin, RestoredTopic, Topic},
     group::{PartitionKey, SavedGroups},
     remote::{Backup, RecordEnds},
 };
@@ -14,8 +14,9 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{TopicId, ops};
 use futures::{FutureExt as _, StreamExt as _, stream};
 
-use super::{Report, count, incomplete, source::Source};
+use super::{Report, count, incomplete, source::Source, source_ends::partitions_of};
 use crate::{
+    controller::remote::backup_ends::is_tracked,
     env::BucketError,
     remote::{
         BackupName, newest_tree,
@@ -31,15 +32,33 @@ pub(super) struct Planner<'a> {
     pub(super) request: &'a ops::RestoreRequest,
     /// The partitions that get records.
     pub(super) targets: &'a Targets,
-    /// The level of this cluster.
-    pub(super) level: FeatureLevel,
+    /// The catalog of this cluster.
+    pub(super) target: &'a Catalog,
 }
 
-/// Where the source's records end in the bucket.
+/// Where the source's records end: in this cluster if their topic is restored, and otherwise in the bucket.
+#[derive(Default)]
 struct Stored {
     ends: RecordEnds,
+    /// When each partition's newest record in the bucket was appended.
+    last_append_ms: BTreeMap<PartitionKey, i64>,
     /// The topics with a damaged manifest. Holding offsets back for those would repeat all work since their creation.
     unknown: BTreeSet<TopicId>,
+}
+
+impl Stored {
+    /// Whether a partition got remote storage after a backup, which therefore does not say how many records it needs.
+    fn is_untracked_in(&self, backup: &Backup, key: PartitionKey) -> bool {
+        if let Some(untracked) = &backup.untracked {
+            return untracked.contains(&key.topic);
+        }
+
+        // An older backup omits untracked and empty topics alike, so only a record from before the backup tells them
+        // apart. A backup without any needs may be of feature level 8, which records none.
+        let has_needs = backup.needs.iter().next().is_some();
+        let ends_before_backup = self.last_append_ms.get(&key).is_some_and(|time_ms| *time_ms < backup.written_ms);
+        has_needs && ends_before_backup && backup.end_of(key).is_none()
+    }
 }
 
 impl Planner<'_> {
@@ -62,42 +81,69 @@ impl Planner<'_> {
             let Some(pins) = pins.remove(&topic.origin.topic) else { continue };
             topic.offset_backups = readable;
             // Without pins, the newest backups are used. Below level 9 that must do, unless it would skip work.
-            if self.level >= FeatureLevel::V9 || pins.iter().any(|pin| pin.covered.as_ref() != Some(&pin.newest)) {
+            if self.target.feature_level() >= FeatureLevel::V9
+                || pins.iter().any(|pin| pin.covered.as_ref() != Some(&pin.newest))
+            {
                 topic.offset_pins = pins;
             }
         }
         Ok(())
     }
 
-    /// `None` if the newest offsets are wanted in any case. The other topics of a deleted one are still there.
+    /// `None` if the newest offsets are wanted in any case. A cluster that restores its own deleted topic still has all
+    /// other topics.
     async fn stored(&self) -> Result<Option<Stored>, BucketError> {
-        if self.request.newest_offsets || self.request.deleted || planted(Bug::RestoreSkipsWork) {
+        let catalog = &self.source.catalog;
+        let is_own = catalog.incarnation() == self.target.incarnation();
+        if self.request.newest_offsets || is_own || planted(Bug::RestoreSkipsWork) {
             return Ok(None);
         }
-        let mut stored = Stored { ends: RecordEnds::default(), unknown: BTreeSet::new() };
+
+        let mut stored = Stored::default();
         for (key, (_, range)) in self.targets {
             stored.ends.raise(*key, range.end);
         }
-        // The topics that this request leaves out count too, because another may restore them.
-        let catalog = &self.source.catalog;
+
+        // The topics that this request leaves out count too, because another has restored them or may do so.
         let mut reads = Vec::new();
         for topic in catalog.topics().iter().filter(|topic| topic.config.remote.is_enabled) {
-            let is_pinned = |first| self.targets.contains_key(&PartitionKey { topic: topic.id, partition: first });
-            for set in catalog.placement().sets_of(topic).filter(|set| !is_pinned(set.partition)) {
+            let key = |partition| PartitionKey { topic: topic.id, partition };
+            let copy = self.source.copy_in(self.target, topic.id, &topic.name);
+            let earlier_pins = copy.and_then(|copy| self.target.restores().pins(copy));
+
+            for set in catalog.placement().sets_of(topic) {
+                if let Some(pin) = earlier_pins.and_then(|pins| pins.get(&set.partition)) {
+                    for (partition, range) in set.members().zip(pin.offsets()) {
+                        stored.ends.raise(key(partition), range.end);
+                    }
+                }
+
+                // A restored topic never gets the records that the bucket has gained since.
+                let is_restored = copy.is_some() || self.targets.contains_key(&key(set.partition));
                 let dir = self.source.dir.topic(topic.id).set(set.partition);
-                reads.push(async move { (topic.id, newest_tree(&dir).await) }.boxed());
+                reads.push(async move { (topic.id, is_restored, newest_tree(&dir).await) }.boxed());
             }
         }
+
         let mut results = stream::iter(reads).buffered(MANIFESTS_MAX);
-        while let Some((topic, newest)) = results.next().await {
+        while let Some((topic, is_restored, newest)) = results.next().await {
             let newest = newest?;
-            if newest.found.is_none() && !newest.damage.is_empty() {
-                stored.unknown.insert(topic);
-            }
-            for (&partition, range) in newest.found.iter().flat_map(|tree| &tree.manifest().offsets) {
-                stored.ends.raise(PartitionKey { topic, partition }, range.end);
+            let Some(tree) = newest.found else {
+                if !is_restored && !newest.damage.is_empty() {
+                    stored.unknown.insert(topic);
+                }
+                continue;
+            };
+
+            for (&partition, range) in &tree.manifest().offsets {
+                let key = PartitionKey { topic, partition };
+                stored.last_append_ms.extend(tree.manifest().last_append_ms(partition).map(|time_ms| (key, time_ms)));
+                if !is_restored {
+                    stored.ends.raise(key, range.end);
+                }
             }
         }
+
         Ok(Some(stored))
     }
 
@@ -166,7 +212,7 @@ impl Planner<'_> {
         Ok(pin)
     }
 
-    /// A partition in which the bucket lacks records that were acknowledged before a backup.
+    /// A partition that may lack records that were acknowledged before a backup.
     fn first_lacking(&self, name: BackupName, backup: &Backup, stored: &Stored) -> Option<PartitionKey> {
         let catalog = &self.source.catalog;
         let counts = |topic: TopicId| match catalog.topics().by_id(topic) {
@@ -174,7 +220,10 @@ impl Planner<'_> {
             // It was deleted, unless it is newer than the catalog's backup.
             None => name.catalog_version > catalog.version() && catalog.deleted_topics().version_of(topic).is_none(),
         };
-        backup.needs.first_beyond(&stored.ends, counts)
+        let with_records = catalog.topics().iter().filter(|topic| is_tracked(topic) && counts(topic.id));
+        let untracked = with_records.flat_map(partitions_of).find(|key| stored.is_untracked_in(backup, *key));
+
+        backup.needs.first_beyond(&stored.ends, counts).or(untracked)
     }
 
     fn note_lacking(&self, key: PartitionKey, report: &mut Report) {

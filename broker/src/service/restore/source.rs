@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_machine::catalog::{Catalog, DerivedTopic, Origin, RestorableTopic, TopicDescription, TopicKind};
-use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, limits::TOPIC_NAME_BYTES_MAX, ops};
+use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, TopicName, limits::TOPIC_NAME_BYTES_MAX, ops};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Report, incomplete};
@@ -71,6 +71,17 @@ impl Source {
         Origin { url: at.url.clone(), path: at.path.clone(), cluster, topic }
     }
 
+    /// The id of the copy that an earlier restore has made of a topic in the `target` cluster.
+    pub(super) fn copy_in(&self, target: &Catalog, topic: TopicId, name: &TopicName) -> Option<TopicId> {
+        let copy = target.topics().by_name(name.as_str())?.id;
+        target.restores().origin(copy)?.is_same(&self.origin_of(topic)).then_some(copy)
+    }
+
+    /// Whether the source's catalog has a topic, or remembers the topic's deletion.
+    pub(super) fn knows(&self, topic: TopicId) -> bool {
+        self.catalog.topics().by_id(topic).is_some() || self.catalog.deleted_topics().version_of(topic).is_some()
+    }
+
     /// Names the Raft groups that the catalog's backup does not know in the bucket. Their topic has grown or got remote
     /// storage since that backup.
     async fn report_newer_records(&self, report: &mut Report) -> Result<(), BucketError> {
@@ -103,10 +114,8 @@ impl Source {
                 format!("{kept} has the topics, users and rules of another history, which are left out"),
             );
         }
-        let deleted = self.catalog.deleted_topics();
-        let is_known = |id| self.catalog.topics().by_id(id).is_some() || deleted.version_of(id).is_some();
         for name in self.dir.topics().list_dirs().await? {
-            if name.parse().is_ok_and(|id| !is_known(id)) {
+            if name.parse().is_ok_and(|id| !self.knows(id)) {
                 let warning = format!(
                     "{} is of a topic that the catalog's backup lacks, and is left out; `busbar log export --remote \
                      URL --topic {name}` prints its records",

@@ -17,10 +17,13 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 
 use super::{
-    Report, count, incomplete, offsets,
+    Report,
+    comparison::Comparison,
+    count, incomplete, offsets,
     records::{PinnedSet, SourceSet},
     skip,
     source::{Source, SourceTopic},
+    source_ends::SourceEnds,
 };
 use crate::{
     cluster::{LocalNode, placement::avoided_nodes},
@@ -77,12 +80,16 @@ impl PlannedTopic {
     }
 
     fn add_set(&mut self, source: TopicId, members: &[PartitionId], pinned: PinnedSet) {
+        self.report.partitions.extend(pinned.partitions);
+        if self.report.status() == Status::AlreadyRestored {
+            return;
+        }
+
         for (&partition, range) in members.iter().zip(pinned.pin.offsets()) {
             let here = PartitionKey { topic: self.id, partition };
             self.targets.insert(PartitionKey { topic: source, partition }, (here, range));
         }
         self.pins.insert(members[0], pinned.pin);
-        self.report.partitions.extend(pinned.partitions);
         self.warnings.extend(pinned.warnings);
     }
 
@@ -96,7 +103,7 @@ impl PlannedTopic {
 }
 
 /// The first warning and the number of the others, because the catalog holds this for each topic.
-fn summary(warnings: &[String]) -> Option<String> {
+pub(super) fn summary(warnings: &[String]) -> Option<String> {
     let (first, others) = warnings.split_first()?;
     let first = &first[..first.floor_char_boundary(RESTORE_CAUSE_BYTES_MAX)];
     Some(if others.is_empty() { first.to_owned() } else { format!("{first} (and {} more)", others.len()) })
@@ -113,6 +120,8 @@ pub(super) async fn plan(
     request: &ops::RestoreRequest,
     report: &mut Report,
 ) -> Result<Vec<PlannedTopic>, Refusal> {
+    // The ends are read before the manifests, which gives a running source the most time to reach them.
+    let ends = SourceEnds::read(source, target, report).await.map_err(|outage| refusal(&outage))?;
     let mut plans: Vec<Plan> = source.topics.iter().map(|topic| plan_topic(node, source, target, topic)).collect();
     pin_records(source, target, request, &mut plans, report).await.map_err(|outage| refusal(&outage))?;
     let mut planned = Vec::new();
@@ -137,13 +146,12 @@ pub(super) async fn plan(
     }
     let mut targets = Targets::new();
     for topic in &mut planned {
-        topic.report.partitions.sort_by_key(|partition| partition.partition);
         targets.append(&mut topic.targets);
     }
     let first_offset_warning = report.warnings.len();
     if !targets.is_empty() {
         let mut wanted: Vec<_> = planned.iter_mut().filter_map(|topic| topic.wanted.as_mut()).collect();
-        let planner = offsets::Planner { source, request, targets: &targets, level: target.feature_level() };
+        let planner = offsets::Planner { source, request, targets: &targets, target };
         planner.plan(&mut wanted, report).await.map_err(|outage| refusal(&outage))?;
     }
     if target.feature_level() >= FeatureLevel::V11 {
@@ -151,6 +159,7 @@ pub(super) async fn plan(
             topic.keep_findings(&report.warnings[first_offset_warning..]);
         }
     }
+    Comparison { source, ends: &ends, target, request }.judge(&mut planned, report);
     Ok(planned)
 }
 
@@ -245,18 +254,18 @@ async fn pin_records(
     for (at, (topic, plan)) in source.topics.iter().zip(&*plans).enumerate() {
         let Some(plan) = plan.as_ref().ok().filter(|plan| plan.report.status() != Status::Empty) else { continue };
         let gets_records = plan.report.status() != Status::AlreadyRestored;
-        let progress = target.restores().running().get(&plan.id);
+        let earlier_pins = target.restores().pins(plan.id);
         // The source may have grown since the restore began.
         let partitions = target.topics().by_id(plan.id).map_or(u32::MAX, Topic::partition_count);
         for members in topic.description.sets.iter().filter(|members| members[0].get() < partitions) {
             let dir = source.dir.topic(topic.id).set(members[0]);
             let set = SourceSet { dir, topic: topic.description.name.as_str(), members };
-            let earlier = progress.and_then(|progress| progress.pins.get(&members[0]));
+            let earlier = earlier_pins.and_then(|pins| pins.get(&members[0]));
             let read = async move {
                 let pinned = match earlier {
-                    _ if !gets_records => None,
                     Some(pin) => Some(Ok(set.with_pin(pin).await)),
-                    None => Some(set.pin(check).await),
+                    None if gets_records => Some(set.pin(check).await),
+                    None => None,
                 };
                 (at, members, pinned, set.diverged().await)
             };

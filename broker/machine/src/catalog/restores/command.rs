@@ -56,6 +56,7 @@ impl RestoreCommand {
         match self {
             Self::Start(wanted) if !wanted.findings.is_empty() => FeatureLevel::V11,
             Self::Start(wanted) if !wanted.offset_pins.is_empty() => FeatureLevel::V9,
+            Self::Pin { pins, .. } if pins.values().any(|pin| pin.complete_until_ms.is_some()) => FeatureLevel::V12,
             Self::Pin { pins, .. } if pins.values().any(|pin| pin.gaps.is_some()) => FeatureLevel::V9,
             _ => FeatureLevel::V8,
         }
@@ -184,13 +185,16 @@ pub struct Pin {
     /// Set if the operator has accepted that objects are lost. What this check finds becomes gaps in the offsets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gaps: Option<ObjectCheck>,
+    /// Every record that the source acknowledged before this time is below the pinned ends. From feature level 12.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_until_ms: Option<i64>,
 }
 
 impl Pin {
     /// A pin with the offsets of each of the group's partitions, ascending.
     pub fn new(manifest: Option<ObjectId>, offsets: impl Iterator<Item = OffsetRange>) -> Self {
         let offsets = offsets.map(|range| (range.start, range.end)).collect();
-        Self { manifest: manifest.map(|id| (id.epoch, id.number)), offsets, gaps: None }
+        Self { manifest: manifest.map(|id| (id.epoch, id.number)), offsets, gaps: None, complete_until_ms: None }
     }
 
     /// The manifest.

@@ -31,6 +31,10 @@ pub struct Restores {
     /// The ids of the clusters whose settings are restored.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with_settings: BTreeSet<String>,
+    /// The pins of the restores that have finished, from feature level 12. A topic's high watermarks can't replace
+    /// the pins, because clients may have published since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    finished_pins: BTreeMap<TopicId, BTreeMap<PartitionId, Pin>>,
     /// The topics that lack records which their source had lost, from feature level 9.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with_gaps: BTreeSet<TopicId>,
@@ -76,6 +80,12 @@ impl Restores {
         &self.running
     }
 
+    /// What a topic's Raft groups are restored to, by first partition. `None` if the topic was created without records,
+    /// or the restore finished below feature level 12.
+    pub fn pins(&self, topic: TopicId) -> Option<&BTreeMap<PartitionId, Pin>> {
+        self.running.get(&topic).map(|progress| &progress.pins).or_else(|| self.finished_pins.get(&topic))
+    }
+
     /// Producer ids below this may be in restored batches. A node gives up those that it had taken before.
     pub fn producer_floor(&self) -> Option<ProducerId> {
         self.producer_floor
@@ -110,6 +120,7 @@ impl Restores {
     pub(super) fn remove(&mut self, topic: TopicId) {
         self.origins.remove(&topic);
         self.running.remove(&topic);
+        self.finished_pins.remove(&topic);
         self.with_gaps.remove(&topic);
         self.findings.remove(&topic);
     }
@@ -204,6 +215,9 @@ impl Catalog {
         }
         progress.failure = None;
         if progress.sets_left.is_empty() && progress.shards_left.is_empty() {
+            if self.feature_level >= FeatureLevel::V12 {
+                self.restores.finished_pins.insert(topic, std::mem::take(&mut progress.pins));
+            }
             self.restores.running.remove(&topic);
             self.topics.finish_restore(topic);
         }

@@ -1,5 +1,6 @@
 //! Tests of backups and restores between clusters of one node, with buckets in memory.
 
+mod comparison;
 mod mishaps;
 mod site;
 

@@ -190,11 +190,29 @@ impl Site {
     }
 
     pub(super) fn newest_backup(&self, dir: &str) -> Option<Bytes> {
+        self.newest_envelope(dir).map(|backup| backup.content)
+    }
+
+    pub(super) fn newest_envelope(&self, dir: &str) -> Option<Backup> {
         // Another site may share the bucket.
         let own_dir = format!("{}{dir}", self.catalog().incarnation().unwrap());
         let name = |path: &String| path.rsplit('/').next()?.parse::<BackupName>().ok();
         let (_, newest) = self.objects(&own_dir).into_iter().max_by_key(|(path, _)| name(path))?;
-        Some(Backup::decode(&newest).unwrap().content)
+        Some(Backup::decode(&newest).unwrap())
+    }
+
+    /// Whether the newest backups have an end for each partition with remote storage.
+    fn has_ends_backed_up(&self) -> bool {
+        let mut keys = Vec::new();
+        for topic in self.catalog().topics().iter().filter(|topic| topic.config.remote.is_enabled) {
+            let partitions = (0..topic.partition_count()).map(PartitionId::new);
+            keys.extend(partitions.map(|partition| PartitionKey { topic: topic.id, partition }));
+        }
+
+        let shards = self.node.broker().shards();
+        let dirs = shards.iter().map(|shard| format!("/groups/{}/", shard.partition()));
+        let has_ends = |backup: Backup| keys.iter().all(|key| backup.end_of(*key).is_some());
+        dirs.chain(["/catalog/".to_owned()]).all(|dir| self.newest_envelope(&dir).is_some_and(has_ends))
     }
 
     pub(super) fn has_offsets_backed_up(&self) -> bool {
@@ -215,7 +233,8 @@ impl Site {
             !replica.set().config().remote.is_enabled || replica.read_state(is_whole)
         };
         let has_records = || self.node.broker().partitions().iter().all(is_uploaded);
-        until("the bucket has everything", || has_catalog() && self.has_offsets_backed_up() && has_records()).await;
+        let has_backups = || has_catalog() && self.has_offsets_backed_up() && self.has_ends_backed_up();
+        until("the bucket has everything", || has_backups() && has_records()).await;
     }
 
     pub(super) async fn start_restore(&self, url: &str, topics: &[&str]) -> Result<ops::StartRestoreResponse, Refusal> {
