@@ -1,9 +1,9 @@
 //! The clients' operations, in order. Events are streamed to the checker, which keeps only what it needs, so that a run
 //! can last for hours.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_checker::{Checker, Event, Kind, Op, Report};
+use busbar_checker::{Checker, Event, Key, Kind, Op, Report};
 use parking_lot::Mutex;
 
 use crate::{os, trace::Trace, workload::Workload};
@@ -12,7 +12,15 @@ use crate::{os, trace::Trace, workload::Workload};
 #[derive(Clone, Debug)]
 pub struct History {
     state: Arc<Mutex<State>>,
+    /// By partition. A restore is checked after [`Self::finish`], so these are not part of `state`.
+    acknowledgements: Arc<Mutex<BTreeMap<Key, Vec<Acknowledgement>>>>,
     trace: Trace,
+}
+
+#[derive(Debug)]
+struct Acknowledgement {
+    at_ms: i64,
+    offset: u64,
 }
 
 #[derive(Debug, Default)]
@@ -37,13 +45,25 @@ impl State {
 impl History {
     /// Creates an empty history.
     pub fn new(trace: Trace) -> Self {
-        Self { state: Arc::default(), trace }
+        Self { state: Arc::default(), acknowledgements: Arc::default(), trace }
     }
 
     /// Records an event at the current time.
     pub fn note(&self, process: u32, kind: Kind, op: Op) {
+        if let (Kind::Ok, Op::Send { key, offset: Some(offset), .. }) = (kind, &op) {
+            let acknowledgement = Acknowledgement { at_ms: os::unix_ms(), offset: *offset };
+            self.acknowledgements.lock().entry(key.clone()).or_default().push(acknowledgement);
+        }
+
         let event = self.event(process, kind, op);
         self.state.lock().note(event);
+    }
+
+    /// The highest offset of a partition that was acknowledged before a time of day.
+    pub fn last_acknowledged_before(&self, partition: u32, time_ms: i64) -> Option<u64> {
+        let all = self.acknowledgements.lock();
+        let earlier = all.get(&Workload::key(partition))?.iter().filter(|sent| sent.at_ms < time_ms);
+        earlier.map(|sent| sent.offset).max()
     }
 
     fn event(&self, process: u32, kind: Kind, op: Op) -> Event {

@@ -72,6 +72,11 @@ pub fn elapsed() -> Duration {
     ELAPSED.get().unwrap_or_default()
 }
 
+/// The true time of day, in milliseconds since the Unix epoch.
+pub fn unix_ms() -> i64 {
+    CALENDAR_START_S * 1_000 + (elapsed() + SKIPPED.get()).as_millis() as i64
+}
+
 /// Advances all wall clocks, but not the monotonic clock.
 pub fn skip_days(days: u32) {
     SKIPPED.set(SKIPPED.get() + Duration::from_secs(24 * 3600) * days);

@@ -9,7 +9,7 @@ use busbar_broker::{
     service::offline::{Scanned, Selection, remote_groups},
 };
 use busbar_env::{Buckets, SystemClock, Tasks};
-use busbar_proto::batch;
+use busbar_proto::{batch, ops};
 
 use super::{
     rehearsal::Rehearsal,
@@ -23,6 +23,32 @@ pub(super) fn require_all(what: &str, wanted: &Records, found: &Records) -> anyh
         Some((at, name)) => bail!("{what} has {:?} at {at:?}, instead of {name}", found.get(at)),
         None => Ok(()),
     }
+}
+
+/// Checks that a restore has every record that was acknowledged before the time in the restore's report.
+pub(super) fn require_promised_records(
+    rehearsal: &mut Rehearsal,
+    name: &str,
+    report: &ops::StartRestoreResponse,
+) -> anyhow::Result<()> {
+    let until_ms = report.complete_until_ms;
+    if until_ms == 0 {
+        ensure!(!report.is_complete, "a complete restore has no time");
+        return Ok(());
+    }
+
+    for topic in [ORDERS, PAYMENTS] {
+        let restored: BTreeSet<String> = rehearsal.read(name, topic)?.into_values().collect();
+        let mut promised =
+            rehearsal.source_receipts.iter().filter(|receipt| receipt.topic == topic && receipt.at_ms < until_ms);
+        if let Some(lost) = promised.find(|receipt| !restored.contains(&receipt.name)) {
+            let earlier_ms = until_ms - lost.at_ms;
+            bail!("{topic} lacks {}, which was acknowledged {earlier_ms} ms before the restore's time", lost.name);
+        }
+    }
+
+    rehearsal.bucket.audit().count("restore-times-checked");
+    Ok(())
 }
 
 /// Checks that each order that a group is past has its payment, or its dead letter.

@@ -6,7 +6,7 @@
 //! | `old-disks` | It changes nothing there before the take-over. Both histories stay readable. |
 //! | `loss` | What the replicas had is uploaded again, and the rest is named. |
 //! | `damaged-source` | The restore is not called complete. |
-//! | `disaster` | No work is skipped. |
+//! | `disaster` | No work is skipped. A restore that is repeated after a drill promises only what the drill has got. |
 //! | `power` | The bucket has nothing that the replicas have lost. |
 //! | `damaged-manifest` | The leader replaces the manifest. Without a leader, a restore that lacks records says so. |
 
@@ -28,6 +28,8 @@ use crate::remote::{BucketFault, URL};
 const FIRST: &str = "first";
 const COPY: &str = "copy";
 const RESTORED: &str = "restored";
+/// A cluster that restores while the first one still runs.
+const SPARE: &str = "spare";
 /// A commit that has seen an object just before its loss takes effect within this time.
 const COMMIT_TIME: Duration = Duration::from_millis(400);
 
@@ -228,14 +230,38 @@ fn damaged_source(it: &mut Rehearsal) -> anyhow::Result<()> {
 }
 
 fn disaster(it: &mut Rehearsal) -> anyhow::Result<()> {
+    let has_spare = it.rng.percent(30);
+    if has_spare {
+        drill_on_spare(it)?;
+    }
+
     it.pass_ms(2_000..8_000);
     it.destroy(FIRST);
     wait_for_writes(it)?;
+    if has_spare {
+        it.restore(SPARE, whole_restore())?;
+        it.bucket.audit().count("repeated-restores");
+    }
+
     let report = restore(it, |_| {})?;
     if report.groups.iter().any(|group| group.rewound_partitions > 0) {
         it.bucket.audit().count("rewinds");
     }
     require_no_skipped_work(it, RESTORED)
+}
+
+/// Restores the running cluster into a spare one. The shop pauses, so that no sweep takes what the spare still reads.
+fn drill_on_spare(it: &mut Rehearsal) -> anyhow::Result<()> {
+    it.settle(FIRST)?;
+    it.source_receipts = it.sites[FIRST].shop.receipts.lock().clone();
+
+    let disks = it.empty_disks();
+    let has_bucket = false;
+    it.start(SPARE, disks, has_bucket);
+    it.restore(SPARE, whole_restore())?;
+
+    it.sites[FIRST].shop.is_open.store(true, Relaxed);
+    Ok(())
 }
 
 fn power(it: &mut Rehearsal) -> anyhow::Result<()> {
@@ -253,6 +279,7 @@ fn power(it: &mut Rehearsal) -> anyhow::Result<()> {
     it.sites[FIRST].shop.is_open.store(false, Relaxed);
     it.settle(FIRST)?;
     let orders = it.read(FIRST, ORDERS)?;
+    it.sites[FIRST].shop.receipts.lock().retain(|receipt| orders.values().any(|name| *name == receipt.name));
     *it.sites[FIRST].shop.acknowledged.lock() = orders;
     settle_and_restore(it, FIRST)
 }

@@ -17,7 +17,8 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use super::{
     Drill,
-    shop::{AUDIT, BILLING, DEAD_LETTERS, ORDERS, PAYMENTS, Records, Shop},
+    checks::require_promised_records,
+    shop::{AUDIT, BILLING, DEAD_LETTERS, ORDERS, PAYMENTS, Receipt, Records, Shop},
     site::{self, Site},
 };
 use crate::{
@@ -103,6 +104,8 @@ pub(super) struct Rehearsal {
     pub(super) sites: BTreeMap<&'static str, Site>,
     /// The orders of the clusters that are gone.
     pub(super) acknowledged: u64,
+    /// The receipts of the next restore's source, which is usually the cluster that was destroyed last.
+    pub(super) source_receipts: Vec<Receipt>,
 }
 
 impl Rehearsal {
@@ -117,7 +120,16 @@ impl Rehearsal {
         let settings = Settings::draw(&mut rng, drill);
         let mut timeline = Timeline::default();
         timeline.note(format!("{drill:?} with {settings:?}"));
-        Self { rng, trace, timeline, bucket, settings, sites: BTreeMap::new(), acknowledged: 0 }
+        Self {
+            rng,
+            trace,
+            timeline,
+            bucket,
+            settings,
+            sites: BTreeMap::new(),
+            acknowledged: 0,
+            source_receipts: Vec::new(),
+        }
     }
 
     pub(super) fn empty_disks(&mut self) -> Vec<Arc<NodeDisk>> {
@@ -135,8 +147,14 @@ impl Rehearsal {
             machine.config_mut().remote.url = has_bucket.then(|| URL.to_owned());
         }
         let servers: Vec<String> = world.machines.iter().map(|machine| machine.address().to_string()).collect();
-        let shop =
-            Shop { name, network, servers: servers.join(","), acknowledged: Arc::default(), is_open: Arc::default() };
+        let shop = Shop {
+            name,
+            network,
+            servers: servers.join(","),
+            acknowledged: Arc::default(),
+            receipts: Arc::default(),
+            is_open: Arc::default(),
+        };
         let mut site = Site { world, shop };
         site.start();
         self.sites.insert(name, site);
@@ -152,6 +170,7 @@ impl Rehearsal {
         self.site(name).cut_power();
         let acknowledged = self.site(name).shop.acknowledged.lock().clone();
         self.acknowledged += acknowledged.len() as u64;
+        self.source_receipts = std::mem::take(&mut *self.sites[name].shop.receipts.lock());
         std::mem::forget(self.sites.remove(name));
         acknowledged
     }
@@ -287,7 +306,7 @@ impl Rehearsal {
         self.until("all nodes know of the take-over", |it| !it.sites[name].is_stopped())
     }
 
-    /// Runs a restore to its end, and returns its first report.
+    /// Runs a restore to its end, checks what the restore promises, and returns its first report.
     pub(super) fn restore(
         &mut self,
         name: &str,
@@ -304,6 +323,7 @@ impl Rehearsal {
         })??;
         self.timeline.note(format!("restored: {} {:?} {:?}", report.is_complete, report.warnings, report.skipped));
         self.bucket.audit().count(if report.is_complete { "complete-restores" } else { "incomplete-restores" });
+        require_promised_records(self, name, &report)?;
         Ok(report)
     }
 

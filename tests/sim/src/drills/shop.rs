@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::{
     net::{CLIENTS, Network},
+    os,
     rng::SimRng,
 };
 
@@ -34,6 +35,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The names of records, by partition and offset.
 pub(super) type Records = BTreeMap<(u32, u64), String>;
 
+/// An order or a payment, and when the application learned that the record was stored.
+#[derive(Clone)]
+pub(super) struct Receipt {
+    pub(super) topic: &'static str,
+    pub(super) name: String,
+    pub(super) at_ms: i64,
+}
+
 /// What the applications of one cluster share.
 #[derive(Clone)]
 pub(super) struct Shop {
@@ -42,6 +51,7 @@ pub(super) struct Shop {
     pub(super) network: Network,
     pub(super) servers: String,
     pub(super) acknowledged: Arc<Mutex<Records>>,
+    pub(super) receipts: Arc<Mutex<Vec<Receipt>>>,
     /// Whether new orders come in.
     pub(super) is_open: Arc<AtomicBool>,
 }
@@ -76,9 +86,10 @@ impl Shop {
             return;
         }
         let cashier = client.clone();
+        let shop = self.clone();
         let auditor = client.clone();
         tokio::spawn(async move {
-            while pay(&cashier).await.is_err() {
+            while pay(&shop, &cashier).await.is_err() {
                 sleep(RETRY_DELAY).await;
             }
         });
@@ -90,6 +101,10 @@ impl Shop {
         while self.loiter(&client, &mut rng).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn keep_receipt(&self, topic: &'static str, name: String) {
+        self.receipts.lock().push(Receipt { topic, name, at_ms: os::unix_ms() });
     }
 
     async fn wait_until_open(&self) {
@@ -112,7 +127,10 @@ impl Shop {
             let record = Record::new(format!("{name} {}", ".".repeat(rng.within(0..3_000) as usize)));
             let delivered = async { sender.send(record.partition(partition)).await.ok()?.await.ok() };
             match delivered.await {
-                Some(delivered) => drop(self.acknowledged.lock().insert((partition, delivered.offset), name)),
+                Some(delivered) => {
+                    self.keep_receipt(ORDERS, name.clone());
+                    self.acknowledged.lock().insert((partition, delivered.offset), name);
+                }
                 None => producer = None,
             }
         }
@@ -131,15 +149,18 @@ impl Shop {
     }
 }
 
-async fn pay(client: &Client) -> anyhow::Result<()> {
+async fn pay(shop: &Shop, client: &Client) -> anyhow::Result<()> {
     let mut producer = client.transactional_producer().id(BILLING).timeout(TRANSACTION_TIMEOUT).build().await?;
     let group = client.group(BILLING).topics([ORDERS]).member_name(BILLING).session_timeout(SESSION);
     let mut orders = group.from(StartAt::Earliest).max_deliveries(0).dead_letter(DeadLetterPolicy::Off).build().await?;
     while let Some(order) = orders.next().await? {
         let mut transaction = producer.begin().await?;
-        drop(transaction.send(PAYMENTS, Record::new(name_in(order.value()))).await?);
+        let name = name_in(order.value());
+        drop(transaction.send(PAYMENTS, Record::new(name.clone())).await?);
         transaction.ack(order)?;
-        let _ = transaction.commit().await;
+        if transaction.commit().await.is_committed() {
+            shop.keep_receipt(PAYMENTS, name);
+        }
     }
     Ok(())
 }

@@ -63,7 +63,8 @@ impl Run {
         self.await_unchecked("the new cluster is ready", |run| run.world.machines.iter().all(Machine::is_ready))?;
         self.disturb(&bucket);
         self.await_unchecked("the topics are restored", |_| restoring.is_finished())?;
-        self.read_restored(&workload, &bucket)?;
+        let complete_until_ms = result_of(restoring)?;
+        self.read_restored(&workload, &bucket, complete_until_ms)?;
         bucket.audit().count(if has_bucket { "restores" } else { "restores-into-logs" });
         if has_bucket {
             self.await_unchecked("the source's objects are copied", |run| is_independent(&run.world.machines))?;
@@ -74,7 +75,7 @@ impl Run {
                 machine.crash(Loss::None);
                 machine.start();
             }
-            self.read_restored(&workload, &bucket)?;
+            self.read_restored(&workload, &bucket, complete_until_ms)?;
         }
         bucket.audit().take_violation().map_err(Failure::Invariant)
     }
@@ -117,10 +118,16 @@ impl Run {
         }
     }
 
-    fn read_restored(&mut self, workload: &Workload, bucket: &SimBucket) -> Result<(), Failure> {
+    fn read_restored(
+        &mut self,
+        workload: &Workload,
+        bucket: &SimBucket,
+        complete_until_ms: i64,
+    ) -> Result<(), Failure> {
         // A node reports the offsets of a partition some time after they have changed.
         self.pass(Duration::from_secs(6));
-        let reading = self.world.clients.spawn(workload::check_restored(workload.clone(), bucket.clone()));
+        let reading =
+            self.world.clients.spawn(workload::check_restored(workload.clone(), bucket.clone(), complete_until_ms));
         self.await_unchecked("the restored topics are read", |_| reading.is_finished())?;
         result_of(reading)?.map_err(|error| Failure::Invariant(format!("{error:#}")))
     }

@@ -32,37 +32,49 @@ pub async fn delete_remote_topics(workload: Workload) {
     }
 }
 
-/// Repeats the restore until all topics serve clients.
-pub async fn restore(workload: Workload) {
+/// Repeats the restore until all topics serve clients. Returns the time up to which the restore says it is complete.
+pub async fn restore(workload: Workload) -> i64 {
     let restores = workload.client().await.admin().restores();
-    loop {
+    let complete_until_ms = loop {
         match restores.start(URL, None, &[]).await {
-            Ok(report) if report.is_complete => break,
+            Ok(report) if report.is_complete => break report.complete_until_ms,
             other => tracing::debug!(?other, "the restore has not begun yet"),
         }
         sleep(RETRY_DELAY).await;
-    }
+    };
     while !restores.list().await.is_ok_and(|running| running.is_empty()) {
         sleep(RETRY_DELAY).await;
     }
+    complete_until_ms
 }
 
-/// Compares the restored partitions with what the first cluster has left in the bucket.
+/// Compares the restored partitions with what the first cluster has left in the bucket, and with what that cluster
+/// acknowledged before `complete_until_ms`.
 ///
 /// # Errors
 /// A partition differs, or can't be read.
-pub async fn check_restored(workload: Workload, bucket: SimBucket) -> anyhow::Result<()> {
+pub async fn check_restored(workload: Workload, bucket: SimBucket, complete_until_ms: i64) -> anyhow::Result<()> {
+    ensure!(complete_until_ms > 0, "a complete restore has no time");
+
     let client = workload.client().await;
     for target in workload.load.remote_topics() {
         for partition in 0..client.admin().describe_topic(target.name).await?.partitions.len() as u32 {
             let checked = check_partition(&client, &bucket, target, partition).await;
-            checked.with_context(|| format!("the restored {}-{partition}", target.name))?;
+            let end = checked.with_context(|| format!("the restored {}-{partition}", target.name))?;
+
+            let promised = workload.history.last_acknowledged_before(target.number + partition, complete_until_ms);
+            if let Some(offset) = promised {
+                let name = target.name;
+                ensure!(offset < end, "{name}-{partition} lacks offset {offset}, from before the restore's time");
+                bucket.audit().count("restore-times-checked");
+            }
         }
     }
     Ok(())
 }
 
-async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, partition: u32) -> anyhow::Result<()> {
+/// Returns the partition's end.
+async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, partition: u32) -> anyhow::Result<u64> {
     let (offsets, batches, expires) = bucket.audit().restorable(target.number, partition);
     let mut consumer = client.consumer(target.name).partitions([partition]).from(StartAt::Earliest).build().await?;
     // Compaction goes on, and may remove a tombstone for a later one.
@@ -92,5 +104,5 @@ async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, pa
     ensure!(is_start_right, "wrong start: it has {start} to {end}, and the bucket {offsets:?}");
     ensure!(end == offsets.end.get(), "wrong end: it has {start} to {end}, and the bucket {offsets:?}");
     ensure!(skipped.is_none_or(|offset| offset < start), "it lacks offset {skipped:?}");
-    Ok(())
+    Ok(end)
 }
