@@ -6,7 +6,6 @@ use busbar_delivery::dead_letter::METADATA_BYTES;
 use busbar_proto::limits;
 
 use crate::{
-    TopicConfigs,
     admin::{Cleanup, Durability, TopicOptions},
     cluster::Cluster,
     error::ClientError,
@@ -25,23 +24,6 @@ pub(crate) fn check_unread(topics: &[impl AsRef<str>], name: &str) -> Result<(),
 /// Like [`create`], and needs no right to create a topic that exists.
 pub(crate) async fn create_if_missing(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), ClientError> {
     if missing_topic::exists(cluster, name).await? { Ok(()) } else { create(cluster, origin, name).await }
-}
-
-/// Turns remote storage on for the topic `name`, if `origin` has it. The brokers do that only for the default name. A
-/// failure is logged, because dead letters that a restore lacks are better than a consumer that does not start.
-pub(crate) async fn back_up(cluster: &Arc<Cluster>, origin: &str, name: &str) {
-    let configs = TopicConfigs::new(cluster.clone());
-    let is_remote = async |topic: &str| {
-        let found = metadata(cluster, topic).await.ok()?.topics.into_iter().find(|found| found.name == topic)?;
-        Some(configs.remote_settings(&found.id).await.ok()?.enabled)
-    };
-    if is_remote(origin).await != Some(true) || is_remote(name).await == Some(true) {
-        return;
-    }
-    let change = ("remote.storage.enable".to_owned(), Some("true".to_owned()));
-    if let Err(error) = configs.alter(name, [change].into()).await {
-        tracing::warn!(%error, "a restore would lack the dead letters of {origin}: run `busbar topic set {name} --remote`");
-    }
 }
 
 /// Creates the dead-letter topic for `origin` with the same layout and unlimited retention.

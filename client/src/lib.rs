@@ -109,6 +109,7 @@ mod admin;
 mod canaries;
 mod client;
 mod cluster;
+mod companion_topic;
 mod consumer;
 mod context;
 mod dead_letter_topic;
@@ -121,6 +122,7 @@ mod group;
 #[cfg(feature = "serde")]
 mod json;
 mod kafka_groups;
+mod lineage;
 mod missing_topic;
 mod monitoring;
 mod partition_table;
@@ -180,6 +182,7 @@ pub use self::{
         Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
         GroupStats, HandlerError, Job, LeaseEnd, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
     },
+    lineage::TopicLineage,
     monitoring::Monitoring,
     patterns::{
         dead_letters::{

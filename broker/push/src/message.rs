@@ -6,6 +6,7 @@ use std::{borrow::Cow, time::Duration};
 
 use busbar_client::{Received, TraceParent};
 use busbar_gateway::{BinaryEvent, StructuredEvent};
+use busbar_proto::TopicId;
 use busbar_views::record::RecordView;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -32,6 +33,8 @@ pub enum ContentMode {
 /// What a request holds beside its record.
 pub(crate) struct Envelope<'a> {
     pub(crate) group: &'a str,
+    /// The id that the topic had when the record was published.
+    pub(crate) topic_id: TopicId,
     pub(crate) mode: ContentMode,
     /// The number of this request for the record.
     pub(crate) attempt: u32,
@@ -40,9 +43,9 @@ pub(crate) struct Envelope<'a> {
 }
 
 pub(crate) fn build(record: &Received, envelope: Envelope<'_>, secrets: &Secrets) -> (HeaderMap, Bytes) {
-    let Envelope { group, mode, attempt, now } = envelope;
+    let Envelope { group, topic_id, mode, attempt, now } = envelope;
     // With the topic's id, so that it is not repeated when a topic is created again.
-    let topic_id = u128::from_be_bytes(*record.topic_id().as_bytes());
+    let topic_id = u128::from_be_bytes(*topic_id.as_bytes());
     let id = format!("{topic_id:032x}-{}-{}", record.partition(), record.offset());
     let view = RecordView::of(record);
     let event = BinaryEvent::new(&view, &id);

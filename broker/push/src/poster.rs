@@ -8,8 +8,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use busbar_client::{ConsumeError, DeliveryAction, GroupHandle, Received, Runner, SettleError, ops::PushStatus};
-use busbar_proto::backoff::Backoff;
+use busbar_client::{
+    ClientError, ConsumeError, DeliveryAction, GroupHandle, Received, Runner, SettleError, TopicConfigs, TopicLineage,
+    ops::PushStatus,
+};
+use busbar_proto::{TopicId, backoff::Backoff};
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use tokio::{sync::RwLock, time::Instant};
@@ -32,6 +35,8 @@ const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duratio
 const HEAD_START: Duration = Duration::from_millis(100);
 /// A shorter pause is not reported.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// The wait of a record whose topic's lineage can't be read.
+const LINEAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_CHARS_MAX: usize = 200;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -45,6 +50,9 @@ pub(crate) struct Poster {
     /// Each request has it for reading, and one that is posted alone for writing.
     turn: RwLock<()>,
     state: Mutex<State>,
+    topics: TopicConfigs,
+    /// Read with the first record, and again when the topic's id changes.
+    lineage: tokio::sync::Mutex<Option<TopicLineage>>,
 }
 
 struct State {
@@ -59,7 +67,7 @@ struct State {
 }
 
 impl Poster {
-    pub(crate) fn new(group: &str, options: Options) -> Self {
+    pub(crate) fn new(group: &str, topics: TopicConfigs, options: Options) -> Self {
         let Options { topic, endpoint, secrets, content_mode, concurrency_max, refusals_max, metrics, .. } = options;
         let state = Mutex::new(State {
             secrets,
@@ -71,7 +79,18 @@ impl Poster {
             warned_at: Default::default(),
         });
         let group = group.to_owned();
-        Self { topic, group, endpoint, metrics, content_mode, concurrency_max, turn: RwLock::default(), state }
+        Self {
+            topic,
+            group,
+            endpoint,
+            metrics,
+            content_mode,
+            concurrency_max,
+            turn: RwLock::default(),
+            state,
+            topics,
+            lineage: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Forgets the requests that a drain has dropped.
@@ -109,25 +128,46 @@ impl Poster {
         status
     }
 
+    /// The id that the topic had when the record was published. Services deduplicate by the event's id, so a record
+    /// that comes again after a restore must keep that id.
+    async fn original_topic_id(&self, record: &Received) -> Result<TopicId, ClientError> {
+        let mut cached = self.lineage.lock().await;
+        let lineage = match cached.take().filter(|lineage| lineage.id() == record.topic_id()) {
+            Some(lineage) => lineage,
+            None => self.topics.lineage(record.topic_id()).await?,
+        };
+
+        let topic_id = lineage.id_at(record.partition(), record.offset());
+        *cached = Some(lineage);
+        Ok(topic_id)
+    }
+
     async fn post_in_turn(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
         let must_yield = self.state.lock().head_start_until.is_some_and(|until| Instant::now() < until);
         if plan.was_overloaded && must_yield {
             return record.release(HEAD_START, "other records come first after a pause");
         }
+        let topic_id = match self.original_topic_id(&record).await {
+            Ok(topic_id) => topic_id,
+            Err(error) => {
+                tracing::warn!(%error, "a record waits, because its event id is not known yet");
+                return record.release(LINEAGE_RETRY_DELAY, "the topic's earlier ids can't be read");
+            }
+        };
         // A rebalance also waits for an extended lease, so no other member posts this key meanwhile.
         let lease = record.settings().lease + LEASE_MARGIN;
         if !plan.is_alone {
             record.extend(lease)?;
             let _turn = self.turn.read().await;
-            return self.post(record, plan).await;
+            return self.post(record, topic_id, plan).await;
         }
         // It first waits for the requests in flight.
         record.extend(2 * lease)?;
         let _turn = self.turn.write().await;
-        self.post(record, plan).await
+        self.post(record, topic_id, plan).await
     }
 
-    async fn post(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
+    async fn post(&self, record: Received, topic_id: TopicId, plan: Plan) -> Result<(), SettleError> {
         let was_healthy = if plan.checks_first {
             self.endpoint.check_health(self.authorization()).await.map(|result| result.is_ok())
         } else {
@@ -137,7 +177,7 @@ impl Poster {
         let attempt = record.attempt().saturating_add(plan.uncounted).min(record.deliveries());
         self.metrics.retries.inc_by((attempt > 1).into());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let envelope = Envelope { group: &self.group, mode: self.content_mode, attempt, now };
+        let envelope = Envelope { group: &self.group, topic_id, mode: self.content_mode, attempt, now };
         let (headers, body) = message::build(&record, envelope, &self.state.lock().secrets);
         let timeout = record.settings().lease;
         let request = self.state.lock().judge.start(position(&record), is_probe(&record), was_healthy);

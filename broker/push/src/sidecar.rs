@@ -68,7 +68,7 @@ impl Sidecar {
         // Every request has a timeout, and until then no other member may post its key.
         let group = group.rebalance_timeout(Duration::MAX);
         let consumer = group.clone().build().await?;
-        let poster = Poster::new(consumer.group(), options);
+        let poster = Poster::new(consumer.group(), admin.topic_configs(), options);
         tracing::info!("pushing topic {} to {} for group {}", poster.topic, poster.endpoint.address(), poster.group);
         Ok(Self { consumer, membership: Membership { admin, group, is_queue, drain_timeout, poster } })
     }

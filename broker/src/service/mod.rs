@@ -25,6 +25,7 @@
 //! | [`settings`], `yaml` | applies and exports a file of settings; reads such files and policies |
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
+//! | `relations` | a topic's companions and ancestors |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
 //! | `peers`, `join` | requests from other nodes, except Raft's |
@@ -56,6 +57,7 @@ pub mod publish_throttle;
 mod publish_verification;
 pub mod queues;
 mod record_check;
+mod relations;
 mod remote_status;
 mod replica_states;
 mod restore;

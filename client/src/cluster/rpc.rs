@@ -116,6 +116,8 @@ rpcs! {
         get_remote_status(ops::GetRemoteStatusRequest) -> ops::GetRemoteStatusResponse;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
+        add_companion_topic(ops::AddCompanionTopicRequest) -> ops::AddCompanionTopicResponse;
+        list_topic_ancestors(ops::ListTopicAncestorsRequest) -> ops::ListTopicAncestorsResponse;
     }
     TransactionsClient::new {
         init_transactions(ops::InitTransactionsRequest) -> ops::NextTransaction;

@@ -14,6 +14,7 @@ use busbar_proto::{Reason, policy::PolicyRef};
 use super::partition_reader::BufferedRecord;
 use crate::{
     cluster::Cluster,
+    companion_topic,
     consumer::ConsumedRecord,
     dead_letter_topic,
     error::ClientError,
@@ -47,8 +48,8 @@ pub enum DeadLetterPolicy {
     /// replica count and durability. It has remote storage if the source has.
     #[default]
     Default,
-    /// They go to this topic, which must exist. If the source has remote storage, the member turns it on for this topic
-    /// too, or logs a warning if it may not.
+    /// They go to this topic, which must exist. The topic is restored with the source. It gets remote storage with the
+    /// source if the member may alter it; otherwise the member logs a warning.
     Topic(String),
     /// They are dropped and counted.
     Off,
@@ -81,9 +82,6 @@ impl DlqProducers {
             };
             dead_letter_topic::check_unread(topics, &name)?;
             let created_if_missing = *policy == DeadLetterPolicy::Default;
-            if !created_if_missing {
-                Box::pin(dead_letter_topic::back_up(cluster, topic, &name)).await;
-            }
             let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).addressed().build().await {
                 Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
                     dead_letter_topic::create(cluster, topic, &name).await?;
@@ -91,6 +89,9 @@ impl DlqProducers {
                 }
                 built => built?,
             };
+            if !created_if_missing {
+                companion_topic::register(cluster, topic, producer.topic()).await;
+            }
             producers.insert(topic.clone(), producer);
         }
         Ok(Self { group: group.to_owned(), producers, is_stored_by_queue: false })

@@ -90,6 +90,7 @@ mod remote_topics;
 mod request_reply;
 mod restore;
 mod restore_command;
+mod restored_progress;
 mod retention;
 mod secure_commands;
 mod securing;

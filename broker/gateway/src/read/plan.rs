@@ -175,7 +175,7 @@ impl Plan {
         let oldest = || bounds.stored.iter().map(|(&partition, stored)| (partition, stored.start));
         let (positions, unstarted): (Offsets, BTreeSet<u32>) = match last_event_id {
             Some(id) => {
-                let resumed = resume(id, bounds.topic_id)?;
+                let resumed = resume(&source.client, id, bounds.topic_id).await?;
                 let positions =
                     oldest().map(|(partition, start)| (partition, *resumed.get(&partition).unwrap_or(&start)));
                 (positions.collect(), bounds.stored.keys().filter(|key| !resumed.contains_key(key)).copied().collect())
@@ -210,12 +210,22 @@ pub(super) fn topic_tag(id: TopicId) -> String {
     id.as_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn resume(id: &str, topic_id: TopicId) -> Result<Offsets, Problem> {
-    let (tag, positions) = params::parse_event_id(id)
+async fn resume(client: &Client, id: &str, topic_id: TopicId) -> Result<Offsets, Problem> {
+    let (tag, mut positions) = params::parse_event_id(id)
         .ok_or_else(|| Problem::invalid("Last-Event-ID is not an id that a stream has sent"))?;
-    if tag != topic_tag(topic_id) {
+    if tag == topic_tag(topic_id) {
+        return Ok(positions);
+    }
+
+    let lineage = client.admin().topic_configs().lineage(topic_id).await?;
+    let Some(earlier_id) = lineage.ids().find(|earlier_id| tag == topic_tag(*earlier_id)) else {
         let detail = "Last-Event-ID belongs to another topic, or to a deleted one of this name";
         return Err(Problem::new(Reason::OffsetOutOfRange, detail));
+    };
+
+    // The stream may have sent records that the restore has lost, and their offsets now belong to unseen records.
+    for (partition, next) in &mut positions {
+        *next = lineage.shared_end(earlier_id, *partition).min(*next);
     }
     Ok(positions)
 }

@@ -8,10 +8,11 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     Refusal, TopicName,
     ops::{
-        AlterTopicConfigsRequest, CreateConfiguredTopicRequest, CreateTopicRequest, CreateTopicWithDefaultsRequest,
-        DescribeTopicConfigsRequest, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
-        GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
-        ListPartitionSetsResponse, TopicConfigList,
+        AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, CreateConfiguredTopicRequest,
+        CreateTopicRequest, CreateTopicWithDefaultsRequest, DescribeTopicConfigsRequest, GetPartitionCountsRequest,
+        GetPartitionCountsResponse, GetRemoteStatusRequest, GetRemoteStatusResponse, GrowTopicRequest,
+        GrowTopicResponse, ListPartitionSetsRequest, ListPartitionSetsResponse, ListTopicAncestorsRequest,
+        ListTopicAncestorsResponse, TopicConfigList,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -108,6 +109,30 @@ impl Topics for TopicsService {
         let (context, request) = convert::split(request);
         let mut response = GetPartitionCountsResponse::default();
         response.counts = self.broker.topics.partition_counts(&context, convert::topic_id(&request.topic_id)?).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn add_companion_topic(
+        &self,
+        request: Request<AddCompanionTopicRequest>,
+    ) -> Result<Response<AddCompanionTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topic = validate::topic_name(&request.topic)?;
+        let companion = validate::topic_name(&request.companion)?;
+
+        let mut response = AddCompanionTopicResponse::default();
+        response.without_backup =
+            self.broker.relations.add_companion(&context, topic.as_str(), companion.as_str()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn list_topic_ancestors(
+        &self,
+        request: Request<ListTopicAncestorsRequest>,
+    ) -> Result<Response<ListTopicAncestorsResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = ListTopicAncestorsResponse::default();
+        response.ancestors = self.broker.relations.ancestors(&context, convert::topic_id(&request.topic_id)?).await?;
         Ok(Response::new(response))
     }
 

@@ -238,6 +238,8 @@ pub enum Command {
     Restore(super::RestoreCommand),
     /// Records that a deleted topic has nothing left in the bucket.
     ForgetTopic(TopicId),
+    /// Records what a topic depends on.
+    Relation(super::RelationCommand),
     /// Changes the cluster's standing in its bucket.
     Bucket(super::BucketCommand),
     /// Allocates a block of producer ids.
@@ -268,6 +270,7 @@ impl Command {
             Self::Restore(command) => command.required_level(),
             Self::Sweep(_) | Self::ChangeReplicas(_) => FeatureLevel::V11,
             Self::ForgetTopic(_) => FeatureLevel::V8,
+            Self::Relation(_) => FeatureLevel::V12,
             Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
             Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,
             Self::CreateTopic { name, .. } if super::topics::was_reserved(name) => FeatureLevel::V5,

@@ -13,6 +13,7 @@
 //! | [`Producers`] | producer ids and names |
 //! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
 //! | [`Restores`], [`DeletedTopics`] | the topics that come from a bucket, and those that are yet to leave it |
+//! | [`Companions`], [`Ancestor`]s | the topics that a topic is restored with, and was restored from |
 //! | [`BucketState`] | which history may write to the bucket |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
@@ -41,6 +42,7 @@ mod planner;
 mod policies;
 mod producers;
 mod racks;
+mod relations;
 mod replica_counts;
 mod restores;
 mod room;
@@ -62,6 +64,7 @@ use self::{
     nodes::{JoiningNode, REPLICAS_DEFAULT},
     placement::Targets,
     producers::{Claim, Owners},
+    relations::Lineages,
     snapshot::ensure,
     topic_reserve::{Demand, Room},
 };
@@ -89,6 +92,7 @@ pub use policies::{
 };
 pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
+pub use relations::{ANCESTORS_MAX, Ancestor, RelationCommand};
 pub use replica_counts::ReplicaChange;
 pub use restores::{
     ObjectCheck, OffsetPin, Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores,
@@ -96,9 +100,9 @@ pub use restores::{
 };
 pub use room::SweepCommand;
 pub use topics::{
-    ALL_REPLICAS, Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic,
-    PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig,
-    TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
+    ALL_REPLICAS, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Durability, GROUPS_TOPIC, Growth,
+    MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig,
+    TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
 };
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
@@ -118,6 +122,7 @@ pub struct Catalog {
     policies: Policies,
     entity_configs: Arc<EntityConfigs>,
     restores: Restores,
+    lineages: Lineages,
     deleted_topics: DeletedTopics,
     bucket: BucketState,
 }
@@ -164,6 +169,7 @@ impl Catalog {
             policies: Policies::default(),
             entity_configs: Arc::default(),
             restores: Restores::default(),
+            lineages: Lineages::new(),
             deleted_topics: DeletedTopics::default(),
             bucket: BucketState::default(),
         }
@@ -330,7 +336,8 @@ impl Catalog {
             Command::ConfigureEntity(change) => self.configure_entity(change),
             Command::Restore(command) => self.apply_restore(command),
             Command::Bucket(command) => Ok(self.apply_to_bucket(command)),
-            Command::ForgetTopic(id) => Ok(Applied::changed_if(self.deleted_topics.forget(id), Outcome::Recorded)),
+            Command::ForgetTopic(id) => Ok(self.forget_topic(id)),
+            Command::Relation(command) => self.apply_relation(command),
             Command::Sweep(command) => Ok(self.sweep(command)),
             Command::AllocateProducerIds { count } => producers.allocate_block(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {

@@ -196,8 +196,10 @@ impl Catalog {
         self.deleted_topics.add(topic, self.version + 1, self.feature_level)?;
         self.placement.remove_sets(topic);
         let id = topic.id;
+        let name = topic.name.clone();
         self.restores.remove(id);
         self.topics.remove(id);
+        self.release_relations(id, &name);
         Ok(Changed(Outcome::TopicDeleted { id }))
     }
 

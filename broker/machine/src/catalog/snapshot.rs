@@ -12,8 +12,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, BucketState, Catalog, DeletedTopics, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes,
-    Owners, PartitionSet, Placement, Policies, Producers, Rebalance, RestorableTopic, Restores, Topic, Topics, Users,
+    Acls, BucketState, Catalog, Companions, DeletedTopics, EntityConfigs, FeatureLevel, Identity, Lineages,
+    NamedProducer, Node, Nodes, Owners, PartitionSet, Placement, Policies, Producers, Rebalance, RestorableTopic,
+    Restores, Topic, Topics, Users,
 };
 use crate::codec::DecodeError;
 
@@ -89,6 +90,10 @@ struct Snapshot {
     entity_configs: EntityConfigs,
     #[serde(default, skip_serializing_if = "Restores::is_unused")]
     restores: Restores,
+    #[serde(default, skip_serializing_if = "Companions::is_unused")]
+    companions: Companions,
+    #[serde(default, skip_serializing_if = "Lineages::is_empty")]
+    lineages: Lineages,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     deleted_remote_topics: BTreeMap<TopicId, u64>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -133,6 +138,8 @@ impl Catalog {
             policies: self.policies.clone(),
             entity_configs: EntityConfigs::clone(&self.entity_configs),
             restores: self.restores.clone(),
+            companions: self.topics.companions.clone(),
+            lineages: self.lineages.clone(),
             deleted_remote_topics: self.deleted_topics.versions.clone(),
             restorable_topics: self.deleted_topics.restorable.clone(),
             bucket,
@@ -149,6 +156,7 @@ impl Catalog {
         ensure(stored.entity_configs.is_valid(), "entity configs", "out of order, or empty")?;
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
         let mut topics = Topics::restore(stored.topics, stored.deleted_topics)?;
+        topics.companions = stored.companions;
         stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics, stored.feature_level))?;
         let placement = Placement::restore(stored.next_group_id, stored.partitions, stored.rebalance)?;
         topics.restore_partitions(placement.sets())?;
@@ -168,6 +176,7 @@ impl Catalog {
             policies: stored.policies,
             entity_configs: stored.entity_configs.into(),
             restores: stored.restores,
+            lineages: stored.lineages,
             deleted_topics: DeletedTopics {
                 versions: stored.deleted_remote_topics,
                 restorable: stored.restorable_topics,

@@ -2,8 +2,8 @@
 
 use busbar_machine::{
     catalog::{
-        BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Origin, Outcome, Pin, RemoteConfig,
-        RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
+        Ancestor, BucketCommand, Catalog, Command, CompanionUpload, ConfigChange, FeatureLevel, Origin, Outcome, Pin,
+        RelationCommand, RemoteConfig, RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
         self, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
@@ -221,6 +221,104 @@ fn deleting_cancels_a_restore_and_is_remembered_until_the_bucket_is_empty() {
     assert_eq!(apply(&mut catalog, &start(|_| {})), Err(Reason::UnknownTopic));
     let _ = apply(&mut catalog, &Command::ForgetTopic(TOPIC)).unwrap();
     assert_eq!(catalog.deleted_topics().iter().count(), 0);
+}
+
+fn cluster_at_level(level: FeatureLevel) -> Catalog {
+    let mut catalog = cluster();
+    let raise = Command::RaiseFeatureLevel { level, nodes: catalog.nodes().ids().collect() };
+    apply_all(&mut catalog, [raise]);
+    catalog
+}
+
+fn apply_all(catalog: &mut Catalog, commands: impl IntoIterator<Item = Command>) {
+    for command in commands {
+        let _ = apply(catalog, &command).unwrap();
+    }
+}
+
+fn finish_restore(catalog: &mut Catalog) {
+    apply_all(catalog, [pin(0, 2, 1), pin(1, 1, 1), pin(3, 2, 1)]);
+    apply_all(catalog, [finish_set(0), finish_set(1), finish_set(3), finish_shard(0), finish_shard(1)]);
+}
+
+fn delete(name: &str) -> Command {
+    Command::DeleteTopic { name: name.to_owned(), id: None }
+}
+
+#[track_caller]
+fn assert_stores(bytes: &[u8], expected: &str) {
+    let stored = String::from_utf8_lossy(bytes);
+    assert!(stored.contains(expected), "{stored}");
+}
+
+#[test]
+fn a_lineage_has_stable_bytes_and_shares_no_more_than_was_restored() {
+    let oldest = TopicId::from_bytes([3; 16]);
+    let inherit = |partition, end| {
+        let ancestor = Ancestor { id: oldest, ends: [(PartitionId::new(partition), Offset::new(end))].into() };
+        Command::Relation(RelationCommand::AddAncestor { topic: TOPIC, generation: 1, ancestor })
+    };
+    assert_eq!(inherit(0, 2).required_level(), FeatureLevel::V12);
+    let fields = format!(r#""topic":"{TOPIC}","generation":1,"ancestor":{{"id":"{oldest}","ends":{{"0":2}}}}"#);
+    assert_stores(&inherit(0, 2).encode(), &format!(r#""relation":{{"add_ancestor":{{{fields}}}}}"#));
+
+    let mut catalog = cluster_at_level(FeatureLevel::V12);
+    apply_all(&mut catalog, [start(|_| {}), inherit(0, 2), inherit(1, 9)]);
+    finish_restore(&mut catalog);
+    apply_all(&mut catalog, [inherit(2, 1), delete("events")]);
+
+    let nearest = format!(r#""0":{{"id":"{OTHER}","ends":{{"0":4,"1":4,"2":4,"3":4,"4":4}}}}"#);
+    let older = format!(r#""1":{{"id":"{oldest}","ends":{{"0":2,"1":4}}}}"#);
+    assert_stores(&catalog.encode(), &format!(r#""lineages":{{"{TOPIC}":{{{nearest},{older}}}}}"#));
+
+    apply_all(&mut catalog, [Command::ForgetTopic(TOPIC)]);
+    assert_eq!(catalog.ancestors(TOPIC).count(), 0);
+}
+
+#[test]
+fn a_restore_below_level_12_stores_no_lineage() {
+    let mut catalog = cluster_at_level(FeatureLevel::V11);
+    apply_all(&mut catalog, [start(|_| {})]);
+    finish_restore(&mut catalog);
+
+    assert!(catalog.restores().running().is_empty());
+    assert!(!String::from_utf8_lossy(&catalog.encode()).contains("lineages"));
+}
+
+#[test]
+fn only_an_automatic_companion_follows_its_owner_and_a_deletion_ends_the_relation() {
+    let local = |name: &str, id| {
+        start(|wanted| {
+            wanted.name = name.to_owned();
+            wanted.id = id;
+            wanted.config = TopicConfig::default();
+        })
+    };
+    let add = |topic, name: &str, upload| {
+        Command::Relation(RelationCommand::AddCompanion { topic, companion: name.parse().unwrap(), upload })
+    };
+    let should_be_remote =
+        |catalog: &Catalog, name| catalog.topics().should_be_remote(catalog.topics().by_name(name).unwrap());
+    let retries = TopicId::from_bytes([3; 16]);
+    let mut catalog = cluster_at_level(FeatureLevel::V12);
+    apply_all(&mut catalog, [start(|_| {}), local("failed", OTHER), local("retries", retries)]);
+
+    let cycle = [add(OTHER, "retries", CompanionUpload::Automatic), add(retries, "failed", CompanionUpload::Automatic)];
+    let manual = add(TOPIC, "failed", CompanionUpload::Manual);
+    assert_stores(
+        &manual.encode(),
+        &format!(r#""add_companion":{{"topic":"{TOPIC}","companion":"failed","upload":"manual"}}"#),
+    );
+    apply_all(&mut catalog, cycle);
+    apply_all(&mut catalog, [manual.clone()]);
+    assert!(!should_be_remote(&catalog, "failed"));
+
+    apply_all(&mut catalog, [add(TOPIC, "failed", CompanionUpload::Automatic), manual]);
+    assert!(should_be_remote(&catalog, "retries"));
+    assert_stores(&catalog.encode(), &format!(r#""companions":{{"{TOPIC}":{{"failed":"automatic"}}"#));
+
+    apply_all(&mut catalog, [delete("failed")]);
+    assert!(!String::from_utf8_lossy(&catalog.encode()).contains("companions"));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::{
     CHECK_INTERVAL, RemoteError,
     backup_ends::BackupEnds,
-    dead_letters, delete_delay, deleted_topics, heartbeats,
+    companions, delete_delay, deleted_topics, heartbeats,
     history::{self, Claim, History, Owner},
     jobs::{Jobs, Retries},
     old_backups, repair,
@@ -87,7 +87,7 @@ async fn keep(node: Arc<LocalNode>, shard: Option<Arc<Shard>>) {
         () = heartbeats::run(&node), if is_catalog => {}
         () = keeper.store_changes() => {}
         () = old_backups::sweep(&keeper) => {}
-        () = dead_letters::run(&node), if is_catalog => {}
+        () = companions::run(&node), if is_catalog => {}
         () = deleted_topics::purge(&node, keeper.newest.subscribe()), if is_catalog => {}
     }
 }

@@ -99,7 +99,7 @@ fn expired(node: &LocalNode, catalog: &Catalog, backed_up: u64) -> Vec<TopicId> 
 /// Returns whether it has emptied the directory.
 async fn step(node: &LocalNode, id: TopicId, was_emptied: bool) -> Result<bool, RemoteError> {
     let dir = node.remote_dir().topic(id);
-    if is_read_by_restore(node, &dir).await? {
+    if is_read_by_restore(node, id).await? {
         return Ok(false);
     }
     // Manifests go first, so that none is left without its objects.
@@ -111,20 +111,21 @@ async fn step(node: &LocalNode, id: TopicId, was_emptied: bool) -> Result<bool, 
     Ok(true)
 }
 
-/// Whether a topic that was restored from this cluster's own deleted ones may still read objects in `dir`.
-async fn is_read_by_restore(node: &LocalNode, dir: &Dir) -> Result<bool, BucketError> {
+/// Whether a topic that was restored from `deleted` still needs objects in that topic's directory. A reader that was
+/// deleted in turn needs the objects until the reader's own manifests are purged.
+async fn is_read_by_restore(node: &LocalNode, deleted: TopicId) -> Result<bool, BucketError> {
     let cluster = node.remote_dir();
+    let dir = cluster.topic(deleted);
+
     let mut sets = Vec::new();
-    let is_restoring = node.catalog.read(|catalog| {
-        let is_own = |id| catalog.restores().origin(id).is_some_and(|it| Some(&*it.cluster) == catalog.incarnation());
-        let restored: Vec<_> = catalog.topics().iter().filter(|topic| is_own(topic.id)).collect();
-        let placed = restored.iter().flat_map(|topic| catalog.placement().sets_of(topic));
-        sets.extend(placed.map(|set| cluster.topic(set.topic).set(set.partition)));
-        restored.iter().any(|topic| topic.config.remote.is_restoring)
-    });
-    if is_restoring {
-        return Ok(true);
+    for (id, reader) in node.catalog.read(|catalog| catalog.possible_readers_of(deleted)) {
+        // A running restore has not yet written the manifests that name their sources.
+        if reader.config.remote.is_restoring {
+            return Ok(true);
+        }
+        sets.extend(reader.sets.iter().map(|members| cluster.topic(id).set(members[0])));
     }
+
     for set in sets {
         // The oldest manifest is the one that reads its source longest.
         let Some(&oldest) = set.join(MANIFESTS).names::<ObjectId>().await?.first() else { continue };

@@ -12,7 +12,7 @@
 //! | `history`, `heartbeats` | whether the bucket is still this history's |
 //! | `shared_bucket` | whether the other nodes have the same bucket |
 //! | `backup`, `backup_ends`, `old_backups` | the copies of the catalog and of the groups' offsets |
-//! | `dead_letters`, `deleted_topics` | the work of the catalog's leader on whole topics |
+//! | `companions`, `deleted_topics` | the work of the catalog's leader on whole topics |
 //! | `restore`, `adopt` | a leader's part in a restore |
 //!
 //! Invariant: nothing here holds what a publish or a read of local records needs.
@@ -21,7 +21,7 @@ mod adopt;
 pub(super) mod backup;
 pub(crate) mod backup_ends;
 mod base;
-pub(crate) mod dead_letters;
+pub(crate) mod companions;
 pub(crate) mod deleted_topics;
 mod heartbeats;
 mod history;

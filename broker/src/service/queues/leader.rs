@@ -165,6 +165,7 @@ impl Leader {
         let clock = clock(node);
         let settings = self.settings();
         letter_target::approve(self, &settings);
+        letter_target::back_up_earlier_letters(self, &settings);
         let mut partition = QueuePartition::new(&claimed.committed, settings.clone(), rules, &clock);
         partition.backlog.configure(settings, has_level_10(node));
         partition.backlog.totals = claimed.totals;

@@ -11,17 +11,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_delivery::dead_letter::METADATA_BYTES;
-use busbar_machine::catalog::{
-    Access, Command, Entity, EntityChange, Growth, Operation, Topic, TopicConfig, TopicKind,
-};
+use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Growth, Topic, TopicConfig, TopicKind};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
 
-use super::{SettingChanges, leader::Leader};
+use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
     cluster::{LocalNode, placement::avoided_nodes, sharing::Sharing},
-    controller::remote::dead_letters::make_remote,
     queue::settings::{DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
-    service::authorization::Authorizer,
+    service::{authorization::Authorizer, relations::Links},
 };
 
 const CREATION_WAIT: Duration = Duration::from_secs(5);
@@ -128,7 +125,7 @@ pub(super) async fn prepare(
         needs_keys: topic.config.cleanup.compacts(),
         name,
     };
-    back_up(leader, topic, chooser).await?;
+    back_up(&leader.shared, source, &target.name, chooser).await?;
     Ok(target)
 }
 
@@ -181,24 +178,44 @@ async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Turns remote storage on for the dead letters of a topic that has it, if `chooser` could do that itself.
-async fn back_up(leader: &Leader, target: Topic, chooser: Option<&str>) -> Result<(), Refusal> {
-    let node = &leader.shared.node;
-    let is_lacking = node.catalog.read(|catalog| {
-        let topics = catalog.topics();
-        let is_needed = topics.by_id(leader.handle.key.topic).is_some_and(|origin| origin.config.remote.is_enabled);
-        is_needed && !topics.should_be_remote(&target)
+/// Records the chosen topic as a companion in the background, because that topic may hold earlier dead letters.
+pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSettings) {
+    let Some(chosen) = &settings.dead_letters else { return };
+    let (target, Some(chooser)) = choose(leader, chosen) else { return };
+
+    let shared = leader.shared.clone();
+    let source = leader.topic.clone();
+    let chooser = chooser.to_owned();
+    leader.shared.node.tasks.spawn("record a dead-letter topic", async move {
+        if let Err(refusal) = back_up(&shared, source.as_str(), &target, Some(&chooser)).await {
+            tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
+        }
     });
-    if !is_lacking {
-        return Ok(());
+}
+
+/// Records `target` as a companion of `source`, with the rights of `chooser`.
+async fn back_up(shared: &Shared, source: &str, target: &str, chooser: Option<&str>) -> Result<(), Refusal> {
+    let node = &shared.node;
+    let may_warn = || shared.local_letters_log.note(node.clock.now()).is_some();
+    let links = Links::new(node, source, target, |access| {
+        chooser.is_some_and(|principal| shared.authorizer.require_principal(principal, access).is_ok())
+    });
+
+    if let Err(refusal) = links.store(node).await {
+        // Dead letters wait only if a backup is at stake, and never for a full table, which would stall the queue.
+        let is_remote = find(node, source).is_some_and(|topic| topic.config.remote.is_enabled);
+        if is_remote && refusal.reason != Reason::LimitReached {
+            return Err(refusal);
+        }
+        if may_warn() {
+            tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
+        }
     }
-    let access = Access::OnTopic(Operation::AlterConfigs, target.name.as_str());
-    if chooser.is_some_and(|principal| leader.shared.authorizer.require_principal(principal, access).is_ok()) {
-        return make_remote(node, target).await;
-    }
-    if leader.shared.local_letters_log.note(node.clock.now()).is_some() {
-        let topic = &target.name;
-        tracing::warn!(group = %leader.queue.name, "a restore would lack these dead letters: run `busbar topic set {topic} --remote`");
+
+    if let Some(topic) = links.without_backup(node).first()
+        && may_warn()
+    {
+        tracing::warn!("a restore of {source} would lack the topic {topic}: run `busbar topic set {topic} --remote`");
     }
     Ok(())
 }

@@ -8,13 +8,16 @@
 //! | `records` | pins a Raft group's manifest, and checks its objects |
 //! | `offsets` | pins the backups of the groups' offsets |
 //! | `source_ends`, `comparison` | read how far the source had got, and compare the pins with that |
+//! | `relations` | finds the topics' companions, and copies their relations |
 //! | `settings` | plans the users, rules, configs and policies |
 //!
-//! Invariant: every command is tried on a copy of the catalog before the first one is submitted. Each can be repeated.
+//! Invariant: every command is tried on a copy of the catalog before the first one is submitted, except the pins and
+//! relations, which need the final ids. Each can be repeated.
 
 mod comparison;
 mod offsets;
 mod records;
+mod relations;
 mod settings;
 mod source;
 mod source_ends;
@@ -31,7 +34,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use tokio::sync::{Mutex, oneshot};
 
-use self::{settings::Settings, source::Source, topics::PlannedTopic};
+use self::{relations::Relations, settings::Settings, source::Source, topics::PlannedTopic};
 use super::{RequestContext, authorization::Authorizer, groups::router::ShardRouter};
 use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode, placement::wait_for_racks},
@@ -150,6 +153,7 @@ impl RestoreHandler {
         let pins = topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins));
         let level = starts.iter().cloned().chain(pins).map(|command| command.required_level()).max();
         target.feature_level().require(level.unwrap_or_default())?;
+        let relations = Relations::plan(&source, target.feature_level(), &mut report);
         let mut adds_settings = request.topics.is_empty();
         // They may have been revoked here since.
         if adds_settings && target.restores().has_settings_of(&report.cluster_id) {
@@ -171,7 +175,7 @@ impl RestoreHandler {
             Ok::<_, Refusal>((settings.unwrap_or_default(), trial.report))
         });
         let (settings, mut report) = checked.await.map_err(|it| Refusal::new(Reason::Internal, it.to_string()))??;
-        self.submit(&mut topics, settings, finish).await.map_err(|refusal| Refusal {
+        self.submit(&mut topics, &relations, settings, finish).await.map_err(|refusal| Refusal {
             message: format!("the restore is incomplete, and continues if it is run again: {}", refusal.message),
             ..refusal
         })?;
@@ -198,6 +202,7 @@ impl RestoreHandler {
     async fn submit(
         &self,
         topics: &mut [PlannedTopic],
+        relations: &Relations,
         settings: Settings,
         finish_settings: Option<Command>,
     ) -> Result<(), Refusal> {
@@ -213,6 +218,7 @@ impl RestoreHandler {
                 topic.set_id(id);
             }
         }
+        self.submit_all(relations.commands(topics)).await?;
         self.submit_all(settings.policies).await?;
         self.submit_all(finish_settings.into_iter().collect()).await?;
         self.submit_all(topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins)).collect()).await.map(drop)

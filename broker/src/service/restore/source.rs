@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, DerivedTopic, Origin, RestorableTopic, TopicDescription, TopicKind};
+use busbar_machine::catalog::{Catalog, Origin, RestorableTopic, TopicDescription, TopicKind};
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, TopicName, limits::TOPIC_NAME_BYTES_MAX, ops};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
-use super::{Report, incomplete};
+use super::{Report, incomplete, relations};
 use crate::{
     cluster::LocalNode,
     controller::remote::deleted_topics::{is_restorable, restorable_time},
@@ -58,6 +58,10 @@ impl Source {
             existing_topics(&catalog, &request.topics)
         };
         let source = Self { dir: cluster.dir, catalog, topics };
+        // An undeletion in the same cluster finds the local companions still in place.
+        if source.catalog.incarnation() != target.incarnation() {
+            relations::report_local_companions(&source, report);
+        }
         if request.topics.is_empty() {
             source.report_left_out(report).await.map_err(|error| refusal(&error))?;
         }
@@ -143,29 +147,24 @@ async fn find_cluster(
     SourceCluster::find(&node.remote.root(&request.url), choice).await
 }
 
-/// The topics with these `names`, or all. A topic comes with its dead letters, because its groups are past their records.
+/// The topics with these `names`, or all. A topic comes with its companions.
 fn existing_topics(catalog: &Catalog, names: &[String]) -> Vec<SourceTopic> {
     let names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
+    let find = |name: &str| catalog.topics().by_name(name).map(|topic| topic.id);
+    let owners = names.iter().filter_map(|&name| Some((find(name)?, name)));
+    let companions = relations::companions_of(catalog, owners, find);
+
     let mut topics = Vec::new();
     for topic in catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records) {
         let is_named = names.contains(topic.name.as_str());
-        let has_dead_letters = topic.config.remote.is_enabled && has_dead_letters_of(topic.name.as_str(), &names);
-        if names.is_empty() || is_named || has_dead_letters {
+        if names.is_empty() || is_named || companions.contains_key(topic.name.as_str()) {
             topics.push(SourceTopic { id: topic.id, description: TopicDescription::of(topic), is_named });
         }
     }
     topics
 }
 
-fn has_dead_letters_of(name: &str, origins: &BTreeSet<&str>) -> bool {
-    match DerivedTopic::of(name) {
-        Some(DerivedTopic::DeadLetters { origin }) => origins.contains(origin),
-        Some(DerivedTopic::Journal { origin }) => origins.contains(origin) || has_dead_letters_of(origin, origins),
-        Some(DerivedTopic::Replies { .. }) | None => false,
-    }
-}
-
-/// The deleted topics with these names or ids, and their deleted dead letters.
+/// The deleted topics with these names or ids, and their deleted companions.
 fn deleted_topics(
     node: &LocalNode,
     catalog: &Catalog,
@@ -179,10 +178,10 @@ fn deleted_topics(
         names.iter().map(|name| find_deleted(node, catalog, name)).collect::<Result<_, _>>()?;
     let mut by_name = BTreeMap::new();
     for &origin in &named {
-        by_name.extend(deleted_dead_letters(node, catalog, origin));
+        by_name.extend(deleted_companions(node, catalog, origin));
     }
     let restorable = catalog.deleted_topics().restorable();
-    by_name.retain(|name, _| named.iter().all(|id| restorable[id].description.name.as_str() != *name));
+    by_name.retain(|name, _| named.iter().all(|id| restorable[id].description.name.as_str() != name.as_str()));
     let mut topics = Vec::new();
     for id in named.iter().copied().chain(by_name.into_values()) {
         let RestorableTopic { description, is_uploaded, .. } = &restorable[&id];
@@ -195,18 +194,24 @@ fn deleted_topics(
     Ok(topics)
 }
 
-/// The deleted topics with the dead letters of a deleted one. Of several with one name, the one that was deleted closest
-/// to it counts.
-fn deleted_dead_letters<'a>(node: &LocalNode, catalog: &'a Catalog, origin: TopicId) -> BTreeMap<&'a str, TopicId> {
+/// The deleted companions of a deleted topic. Of several with one name, the one that was deleted closest to `origin`
+/// counts.
+fn deleted_companions(node: &LocalNode, catalog: &Catalog, origin: TopicId) -> BTreeMap<String, TopicId> {
     let deleted = catalog.deleted_topics();
     let version_of = |id| deleted.version_of(id).unwrap_or_default();
-    let origins = BTreeSet::from([deleted.restorable()[&origin].description.name.as_str()]);
     let mut found: Vec<_> = available(node, catalog).map(|(id, topic)| (topic.description.name.as_str(), id)).collect();
     // One that was deleted earlier and has a successor is of an earlier topic.
     let is_replaced = |name, id| version_of(id) < version_of(origin) && catalog.topics().by_name(name).is_some();
-    found.retain(|&(name, id)| has_dead_letters_of(name, &origins) && !is_replaced(name, id));
+    found.retain(|&(name, id)| !is_replaced(name, id));
     found.sort_by_key(|(_, id)| Reverse(version_of(*id).abs_diff(version_of(origin))));
-    found.into_iter().collect()
+    let closest: BTreeMap<&str, TopicId> = found.into_iter().collect();
+
+    // The search passes through existing topics, because only the journal of a dead-letter topic may be deleted.
+    let find = |name: &str| closest.get(name).copied().or_else(|| Some(catalog.topics().by_name(name)?.id));
+    let name = deleted.restorable()[&origin].description.name.as_str();
+    let mut companions = relations::companions_of(catalog, [(origin, name)], find);
+    companions.retain(|_, id| deleted.restorable().contains_key(id));
+    companions
 }
 
 /// The deleted topics whose time is not over. Another cluster's directory has whatever that one has not deleted yet.

@@ -129,7 +129,7 @@ pub(super) async fn plan(
         let name = &topic.description.name;
         match plan {
             Ok(plan) => {
-                warn_of_gaps(source, target, topic, &plan, report);
+                warn_of_gaps(target, topic, &plan, report);
                 planned.push(plan);
             }
             Err(reason) if topic.is_named => {
@@ -163,7 +163,7 @@ pub(super) async fn plan(
     Ok(planned)
 }
 
-fn warn_of_gaps(source: &Source, target: &Catalog, topic: &SourceTopic, plan: &PlannedTopic, report: &mut Report) {
+fn warn_of_gaps(target: &Catalog, topic: &SourceTopic, plan: &PlannedTopic, report: &mut Report) {
     let name = &topic.description.name;
     if target.restores().has_gaps(plan.id) {
         incomplete(
@@ -177,11 +177,6 @@ fn warn_of_gaps(source: &Source, target: &Catalog, topic: &SourceTopic, plan: &P
             report,
             format!("topic {name} stays as an earlier call has restored it, which found: {finding}. {remedy}"),
         );
-    }
-    let topics = source.catalog.topics();
-    let is_dead_letters = topics.by_id(topic.id).is_some_and(|known| topics.should_be_remote(known));
-    if is_dead_letters && !topic.description.config.remote.is_enabled {
-        report.warnings.push(format!("topic {name} had no remote storage, so any dead letters in it are not restored"));
     }
 }
 

@@ -17,11 +17,15 @@
 //! The first field is the id of the dead-letter topic, so entries for a deleted topic do not apply to a new one with
 //! the same name. The header `busbar-dlq-partitions` holds the partition count of the target topic that the entry is
 //! published with. The first release neither writes nor reads it.
+//!
+//! After a restore, an entry with an earlier id applies to the dead letters that the restore has brought back.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, TopicId};
+
+use crate::TopicLineage;
 
 /// The suffix that turns the dead-letter topic's name into the journal's.
 const SUFFIX: &str = ".replays";
@@ -61,6 +65,20 @@ pub(super) struct Batch {
     pub(super) to: String,
     /// The partition count of `to` that their partitions are chosen with. It is not part of the entry's text.
     pub(super) partitions: Option<u32>,
+}
+
+impl Batch {
+    /// The part of the batch whose dead letters are in `topic`, if any. The offsets of dead letters that a restore has
+    /// lost belong to new dead letters, which were not replayed.
+    fn limited_to(self, topic: &TopicLineage) -> Option<Self> {
+        let shared_end = Offset::new(topic.shared_end(self.of, self.partition));
+
+        let mut letters = Ranges::default();
+        for (start, end) in self.letters.iter().filter(|(start, _)| *start < shared_end) {
+            letters.insert(start, end.min(shared_end));
+        }
+        (letters.count() > 0).then_some(Self { letters, ..self })
+    }
 }
 
 /// A journal record that is not a valid entry.
@@ -147,8 +165,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Applies the next entry, which is at `offset`. `topic` is the current id of the dead-letter topic.
-    pub(super) fn add(&mut self, topic: TopicId, offset: u64, entry: Entry) {
+    /// Applies the next entry, which is at `offset`. `topic` is the dead-letter topic.
+    pub(super) fn add(&mut self, topic: &TopicLineage, offset: u64, entry: Entry) {
         let before = self.open.take().filter(|_| entry != Entry::Gone);
         if let Some((_, Batch { partition, letters, .. })) = before {
             let letters = if let Entry::Left(left) = &entry { letters.without(left) } else { letters };
@@ -156,8 +174,8 @@ impl History {
             letters.iter().for_each(|(start, end)| replayed.insert(start, end));
         }
         self.open = match entry {
-            Entry::Replay(batch) if batch.of == topic => Some((offset, batch)),
-            Entry::Replay(_) | Entry::End | Entry::Left(_) | Entry::Gone => None,
+            Entry::Replay(batch) => batch.limited_to(topic).map(|batch| (offset, batch)),
+            Entry::End | Entry::Left(_) | Entry::Gone => None,
         };
     }
 
@@ -213,38 +231,53 @@ mod tests {
     fn only_the_last_entry_may_be_unfinished() {
         let entry = |text: &str| format!("{NOW} {text}").parse::<Entry>().expect("an entry");
         assert_eq!(entry("3 17-25,30 orders").to_string(), format!("{} 3 17-25,30 orders", "ab".repeat(16)));
+        let topic = TopicLineage::new(NOW, Vec::new());
         let mut history = History::default();
         assert!(history.unfinished().is_none());
         assert!(!history.contains(3, 17));
-        history.add(NOW, 0, entry("3 17-25,30 orders"));
-        history.add(NOW, 1, entry("0 4 orders"));
+        history.add(&topic, 0, entry("3 17-25,30 orders"));
+        history.add(&topic, 1, entry("0 4 orders"));
         assert!(history.contains(3, 17));
         assert!(history.contains(3, 30));
         assert!(history.contains(0, 4));
         assert!(!history.contains(3, 26));
         assert!(!history.contains(4, 4));
         assert_eq!(history.unfinished().map(|(offset, batch)| (*offset, batch.partition)), Some((1, 0)));
-        history.add(NOW, 2, Entry::End);
+        history.add(&topic, 2, Entry::End);
         assert!(history.unfinished().is_none());
         assert!(history.contains(0, 4));
         // After `gone`, the entry's dead letters are pending again, unless an earlier entry replayed them.
-        history.add(NOW, 3, entry("3 30-40 orders"));
+        history.add(&topic, 3, entry("3 30-40 orders"));
         assert!(history.contains(3, 31));
-        history.add(NOW, 4, "gone".parse().expect("an entry"));
+        history.add(&topic, 4, "gone".parse().expect("an entry"));
         assert!(history.unfinished().is_none());
         assert!(history.contains(3, 30));
         assert!(!history.contains(3, 31));
         // The offsets listed by `left` are pending again too.
-        history.add(NOW, 5, entry("3 50-60 orders"));
-        history.add(NOW, 6, "left 50,55-57".parse().expect("an entry"));
+        history.add(&topic, 5, entry("3 50-60 orders"));
+        history.add(&topic, 6, "left 50,55-57".parse().expect("an entry"));
         let waiting: Vec<u64> = (50..=60).filter(|offset| !history.contains(3, *offset)).collect();
         assert!(history.unfinished().is_none(), "{waiting:?}");
         assert!(waiting == [50, 55, 56, 57], "{waiting:?}");
         // The name now belongs to another topic.
         let mut later = History::default();
-        later.add(TopicId::from_bytes([1; 16]), 0, entry("3 17-25,30 orders"));
+        later.add(&TopicLineage::new(TopicId::from_bytes([1; 16]), Vec::new()), 0, entry("3 17-25,30 orders"));
         assert!(later.unfinished().is_none());
         assert!(!later.contains(3, 17));
+    }
+
+    #[test]
+    fn an_entry_from_before_a_restore_covers_only_the_restored_dead_letters() {
+        let earlier = TopicId::from_bytes([1; 16]);
+        let topic = TopicLineage::new(NOW, vec![(earlier, vec![5])]);
+        let mut history = History::default();
+
+        history.add(&topic, 0, format!("{earlier} 0 1,3-6 orders").parse().expect("an entry"));
+        history.add(&topic, 1, format!("{earlier} 0 7-8 orders").parse().expect("an entry"));
+
+        let replayed: Vec<u64> = (0..10).filter(|offset| history.contains(0, *offset)).collect();
+        assert_eq!(replayed, [1, 3, 4]);
+        assert!(history.unfinished().is_none());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_proto::{Reason, TopicId};
+use busbar_proto::Reason;
 use futures::future::BoxFuture;
 
 use super::{
@@ -13,6 +13,7 @@ use super::{
     record::DeadLetterRecord,
 };
 use crate::{
+    TopicLineage,
     cluster::Cluster,
     patterns::{
         resumable::number_in,
@@ -234,7 +235,8 @@ impl DeadLetters {
         match bounds(&self.cluster, &journal).await {
             Ok((spans, _)) => {
                 let (_, described) = bounds(&self.cluster, &self.topic).await?;
-                history(&self.cluster, &journal, spans, id_of(&described)?).await
+                let lineage = TopicLineage::fetch(&self.cluster, id_of(&described)?).await?;
+                history(&self.cluster, &journal, spans, &lineage).await
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(History::default()),
             Err(error) => Err(error.into()),
@@ -242,12 +244,12 @@ impl DeadLetters {
     }
 }
 
-/// Reads a replay journal. `topic` is the id of the dead-letter topic.
+/// Reads a replay journal. `topic` is the dead-letter topic.
 pub(super) async fn history(
     cluster: &Arc<Cluster>,
     journal: &str,
     spans: Vec<Span>,
-    topic: TopicId,
+    topic: &TopicLineage,
 ) -> Result<History, DeadLetterError> {
     // Entries go to partition 0, even if the journal has been given more.
     let mut scan = Scan::new(cluster, journal, spans.into_iter().filter(|span| span.partition == 0));

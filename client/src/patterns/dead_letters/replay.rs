@@ -11,7 +11,7 @@ use std::{
 };
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{Offset, Reason, TopicId};
+use busbar_proto::{Offset, Reason};
 use futures::future::BoxFuture;
 
 use super::{
@@ -24,7 +24,9 @@ use super::{
     routing::{Interrupted, partition_of},
 };
 use crate::{
+    TopicLineage,
     admin::Cleanup,
+    companion_topic,
     error::ClientError,
     patterns::{
         access,
@@ -125,7 +127,7 @@ fn producer_name(dead: &str, to: &str) -> String {
 /// A replay in progress.
 struct Replay<'a> {
     dead: &'a DeadLetters,
-    id: TopicId,
+    lineage: TopicLineage,
     journal: ResumableProducer,
     history: History,
     producers: BTreeMap<String, ResumableProducer>,
@@ -153,6 +155,7 @@ impl<'a> Replay<'a> {
                 Err(error) => return Err(error.into()),
             }
         };
+        companion_topic::register(cluster, &dead.topic, &name).await;
         // After this call no older replay can write to the journal.
         let last = journal.resume_point(0).await.map_err(|error| fenced_or(error, &dead.topic))?;
         let last = match last {
@@ -168,10 +171,18 @@ impl<'a> Replay<'a> {
         };
         spans.iter_mut().for_each(|span| span.to = span.to.max(last));
         let (_, described) = bounds(cluster, &dead.topic).await?;
-        let id = id_of(&described)?;
-        let history = reader::history(cluster, &name, spans, id).await?;
+        let lineage = TopicLineage::fetch(cluster, id_of(&described)?).await?;
+        let history = reader::history(cluster, &name, spans, &lineage).await?;
         let originals = access::profile(cluster).await?.enforced.then(|| Originals::new(cluster.clone()));
-        Ok(Self { dead, id, journal, history, producers: BTreeMap::new(), originals, report: ReplayReport::default() })
+        Ok(Self {
+            dead,
+            lineage,
+            journal,
+            history,
+            producers: BTreeMap::new(),
+            originals,
+            report: ReplayReport::default(),
+        })
     }
 
     /// Finishes the last entry of an interrupted replay.
@@ -180,7 +191,7 @@ impl<'a> Replay<'a> {
         let Some(producer) = self.producer_if_exists(&batch.to).await? else {
             // The records already stored were deleted with the topic.
             let offset = self.write(&Entry::Gone).await?;
-            self.history.add(self.id, offset, Entry::Gone);
+            self.history.add(&self.lineage, offset, Entry::Gone);
             return Ok(());
         };
         let mut counts = producer.partition_counts().await?;
@@ -207,7 +218,7 @@ impl<'a> Replay<'a> {
         // The refused dead letters are pending again, and count as left out if the filter selects them.
         let left = Entry::Left(offsets_of(refused.iter().chain(&missing)));
         let offset = self.write(&left).await?;
-        self.history.add(self.id, offset, left);
+        self.history.add(&self.lineage, offset, left);
         self.publish(&batch.to, &missing).await?;
         self.end().await
     }
@@ -299,14 +310,14 @@ impl<'a> Replay<'a> {
         // this one, and this one does not take it back.
         let partitions = self.producer(to).await?.partitions();
         let started = Entry::Replay(Batch {
-            of: self.id,
+            of: self.lineage.id(),
             partition: first.partition(),
             letters: offsets_of(letters),
             to: to.to_owned(),
             partitions: Some(partitions),
         });
         let entry = self.write(&started).await?;
-        self.history.add(self.id, entry, started);
+        self.history.add(&self.lineage, entry, started);
         self.deliver(entry, to, partitions, letters).await
     }
 

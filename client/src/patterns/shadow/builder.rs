@@ -12,8 +12,10 @@ use super::{
     copy,
 };
 use crate::{
+    TopicLineage,
     admin::{Admin, Cleanup},
     cluster::Cluster,
+    companion_topic,
     consumer::{ConsumerBuilder, StartAt},
     error::ClientError,
     patterns::{
@@ -86,6 +88,7 @@ impl ShadowBuilder {
     fn start(self) -> BoxFuture<'static, Result<ShadowFollower, ShadowError>> {
         Box::pin(async move {
             self.prepare_topics().await?;
+            companion_topic::register(&self.cluster, &self.target, &self.journal()).await;
             let mut grace = UnknownTopicGrace::new(&self.cluster);
             loop {
                 match self.resume().await {
@@ -129,8 +132,17 @@ impl ShadowBuilder {
         let (written, target_id) = self.fence(&copies).await?;
         let (stored, described) = stable_bounds(cluster, &self.source).await?;
         let source_id = id_of(&described)?;
-        let source = match saved.clone().filter(|saved| saved.target.topic == target_id) {
-            Some(saved) if saved.source.topic == source_id => self.add_later_copies(saved, &written).await?,
+        let source_lineage = TopicLineage::fetch(cluster, source_id).await?;
+        let target_lineage = TopicLineage::fetch(cluster, target_id).await?;
+        let source = match saved.clone().filter(|saved| target_lineage.includes(saved.target.topic)) {
+            Some(mut saved) if source_lineage.includes(saved.source.topic) => {
+                // The checkpoint counts copies that a restore has lost, so only the target can tell what is copied.
+                if saved.target.exceed(&target_lineage) {
+                    saved.source = Positions::start(saved.source.topic);
+                    saved.target = Positions::start(target_id);
+                }
+                self.add_later_copies(saved, &written).await?.carried_to(&source_lineage)
+            }
             None if self.starts_at_end => ends(source_id, &stored),
             _ => Positions::start(source_id),
         };

@@ -8,6 +8,8 @@ use std::fmt;
 
 use busbar_proto::TopicId;
 
+use crate::TopicLineage;
+
 const VERSION: &str = "1";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +64,17 @@ impl Positions {
     /// The partitions that are beyond 0, with their positions.
     pub(super) fn started(&self) -> impl Iterator<Item = (u32, u64)> {
         (0..).zip(self.offsets.iter().copied()).filter(|&(_, offset)| offset > 0)
+    }
+
+    /// The same positions under the topic's current id. A position among records that a restore has lost moves back.
+    pub(super) fn carried_to(&self, lineage: &TopicLineage) -> Self {
+        let carry = |(partition, &offset): (u32, &u64)| offset.min(lineage.shared_end(self.topic, partition));
+        Self { topic: lineage.id(), offsets: (0..).zip(&self.offsets).map(carry).collect() }
+    }
+
+    /// Whether a restore has lost records before these positions.
+    pub(super) fn exceed(&self, lineage: &TopicLineage) -> bool {
+        self.carried_to(lineage).offsets != self.offsets
     }
 
     fn parse(topic: &str, offsets: &str) -> Option<Self> {

@@ -169,6 +169,9 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
         "Topics/CreateConfiguredTopic", "manage v", CreateConfiguredTopicRequest { create: Some(create) };
         "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
+        "Topics/AddCompanionTopic", "publish v, subscribe t",
+            AddCompanionTopicRequest { topic: "t".into(), companion: "v".into() };
+        "Topics/ListTopicAncestors", "publish t", ListTopicAncestorsRequest { topic_id: id() };
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
         "Topics/DescribeTopicConfigs", "publish t", DescribeTopicConfigsRequest { name: "t".into() };
         "Topics/ListPartitionSets", "publish t", ListPartitionSetsRequest { name: "t".into() };

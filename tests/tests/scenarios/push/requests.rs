@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use busbar_client::Record;
-use busbar_tests::{http, secure::Certificates, wait::eventually};
+use busbar_tests::{http, process::ProcessCluster, secure::Certificates, wait::eventually};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -126,5 +126,32 @@ async fn only_committed_records_are_posted() -> anyhow::Result<()> {
     }
     let bodies: Vec<_> = setup.responded(204, 5).await?.iter().map(|request| request["body"].clone()).collect();
     assert_eq!(json!(bodies), json!(["a", "plain", "plain", "b", "plain"]));
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_record_keeps_its_event_id_and_a_new_record_gets_another() -> anyhow::Result<()> {
+    let bucket = tempfile::tempdir()?;
+    std::fs::write(bucket.path().join(".busbar-bucket"), "")?;
+    let url = format!("file://{}", bucket.path().display());
+    let settings = [("remote.url", url.as_str()), ("remote.upload_within_ms", "100"), ("groups.shards", "1")];
+    let setup = Setup::on(ProcessCluster::start_with(1, &settings).await?, 1).await?;
+    let topic_id = async || {
+        let described = setup.busbar.run(&["topic", "describe", "orders", "-o", "json"]).await?.json()?;
+        anyhow::Ok(described["id"].as_str().unwrap_or_default().to_owned())
+    };
+
+    setup.busbar.text(&["topic", "set", "orders", "--remote"]).await?;
+    setup.busbar.text(&["pub", "orders", "-k", "key", "old"]).await?;
+    let first_id = topic_id().await?;
+    setup.busbar.text(&["topic", "delete", "orders"]).await?;
+    setup.busbar.text(&["restore", "--deleted", "--topic", "orders"]).await?;
+    setup.busbar.text(&["pub", "orders", "-k", "key", "new"]).await?;
+
+    let _service = setup.serve().await?;
+    let _sidecar = setup.push(&[]).await?;
+    let requests = setup.responded(204, 2).await?;
+    assert_eq!(requests[0]["ce-id"], format!("{first_id}-0-0"));
+    assert_eq!(requests[1]["ce-id"], format!("{}-0-1", topic_id().await?));
     setup.cluster.finish().await
 }

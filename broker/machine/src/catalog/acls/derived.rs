@@ -90,6 +90,16 @@ impl<'a> DerivedTopic<'a> {
         (!derived.origin().is_empty()).then_some(derived)
     }
 
+    /// The name of a topic's default dead-letter topic.
+    pub fn dead_letters_of(topic: &str) -> String {
+        format!("{topic}{DEAD_LETTERS_SUFFIX}")
+    }
+
+    /// The name of a dead-letter topic's replay journal.
+    pub fn journal_of(dead_letters: &str) -> String {
+        format!("{dead_letters}{JOURNAL_SUFFIX}")
+    }
+
     /// The topic from whose name this one's is derived.
     pub fn origin(self) -> &'a str {
         match self {
@@ -123,7 +133,7 @@ impl<'a> ReplayProducer<'a> {
     }
 
     pub(super) fn journal(&self) -> String {
-        format!("{}{JOURNAL_SUFFIX}", self.dead_letters)
+        DerivedTopic::journal_of(self.dead_letters)
     }
 }
 

@@ -216,7 +216,9 @@ impl Catalog {
         progress.failure = None;
         if progress.sets_left.is_empty() && progress.shards_left.is_empty() {
             if self.feature_level >= FeatureLevel::V12 {
-                self.restores.finished_pins.insert(topic, std::mem::take(&mut progress.pins));
+                let pins = std::mem::take(&mut progress.pins);
+                self.complete_lineage(topic, &pins);
+                self.restores.finished_pins.insert(topic, pins);
             }
             self.restores.running.remove(&topic);
             self.topics.finish_restore(topic);

@@ -4,6 +4,7 @@
 //! one of the same name.
 
 mod changes;
+mod companions;
 mod config;
 mod properties;
 mod remote;
@@ -17,6 +18,7 @@ use busbar_proto::{GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, li
 pub(super) use self::properties::bytes as property_bytes;
 pub use self::{
     changes::{Changes, ConfigChange},
+    companions::{CompanionUpload, Companions},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
     properties::{ALL_REPLICAS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{RemoteConfig, UPLOAD_WITHIN_MS_MIN},
@@ -46,6 +48,7 @@ pub struct Topics {
     ids: BTreeMap<TopicName, TopicId>,
     /// Ids of the most recently deleted topics, oldest first.
     deleted: VecDeque<TopicId>,
+    pub(super) companions: Companions,
     /// Totals over `by_id`, so that a new topic visits no others.
     partition_count: usize,
     property_bytes: usize,

@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Topic, TopicConfig, Topics, times::is_default};
-use crate::{catalog::DerivedTopic, retention::Limits};
+use super::{TopicConfig, times::is_default};
+use crate::retention::Limits;
 
 /// The shortest time within which records are uploaded.
 pub const UPLOAD_WITHIN_MS_MIN: u64 = 100;
@@ -32,6 +32,13 @@ pub struct RemoteConfig {
     /// No record expires by age before this time, so that the restore of an old backup does not delete it at once.
     #[serde(skip_serializing_if = "is_default")]
     pub expires_from_ms: Option<i64>,
+}
+
+impl RemoteConfig {
+    /// Whether the topic got records from a restore. Only a restore pauses expiry, and no change removes the time.
+    pub fn was_restored(&self) -> bool {
+        self.expires_from_ms.is_some()
+    }
 }
 
 impl TopicConfig {
@@ -74,17 +81,5 @@ impl TopicConfig {
             return Some("has remote storage and can't become compacted: its oldest records may be only in the bucket");
         }
         self.remote.is_restoring.then_some("is being restored: change it afterwards")
-    }
-}
-
-impl Topics {
-    /// Whether a topic has remote storage, or is about to get it: as the dead letters of one that has it, or as the
-    /// journal of their replays.
-    pub fn should_be_remote(&self, topic: &Topic) -> bool {
-        let origin = match DerivedTopic::of(topic.name.as_str()) {
-            Some(DerivedTopic::DeadLetters { origin } | DerivedTopic::Journal { origin }) => self.by_name(origin),
-            Some(DerivedTopic::Replies { .. }) | None => None,
-        };
-        topic.config.remote.is_enabled || origin.is_some_and(|origin| self.should_be_remote(origin))
     }
 }

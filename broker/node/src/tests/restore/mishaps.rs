@@ -24,7 +24,7 @@ async fn restore_with(
     Ok(report)
 }
 
-async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestoreResponse, Refusal> {
+pub(super) async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestoreResponse, Refusal> {
     restore_with(site, |request| {
         request.deleted = true;
         request.topics = vec![name.to_owned()];
@@ -32,7 +32,7 @@ async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestoreResponse, 
     .await
 }
 
-async fn delete(site: &Site, name: &str) {
+pub(super) async fn delete(site: &Site, name: &str) {
     site.node.broker().topics.delete(&CONTEXT, name.to_owned()).await.unwrap();
 }
 

@@ -2,6 +2,7 @@
 
 mod comparison;
 mod mishaps;
+mod relations;
 mod site;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -1,5 +1,4 @@
-//! Turns remote storage on for the dead letters of topics that have it. A restored group is past their records, so they
-//! would be lost otherwise.
+//! Turns remote storage on for the companions of remote topics: dead-letter topics and journals.
 
 use std::time::Duration;
 
@@ -11,9 +10,9 @@ use crate::cluster::LocalNode;
 
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// On the catalog's leader, for the topics whose names say whose dead letters they have.
+/// Runs on the catalog's leader.
 pub(super) async fn run(node: &LocalNode) {
-    let mut retries = Retries::of("turning remote storage on for dead letters".to_owned());
+    let mut retries = Retries::of("turning remote storage on for dead letters or a journal".to_owned());
     loop {
         let Some(topic) = node.catalog.read(next) else {
             // The wait is short on a node that is cut off.
@@ -35,7 +34,7 @@ fn next(catalog: &Catalog) -> Option<Topic> {
     topics.iter().filter(is_local).find(|topic| topics.should_be_remote(topic)).cloned()
 }
 
-/// Turns remote storage on for a dead-letter topic, and waits until this node knows it.
+/// Turns remote storage on for a companion, and waits until this node knows it.
 pub(crate) async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Refusal> {
     let Topic { id, name, mut config, mut properties, changes, .. } = topic;
     config.remote.is_enabled = true;
@@ -48,6 +47,6 @@ pub(crate) async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Re
     if !matches!(outcome, Outcome::TopicAltered { .. }) || !node.catalog.catch_up().await {
         return Err(Refusal::new(Reason::Overloaded, format!("topic '{name}' is being changed")));
     }
-    tracing::info!(topic = %name, "remote storage is turned on, because the topic has dead letters of one that has it");
+    tracing::info!(topic = %name, "remote storage is turned on, because the topic has a remote topic's dead letters or journal");
     Ok(())
 }

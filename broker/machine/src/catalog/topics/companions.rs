@@ -1,0 +1,170 @@
+//! A topic's *companions*: the topics that must be backed up and restored with that topic.
+//!
+//! A restored group is past the records that became dead letters, so a dead-letter topic is a companion of its source.
+//! A journal says which records a replay or a shadow follower has already copied, so a journal is a companion too.
+//!
+//! A companion is recorded by name, because clients, settings and rights use the name, and a restore changes the id.
+//! `T.dlq` and `T.dlq.replays` need no entry: clients of every release write to these defaults without telling the
+//! catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits};
+use serde::{Deserialize, Serialize};
+
+use super::{Topic, Topics};
+use crate::catalog::{DerivedTopic, refusal};
+
+/// The recorded companions of one topic.
+const PER_TOPIC_MAX: usize = 256;
+/// The recorded companions of all topics together.
+const TOTAL_MAX: usize = 2 * limits::TOPICS_MAX;
+
+/// Who turns on a companion's remote storage. Remote storage can't be turned off, so that step needs a right.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CompanionUpload {
+    /// An operator, because the principal that chose the companion may not alter the companion.
+    Manual,
+    /// The cluster, as soon as the owning topic has remote storage.
+    Automatic,
+}
+
+type ByOwner = BTreeMap<TopicId, BTreeMap<TopicName, CompanionUpload>>;
+
+/// The recorded companions of existing topics and of deleted topics that can be restored. From feature level 12.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ByOwner", into = "ByOwner")]
+pub struct Companions {
+    by_owner: ByOwner,
+    /// The reverse index of `by_owner`.
+    owners: BTreeMap<TopicName, BTreeSet<TopicId>>,
+}
+
+impl Companions {
+    /// The name of the topic that has `companion` as a companion by default.
+    pub fn default_owner(companion: &str) -> Option<&str> {
+        match DerivedTopic::of(companion)? {
+            DerivedTopic::DeadLetters { origin } | DerivedTopic::Journal { origin } => Some(origin),
+            DerivedTopic::Replies { .. } => None,
+        }
+    }
+
+    /// The recorded companions of a topic.
+    pub fn of(&self, owner: TopicId) -> impl Iterator<Item = (&TopicName, CompanionUpload)> {
+        self.by_owner.get(&owner).into_iter().flatten().map(|(name, upload)| (name, *upload))
+    }
+
+    /// Whether recording this companion would change nothing. An automatic upload never becomes manual again.
+    pub fn has(&self, owner: TopicId, companion: &TopicName, upload: CompanionUpload) -> bool {
+        let recorded = self.by_owner.get(&owner).and_then(|companions| companions.get(companion));
+        recorded.is_some_and(|recorded| *recorded >= upload)
+    }
+
+    /// Checks that the table has room for this companion.
+    ///
+    /// # Errors
+    /// [`Reason::LimitReached`].
+    pub fn check_room(&self, owner: TopicId, companion: &TopicName) -> Result<(), Refusal> {
+        let total: usize = self.by_owner.values().map(BTreeMap::len).sum();
+        let has_room = self.of(owner).count() < PER_TOPIC_MAX && total < TOTAL_MAX;
+        if has_room || self.has(owner, companion, CompanionUpload::Manual) {
+            return Ok(());
+        }
+
+        let message = format!(
+            "topic '{companion}' can't be recorded for restores: a topic has at most {PER_TOPIC_MAX} dead-letter \
+             topics and journals, and a cluster {TOTAL_MAX}. Delete unused ones"
+        );
+        Err(refusal(Reason::LimitReached, message))
+    }
+
+    /// Returns whether anything has changed.
+    pub(in crate::catalog) fn add(
+        &mut self,
+        owner: TopicId,
+        companion: TopicName,
+        upload: CompanionUpload,
+    ) -> Result<bool, Refusal> {
+        if self.has(owner, &companion, upload) {
+            return Ok(false);
+        }
+        self.check_room(owner, &companion)?;
+
+        self.owners.entry(companion.clone()).or_default().insert(owner);
+        self.by_owner.entry(owner).or_default().insert(companion, upload);
+        Ok(true)
+    }
+
+    pub(in crate::catalog) fn remove_owner(&mut self, owner: TopicId) {
+        for companion in self.by_owner.remove(&owner).unwrap_or_default().keys() {
+            let Some(owners) = self.owners.get_mut(companion) else { continue };
+            owners.remove(&owner);
+            if owners.is_empty() {
+                self.owners.remove(companion);
+            }
+        }
+    }
+
+    pub(in crate::catalog) fn remove_companion(&mut self, companion: &TopicName) {
+        for owner in self.owners.remove(companion).unwrap_or_default() {
+            let Some(companions) = self.by_owner.get_mut(&owner) else { continue };
+            companions.remove(companion);
+            if companions.is_empty() {
+                self.by_owner.remove(&owner);
+            }
+        }
+    }
+
+    pub(in crate::catalog) fn is_unused(&self) -> bool {
+        self.by_owner.is_empty()
+    }
+
+    fn automatic_owners(&self, companion: &TopicName) -> impl Iterator<Item = TopicId> {
+        let owners = self.owners.get(companion).into_iter().flatten().copied();
+        owners.filter(|owner| self.has(*owner, companion, CompanionUpload::Automatic))
+    }
+}
+
+impl From<ByOwner> for Companions {
+    fn from(by_owner: ByOwner) -> Self {
+        let mut owners = BTreeMap::<TopicName, BTreeSet<TopicId>>::new();
+        for (owner, companions) in &by_owner {
+            for companion in companions.keys() {
+                owners.entry(companion.clone()).or_default().insert(*owner);
+            }
+        }
+        Self { by_owner, owners }
+    }
+}
+
+impl From<Companions> for ByOwner {
+    fn from(companions: Companions) -> Self {
+        companions.by_owner
+    }
+}
+
+impl Topics {
+    /// The recorded companions.
+    pub fn companions(&self) -> &Companions {
+        &self.companions
+    }
+
+    /// Whether a topic has remote storage, or is about to get remote storage as a companion.
+    pub fn should_be_remote(&self, topic: &Topic) -> bool {
+        // Two topics may hold each other's dead letters, so the search must survive a cycle.
+        let mut seen = BTreeSet::new();
+        let mut pending = Vec::new();
+        let mut current = topic;
+
+        while !current.config.remote.is_enabled {
+            let by_default = Companions::default_owner(current.name.as_str()).and_then(|name| self.by_name(name));
+            let recorded = self.companions.automatic_owners(&current.name).filter_map(|id| self.by_id(id));
+            pending.extend(recorded.chain(by_default).filter(|owner| seen.insert(owner.id)));
+
+            let Some(next) = pending.pop() else { return false };
+            current = next;
+        }
+        true
+    }
+}

@@ -1,0 +1,180 @@
+//! Records a topic's companions for clients and queues, and reports a restored topic's ancestors.
+
+use std::sync::Arc;
+
+use busbar_machine::catalog::{
+    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, FeatureLevel, Operation,
+    RelationCommand, Topic, TopicKind,
+};
+use busbar_macros::boxed;
+use busbar_proto::{PartitionId, Reason, Refusal, TopicId, TopicName, ops};
+use bytes::Bytes;
+
+use super::{
+    RequestContext,
+    authorization::{
+        Authorizer,
+        topics::{is_visible, unknown_topic},
+    },
+};
+use crate::{
+    cluster::{LocalNode, local_node::unknown_topic_id},
+    controller::remote::companions::make_remote,
+};
+
+/// Serves the requests about relations between topics.
+pub struct RelationHandler {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+}
+
+impl RelationHandler {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
+    }
+
+    /// Records that a restore of `topic` needs `companion`. Returns the topics that a restore would still lack, because
+    /// the caller may not turn on their remote storage.
+    #[boxed]
+    pub async fn add_companion(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        companion: &str,
+    ) -> Result<Vec<String>, Refusal> {
+        self.authorizer.require(context, Access::Publish(companion)).await?;
+        self.authorizer.require(context, Access::Subscribe(topic)).await?;
+        if topic == companion {
+            return Err(Refusal::new(Reason::InvalidArgument, format!("topic '{topic}' can't be its own companion")));
+        }
+
+        for name in [topic, companion] {
+            if find(&self.node, name).is_none() {
+                self.authorizer.catch_up().await?;
+                find(&self.node, name).ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
+            }
+        }
+
+        let links = Links::new(&self.node, topic, companion, |access| self.authorizer.allows(context, access));
+        if !links.are_stored(&self.node) {
+            let resource = format!("{topic} {companion}");
+            self.authorizer.audit().record(context, "topic.add_companion", &resource, links.store(&self.node)).await?;
+        }
+
+        let lacking = links.without_backup(&self.node).into_iter().map(|name| name.to_string());
+        Ok(lacking.filter(|name| is_visible(&self.authorizer, context, name)).collect())
+    }
+
+    /// The topics that a topic was restored from, nearest first.
+    #[boxed]
+    pub async fn ancestors(&self, context: &RequestContext, id: TopicId) -> Result<Vec<ops::TopicAncestor>, Refusal> {
+        self.authorizer.admit(context).await?;
+        if self.node.catalog.read(|catalog| catalog.topics().by_id(id).is_none()) {
+            self.authorizer.catch_up().await?;
+        }
+        self.authorizer.require_topic(context, id, |name| Access::DescribeTopic(name)).await?;
+
+        self.node.catalog.read(|catalog| {
+            let topic = catalog.topics().by_id(id).ok_or_else(|| unknown_topic_id(id))?;
+            // The lineage is not complete yet, and the caller would take stored progress for another topic's.
+            if topic.config.remote.is_restoring {
+                return Err(Refusal::new(Reason::NoLeader, format!("topic '{}' is being restored", topic.name)));
+            }
+            Ok(catalog.ancestors(id).map(|ancestor| ancestor_view(topic, ancestor)).collect())
+        })
+    }
+}
+
+fn ancestor_view(topic: &Topic, ancestor: &Ancestor) -> ops::TopicAncestor {
+    let end_of = |partition| ancestor.ends.get(&PartitionId::new(partition)).map_or(0, |end| end.get());
+
+    let mut view = ops::TopicAncestor::default();
+    view.topic_id = Bytes::copy_from_slice(ancestor.id.as_bytes());
+    view.shared_ends = (0..topic.partition_count()).map(end_of).collect();
+    view
+}
+
+fn find(node: &LocalNode, name: &str) -> Option<Topic> {
+    let topic = node.catalog.read(|catalog| catalog.topics().by_name(name).cloned());
+    topic.filter(|topic| topic.kind == TopicKind::Records)
+}
+
+/// The entries that the catalog needs for one companion: the companion itself, and the journal of its replays.
+pub(super) struct Links(Vec<Link>);
+
+impl Links {
+    /// `allows` decides for the principal that has chosen the companion. Missing topics get no entry.
+    pub(super) fn new(node: &LocalNode, topic: &str, companion: &str, allows: impl Fn(Access<'_>) -> bool) -> Self {
+        // A replay by an older client does not record the journal.
+        let journal = DerivedTopic::journal_of(companion);
+
+        let mut links = Vec::new();
+        for (owner, name) in [(topic, companion), (companion, journal.as_str())] {
+            if Companions::default_owner(name) == Some(owner) {
+                continue;
+            }
+            let Some((owner, companion)) = find(node, owner).zip(find(node, name)) else { continue };
+
+            let may_alter = allows(Access::OnTopic(Operation::AlterConfigs, name));
+            let upload = if may_alter { CompanionUpload::Automatic } else { CompanionUpload::Manual };
+            links.push(Link { owner, companion, upload });
+        }
+        Self(links)
+    }
+
+    pub(super) fn are_stored(&self, node: &LocalNode) -> bool {
+        node.catalog.read(|catalog| self.0.iter().all(|link| link.is_stored(catalog)))
+    }
+
+    pub(super) async fn store(&self, node: &LocalNode) -> Result<(), Refusal> {
+        for link in &self.0 {
+            if !node.catalog.read(|catalog| link.is_stored(catalog)) {
+                link.store(node).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The companions whose remote storage an operator has to turn on.
+    pub(super) fn without_backup(&self, node: &LocalNode) -> Vec<TopicName> {
+        let manual = self.0.iter().filter(|link| link.upload == CompanionUpload::Manual);
+        let lacking = manual.filter(|link| node.catalog.read(|catalog| link.lacks_backup(catalog)));
+        lacking.map(|link| link.companion.name.clone()).collect()
+    }
+}
+
+struct Link {
+    owner: Topic,
+    companion: Topic,
+    upload: CompanionUpload,
+}
+
+impl Link {
+    fn lacks_backup(&self, catalog: &Catalog) -> bool {
+        let topics = catalog.topics();
+        topics.should_be_remote(&self.owner) && !topics.should_be_remote(&self.companion)
+    }
+
+    fn is_stored(&self, catalog: &Catalog) -> bool {
+        if catalog.feature_level() >= FeatureLevel::V12 {
+            catalog.topics().companions().has(self.owner.id, &self.companion.name, self.upload)
+        } else {
+            self.upload == CompanionUpload::Manual || !self.lacks_backup(catalog)
+        }
+    }
+
+    async fn store(&self, node: &LocalNode) -> Result<(), Refusal> {
+        // An older catalog can't hold the relation, so only the relation's present effect is stored.
+        if node.catalog.read(Catalog::feature_level) < FeatureLevel::V12 {
+            return make_remote(node, self.companion.clone()).await;
+        }
+
+        let topic = self.owner.id;
+        let companion = self.companion.name.clone();
+        // A queue tries again with every dead letter, and refused commands would fill the catalog's log.
+        node.catalog.read(|catalog| catalog.topics().companions().check_room(topic, &companion))?;
+
+        let command = RelationCommand::AddCompanion { topic, companion, upload: self.upload };
+        node.catalog.submit(Command::Relation(command)).await.map(drop)
+    }
+}

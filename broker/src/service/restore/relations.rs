@@ -1,0 +1,138 @@
+//! Follows the source's relations to the topics that a restore needs, and copies the relations to the new topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_machine::catalog::{
+    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, RelationCommand,
+};
+use busbar_proto::{TopicId, TopicName};
+
+use super::{Report, incomplete, source::Source, topics::PlannedTopic};
+use crate::queue::settings::DEAD_LETTER_APPROVAL;
+
+/// An end takes at most 29 bytes, so this many fit into a command.
+const ENDS_PER_COMMAND: usize = 1024;
+
+/// The direct and indirect companions of `owners`, by name. `find` chooses the topic that a name stands for.
+pub(super) fn companions_of<'a>(
+    catalog: &Catalog,
+    owners: impl IntoIterator<Item = (TopicId, &'a str)>,
+    find: impl Fn(&str) -> Option<TopicId>,
+) -> BTreeMap<String, TopicId> {
+    let approved = approved_dead_letters(catalog);
+    let mut pending: Vec<_> = owners.into_iter().map(|(id, name)| (id, name.to_owned())).collect();
+    let mut found = BTreeMap::new();
+
+    while let Some((id, name)) = pending.pop() {
+        let mut names = vec![DerivedTopic::dead_letters_of(&name)];
+        names.extend(catalog.topics().companions().of(id).map(|(companion, _)| companion.to_string()));
+        names.extend(approved.get(name.as_str()).into_iter().flatten().map(|&companion| companion.to_owned()));
+
+        // A replay by an older client does not record the journal.
+        let has_default_name = matches!(DerivedTopic::of(&name), Some(DerivedTopic::DeadLetters { .. }));
+        if has_default_name || found.contains_key(&name) {
+            names.push(DerivedTopic::journal_of(&name));
+        }
+
+        for companion in names {
+            let Some(id) = find(&companion) else { continue };
+            if found.insert(companion.clone(), id).is_none() {
+                pending.push((id, companion));
+            }
+        }
+    }
+    found
+}
+
+/// The queues' dead-letter topics by source topic. A backup from below feature level 12 has no other record of them.
+fn approved_dead_letters(catalog: &Catalog) -> BTreeMap<&str, BTreeSet<&str>> {
+    let mut approved = BTreeMap::<_, BTreeSet<_>>::new();
+    for (setting, target) in catalog.entity_configs().queues().values().flatten() {
+        if let Some(source) = setting.strip_prefix(DEAD_LETTER_APPROVAL) {
+            approved.entry(source).or_default().insert(target.as_str());
+        }
+    }
+    approved
+}
+
+/// Names the companions that were not in the bucket although their owners were.
+pub(super) fn report_local_companions(source: &Source, report: &mut Report) {
+    let topics = source.catalog.topics();
+    let remote = source.topics.iter().filter(|topic| topic.description.config.remote.is_enabled);
+    let owners = remote.map(|topic| (topic.id, topic.description.name.as_str()));
+    let companions = companions_of(&source.catalog, owners, |name| Some(topics.by_name(name)?.id));
+
+    let companions = companions.values().filter_map(|id| topics.by_id(*id));
+    for companion in companions.filter(|companion| !companion.config.remote.is_enabled) {
+        let name = &companion.name;
+        let warning = format!(
+            "topic {name} had no remote storage, so any dead letters or journal entries in it are not restored"
+        );
+        // Backups of offsets wait for a topic that is about to be uploaded, so the groups repeat the lost work.
+        if topics.should_be_remote(companion) {
+            report.warnings.push(warning);
+        } else {
+            incomplete(report, warning);
+        }
+    }
+}
+
+/// The relations of the source's topics, by name, because the new ids are final only once the topics are created.
+#[derive(Default)]
+pub(super) struct Relations(BTreeMap<String, TopicRelations>);
+
+struct TopicRelations {
+    companions: Vec<(TopicName, CompanionUpload)>,
+    ancestors: Vec<Ancestor>,
+}
+
+impl Relations {
+    pub(super) fn plan(source: &Source, level: FeatureLevel, report: &mut Report) -> Self {
+        let mut planned = Self::default();
+        if level < FeatureLevel::V12 {
+            let warning = "below feature level 12, restored topics forget their earlier ids, so dead-letter replays and \
+                           shadow followers start over";
+            report.warnings.push(warning.to_owned());
+            return planned;
+        }
+
+        for topic in &source.topics {
+            let name = topic.description.name.to_string();
+            let companions = source.catalog.topics().companions().of(topic.id);
+            let companions = companions.map(|(companion, upload)| (companion.clone(), upload)).collect();
+
+            let mut ancestors: Vec<_> = source.catalog.ancestors(topic.id).cloned().collect();
+            if ancestors.len() >= ANCESTORS_MAX {
+                ancestors.truncate(ANCESTORS_MAX - 1);
+                report.warnings.push(format!(
+                    "topic {name} was restored over {ANCESTORS_MAX} times and forgets its oldest id, so dead letters \
+                     that were replayed under that id are pending again"
+                ));
+            }
+            planned.0.insert(name, TopicRelations { companions, ancestors });
+        }
+        planned
+    }
+
+    /// The commands must precede the pins, because a topic takes ancestors only while it is being restored.
+    pub(super) fn commands(&self, topics: &[PlannedTopic]) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for planned in topics {
+            let Some(relations) = self.0.get(&planned.report.name) else { continue };
+            let topic = planned.id;
+
+            for (companion, upload) in relations.companions.iter().cloned() {
+                commands.push(RelationCommand::AddCompanion { topic, companion, upload });
+            }
+
+            for (generation, whole) in (1..).zip(&relations.ancestors) {
+                let ends = Vec::from_iter(whole.ends.clone());
+                for chunk in ends.chunks(ENDS_PER_COMMAND) {
+                    let ancestor = Ancestor { id: whole.id, ends: chunk.iter().copied().collect() };
+                    commands.push(RelationCommand::AddAncestor { topic, generation, ancestor });
+                }
+            }
+        }
+        commands.into_iter().map(Command::Relation).collect()
+    }
+}
