@@ -28,7 +28,7 @@ impl Admin {
         self.call_settings("apply settings", request).await
     }
 
-    /// The file with which [`Self::apply_settings`] would change nothing.
+    /// The settings in force, as a file for [`Self::apply_settings`].
     ///
     /// # Errors
     /// The caller does not administer the cluster.

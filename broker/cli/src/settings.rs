@@ -104,10 +104,15 @@ async fn obstacle(admin: &Admin) -> Option<String> {
     tokio::time::sleep(EXPLAIN_AFTER).await;
     let staleness = Staleness::default();
     match staleness.track(admin.placement().describe()).await {
-        Ok(placement) => staleness.is_possibly_stale().then(|| {
+        Ok(placement) if staleness.is_possibly_stale() => {
             let voters = output::list(&placement.catalog_voters);
-            format!("waiting for a quorum of the catalog's voters (nodes {voters}); see `busbar cluster status`")
-        }),
+            Some(format!("waiting for a quorum of the catalog's voters (nodes {voters}); see `busbar cluster status`"))
+        }
+        Ok(placement) => {
+            let is_late = |voter: &&u64| placement.nodes.iter().all(|node| node.node != **voter);
+            let late = placement.catalog_voters.iter().find(is_late)?;
+            Some(format!("initial node {late} has never started; new topics wait if their default replicas need it"))
+        }
         Err(error) => Some(format!("waiting for the cluster: {}", outage_text(&error))),
     }
 }
@@ -124,7 +129,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 async fn converge(admin: &Admin, request: &ApplySettingsRequest, format: Format) -> anyhow::Result<()> {
     let mut shown = 0_u64;
     let mut left_before = usize::MAX;
-    let unlisted = loop {
+    let last = loop {
         let response = admin.apply_settings(request).await?;
         let left = response.changes.iter().filter(|change| !change.done).count();
         let is_last = left == 0 || request.dry_run || !response.failure.is_empty();
@@ -132,17 +137,24 @@ async fn converge(admin: &Admin, request: &ApplySettingsRequest, format: Format)
             print(&if format == Format::Json { change_json(change) } else { change_text(change) })?;
             shown += 1;
         }
+        if is_last {
+            for warning in &response.warnings {
+                output::diagnose(format_args!("warning: {}", printable(warning)));
+            }
+        }
         ensure!(response.failure.is_empty(), "{}", response.failure);
         if is_last {
-            break response.unlisted;
+            break response;
         }
         ensure!(left < left_before, "others keep changing the same settings");
         left_before = left;
     };
     if format == Format::Json {
-        return Ok(print(&json!({"changes": shown, "dry_run": request.dry_run, "unlisted": unlisted}).to_string())?);
+        let summary =
+            json!({"changes": shown, "dry_run": request.dry_run, "unlisted": last.unlisted, "warnings": last.warnings});
+        return Ok(print(&summary.to_string())?);
     }
-    for subject in unlisted {
+    for subject in last.unlisted {
         print(&format!("not in the file: {}", printable(&subject)))?;
     }
     let summary = if shown == 0 { "no changes".to_owned() } else { count(shown, "change") };

@@ -37,6 +37,7 @@ pub(crate) mod placement;
 pub(crate) mod quorum;
 pub mod read_barrier;
 pub(crate) mod refresh;
+pub(crate) mod replica_counts;
 pub mod replicas;
 pub mod serving;
 pub(crate) mod shard_topics;

@@ -332,6 +332,14 @@ pub(crate) fn is_chosen_for_dead_letters(configs: &EntityConfigs, topic: &str) -
     })
 }
 
+/// The names of the topics for which a queue's template, such as `failed-{topic}`, expands to `topic`.
+pub(crate) fn dead_letter_origins<'a>(configs: &'a EntityConfigs, topic: &'a str) -> impl Iterator<Item = &'a str> {
+    configs.queues().values().filter_map(move |texts| {
+        let (prefix, suffix) = texts.get(DEAD_LETTER_TOPIC)?.split_once(TOPIC_PLACEHOLDER)?;
+        topic.strip_prefix(prefix)?.strip_suffix(suffix)
+    })
+}
+
 pub(crate) fn default_dead_letter_topic(topic: &str) -> String {
     DEFAULT_DEAD_LETTER_TOPIC.replace(TOPIC_PLACEHOLDER, topic)
 }

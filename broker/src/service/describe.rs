@@ -152,8 +152,10 @@ impl DescribeHandler {
         awaits_leaders: bool,
     ) -> Result<v1::DescribeTopicResponse, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
-        let found =
-            self.node.catalog.read(|catalog| catalog.topics().by_name(name).map(|topic| (topic.id, topic.config)));
+        let found = self
+            .node
+            .catalog
+            .read(|catalog| catalog.topics().by_name(name).map(|topic| (topic.id, catalog.config_of(topic))));
         let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
         let deadline = self.node.clock.now() + ELECTION_WAIT;
         let partitions = loop {

@@ -22,6 +22,7 @@ use crate::cluster::{
     LocalNode,
     local_node::unknown_topic_id,
     placement::{avoided_nodes, reaches_level, wait_for_racks},
+    replica_counts::{self, origin_replicas, wait_for_default_replicas},
     sharing::{Choice, Sharing},
     uploads,
 };
@@ -71,6 +72,7 @@ impl TopicHandler {
         wanted: NewTopic,
     ) -> Result<v1::Topic, Refusal> {
         self.authorize_creation(context, &name, &wanted).await?;
+        let wanted = self.with_replicas(&name, wanted).await?;
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
         let wanted = NewTopic { config: self.with_last_record(context, wanted.config).await, ..wanted };
@@ -108,12 +110,30 @@ impl TopicHandler {
         wanted: &NewTopic,
     ) -> Result<(), Refusal> {
         self.authorize_creation(context, name, wanted).await?;
-        let raft_groups = self.choose_groups(wanted).await.raft_groups;
-        let wanted = &NewTopic { raft_groups, ..wanted.clone() };
+        let wanted = self.with_replicas(name, wanted.clone()).await?;
+        let raft_groups = self.choose_groups(&wanted).await.raft_groups;
+        let wanted = &NewTopic { raft_groups, ..wanted };
         let id = TopicId::from_bytes(rand::random());
         let unreachable = avoided_nodes(&self.node, wanted.config.replicas);
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
+    }
+
+    /// Fills in the replicas of a topic that states none. The catalog would count only the nodes that are usable now.
+    async fn with_replicas(&self, name: &TopicName, mut wanted: NewTopic) -> Result<NewTopic, Refusal> {
+        if wanted.config.replicas == 0 {
+            let default = wait_for_default_replicas(&self.node).await?;
+            wanted.config.replicas = self.unstated_replicas(name, default);
+        }
+        Ok(wanted)
+    }
+
+    /// The replicas of a new topic that states none: `default`, where 0 stands for [`Self::default_replicas`]. A
+    /// dead-letter topic gets at least its origin's replicas, because a dead letter is often a record's last copy.
+    pub fn unstated_replicas(&self, name: &TopicName, default: u32) -> u32 {
+        let usual = if default == 0 { self.default_replicas() } else { default };
+        let of_origin = self.node.catalog.read(|catalog| origin_replicas(catalog, name.as_str()));
+        if of_origin > usual { of_origin } else { default }
     }
 
     pub(super) async fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
@@ -171,12 +191,11 @@ impl TopicHandler {
 
     /// The number of replicas of a new topic that asks for none, in a cluster without a default.
     pub fn default_replicas(&self) -> u32 {
-        let unreachable = avoided_nodes(&self.node, 0);
-        self.node.catalog.read(|catalog| catalog.nodes().default_replicas(&unreachable))
+        replica_counts::default_replicas(&self.node)
     }
 
     /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is
-    /// none.
+    /// none. The result is [resolved](Catalog::resolved).
     pub async fn get(&self, context: &RequestContext, name: &str, access: TopicAccess) -> Result<Topic, Refusal> {
         self.authorizer.require(context, access(name)).await?;
         let found = self.find(|catalog| catalog.topics().by_name(name)).await?;
@@ -199,7 +218,11 @@ impl TopicHandler {
     }
 
     async fn find(&self, select: impl Fn(&Catalog) -> Option<&Topic>) -> Result<Option<Topic>, Refusal> {
-        let read = || self.node.catalog.read(|it| select(it).filter(|topic| topic.kind == TopicKind::Records).cloned());
+        let read = || {
+            self.node.catalog.read(|catalog| {
+                select(catalog).filter(|topic| topic.kind == TopicKind::Records).map(|topic| catalog.resolved(topic))
+            })
+        };
         if let Some(topic) = read() {
             return Ok(Some(topic));
         }
@@ -209,6 +232,12 @@ impl TopicHandler {
 
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
     pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
+        self.node.catalog.read(|catalog| catalog.change_before_growth(topic.id, rand::random()))?;
+        self.check_new_partitions(topic, growth).await
+    }
+
+    /// Checks that the cluster can place new partitions with the settings of `topic`, which need not be stored yet.
+    pub(super) async fn check_new_partitions(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
         let unreachable = avoided_nodes(&self.node, topic.config.replicas);
         let max = self.node.config.limits.replicas_max;
@@ -225,11 +254,12 @@ impl TopicHandler {
     pub async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::OnTopic(Operation::Alter, &name)).await?;
         wait_for_racks(&self.node).await;
-        // The number of groups depends on the current number of partitions. Without a quorum the command fails too.
-        if growth.raft_groups.is_some() || growth.partitions > self.node.config.raft.share_above_partitions {
-            self.node.catalog.catch_up().await;
+        // The numbers of groups and replicas depend on the current partitions.
+        self.confirm_catalog().await?;
+        let known = self.node.catalog.read(|catalog| Some(catalog.resolved(catalog.topics().by_name(&name)?)));
+        if let Some(topic) = known.as_ref().filter(|topic| growth.partitions > topic.partition_count()) {
+            self.prepare_growth(context, topic).await?;
         }
-        let known = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).cloned());
         let raft_groups = match &known {
             Some(topic) => self.groups_of_growth(topic, &growth).await,
             None => growth.raft_groups,
@@ -252,6 +282,13 @@ impl TopicHandler {
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some_and(is_grown)).await;
         self.wait_for_replicas(context, id).await;
         Ok(())
+    }
+
+    /// Below feature level 12, stores the number of replicas that moves have given a topic which is about to grow.
+    async fn prepare_growth(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
+        let change = self.node.catalog.read(|catalog| catalog.change_before_growth(topic.id, rand::random()))?;
+        let Some(change) = change else { return Ok(()) };
+        self.submit(context, "topic.alter", topic.name.as_str(), Command::ChangeReplicas(change)).await.map(drop)
     }
 
     /// Every partition count that a topic has had, with each growth that was committed before this call.
@@ -381,6 +418,9 @@ impl TopicHandler {
             let id = changed.id;
             let number = rand::random();
             let after_changes = changed.changes.count();
+            // The catalog refuses a reconfiguration that differs from the stored setting of replicas.
+            let stored = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(id)?.config.replicas));
+            config.replicas = stored.unwrap_or(config.replicas);
             let wanted = Reconfiguration { name: name.to_owned(), id, number, after_changes, config, properties };
             let (changes, is_done) =
                 match self.submit(context, "topic.alter", name, Command::ReconfigureTopic(wanted)).await? {

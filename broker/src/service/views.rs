@@ -36,7 +36,7 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
         name: topic.name.as_str().to_owned(),
         id: Bytes::copy_from_slice(topic.id.as_bytes()),
         partitions,
-        config: Some(topic_config(&topic.config)),
+        config: Some(topic_config(&catalog.config_of(topic))),
         changes: topic.changes.count(),
     }
 }
@@ -46,7 +46,7 @@ pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, vi
     let v1::Topic { name: _, id, partitions, config, changes } = view;
     id[..] == topic.id.as_bytes()[..]
         && (partitions.len(), *changes) == (topic.partitions.len(), topic.changes.count())
-        && *config == Some(topic_config(&topic.config))
+        && *config == Some(topic_config(&catalog.config_of(topic)))
         && catalog.placement().sets_of(topic).all(|set| {
             let first = &partitions[set.partition.get() as usize];
             (first.leader, first.epoch) == leader_and_epoch(local, set.group)

@@ -5,7 +5,8 @@ use std::fs;
 use anyhow::{Context, ensure};
 use busbar_client::{Permission, TopicOptions};
 use busbar_kafka::messages::{
-    CreateTopicsRequest, IncrementalAlterConfigsRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, IncrementalAlterConfigsRequest,
+    create_partitions::CreatePartitionsTopic,
     create_topics::CreatableTopic,
     incremental_alter_configs::{AlterConfigsResource, AlterableConfig},
     metadata::{MetadataRequest, MetadataRequestTopic},
@@ -112,6 +113,34 @@ async fn a_file_renews_the_dead_letter_topic_of_a_deleted_user_once() -> anyhow:
     for expected in ["'deploy' has none", "no changes"] {
         let applied = admin.run_with_input(APPLY, FILE).await?.success()?;
         ensure!(applied.stdout.contains(expected), "{applied:?}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_from_a_move_reach_the_new_partitions_and_topics_of_each_protocol() -> anyhow::Result<()> {
+    const FILE: &[u8] = b"{defaults: {replicas: 1}, topics: {t: {retention: 1.000d}}}";
+    let cluster = ProcessCluster::start_kafka(3, &[]).await?;
+    let busbar = Busbar::new(cluster.servers());
+    let applied = busbar.run_with_input(&["apply", "-f", "-"], FILE).await?.success()?;
+    ensure!(applied.stderr.contains("warning: line 1: `1.000d` is read as 1d"), "no warning in: {applied:?}");
+
+    busbar.text(&["cluster", "move", "t/0", "--to", "1,2,3", "--wait"]).await?;
+    busbar.text(&["topic", "create", "t.dlq"]).await?;
+
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    let name = "t.dlq.dlq".into();
+    let topics = vec![CreatableTopic { name, num_partitions: -1, replication_factor: -1, ..Default::default() }];
+    kafka.call(7, CreateTopicsRequest { topics, ..Default::default() }).await?;
+    let topics = vec![CreatePartitionsTopic { name: "t".into(), count: 2, assignments: None }];
+    kafka.call(3, CreatePartitionsRequest { topics, ..Default::default() }).await?;
+
+    let admin = cluster.client().await?.admin();
+    for (name, expected) in [("t", vec![3, 3]), ("t.dlq", vec![3]), ("t.dlq.dlq", vec![3])] {
+        let topic = admin.describe_topic(name).await?;
+        let sizes: Vec<usize> = topic.partitions.iter().map(|partition| partition.replicas.len()).collect();
+        assert_eq!(sizes, expected, "{name}");
+        assert_eq!(topic.config.context("no settings")?.replicas, 3, "{name}");
     }
     cluster.finish().await
 }

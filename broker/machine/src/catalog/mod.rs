@@ -61,7 +61,7 @@ use serde::{Deserialize, Serialize};
 use self::{
     Applied::{Changed, Unchanged},
     load::Load,
-    nodes::{JoiningNode, REPLICAS_DEFAULT},
+    nodes::JoiningNode,
     placement::Targets,
     producers::{Claim, Owners},
     relations::Lineages,
@@ -79,7 +79,7 @@ pub use command::Command;
 pub use deleted_topics::{DeletedTopics, RestorableTopic};
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
-pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
+pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes, REPLICAS_DEFAULT};
 pub use outcome::Outcome;
 pub use placement::{
     HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MOVES_PER_COMMAND_MAX, MoveCause, PartitionSet,

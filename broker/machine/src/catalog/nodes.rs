@@ -17,7 +17,7 @@ pub const NODE_ID_MAX: u64 = 1 << 32;
 /// Bytes of a node's `host:port`.
 pub const ADDRESS_BYTES_MAX: usize = 261;
 /// The default replication factor, if there are enough nodes.
-pub(super) const REPLICAS_DEFAULT: usize = 3;
+pub const REPLICAS_DEFAULT: usize = 3;
 /// The default for Raft groups counts at least this many nodes, so that a topic can be spread when a smaller
 /// cluster grows.
 const NODES_ASSUMED_MIN: u32 = 3;

@@ -1,10 +1,16 @@
-//! Replica counts that follow the size of the cluster, from feature level 2: consumer group shards get up to three
-//! replicas, and a recovered partition gets back those that it had. From level 11, a topic's count can be changed.
+//! The number of replicas of a topic.
+//!
+//! [`Catalog::replicas_of`] derives that number from the placement, so no move can leave it stale, whichever release
+//! made the move. From feature level 2, consumer group shards get up to three replicas as the cluster grows, and a
+//! recovered partition gets back its earlier number. From level 11, a command changes the number for a whole topic.
 
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, limits::REPLICAS_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Catalog, Changed, Load, Outcome, PartitionSet, Room, Targets, Topic, Unchanged, refusal};
+use super::{
+    Applied, Catalog, Changed, FeatureLevel, Load, Outcome, PartitionSet, Room, Targets, Topic, TopicConfig, Unchanged,
+    refusal,
+};
 
 /// The replicas of a shard in a cluster with enough nodes.
 const SHARD_REPLICAS: usize = 3;
@@ -50,6 +56,57 @@ pub struct ReplicaChange {
 }
 
 impl Catalog {
+    /// A topic's number of replicas: the stored setting, or the size of its largest set if moves have added replicas.
+    /// A move that removes replicas never takes the number below the setting, and the status reports that set.
+    pub fn replicas_of(&self, topic: &Topic) -> u32 {
+        self.placement.sets_of(topic).map(PartitionSet::planned_replicas).fold(topic.config.replicas, u32::max)
+    }
+
+    /// A topic's settings, with the number of replicas from [`Self::replicas_of`].
+    pub fn config_of(&self, topic: &Topic) -> TopicConfig {
+        TopicConfig { replicas: self.replicas_of(topic), ..topic.config }
+    }
+
+    /// A copy of a topic, with the settings from [`Self::config_of`].
+    pub fn resolved(&self, topic: &Topic) -> Topic {
+        Topic { config: self.config_of(topic), ..topic.clone() }
+    }
+
+    /// The change that must precede a topic's growth below feature level 12, where new partitions get the stored
+    /// setting. The change moves no replica. `number` becomes [`ReplicaChange::number`].
+    ///
+    /// # Errors
+    /// [`Reason::FailedPrecondition`] if the setting is too low, and can't be corrected without moves.
+    pub fn change_before_growth(&self, id: TopicId, number: u64) -> Result<Option<ReplicaChange>, Refusal> {
+        let Some(topic) = self.topics.by_id(id) else { return Ok(None) };
+        let from = topic.config.replicas;
+        let to = self.replicas_of(topic);
+        if from == to || self.feature_level >= FeatureLevel::V12 {
+            return Ok(None);
+        }
+
+        let name = topic.name.to_string();
+        let remedy = if self.feature_level < FeatureLevel::V11 {
+            "raise the cluster to feature level 12".to_owned()
+        } else if self.placement.sets_of(topic).any(|set| set.target().len() != to as usize) {
+            format!("set `replicas: {to}` with `busbar apply`")
+        } else {
+            let unreachable = Vec::new();
+            return Ok(Some(ReplicaChange { name, id, number, from, to, unreachable, node_replicas_max: u32::MAX }));
+        };
+        let message = format!(
+            "topic '{name}' was moved to {to} replicas, but at feature level {} new partitions would get only \
+             {from}: first {remedy}",
+            self.feature_level
+        );
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+
+    /// A copy of a topic as commands see it. Below feature level 12 they use the stored setting, as older nodes do.
+    pub(super) fn resolved_for_commands(&self, topic: &Topic) -> Topic {
+        if self.feature_level >= FeatureLevel::V12 { self.resolved(topic) } else { topic.clone() }
+    }
+
     pub(super) fn change_replicas(&mut self, change: &ReplicaChange) -> Result<Applied, Refusal> {
         let id = change.id;
         let topic = self.topics.require_user(&change.name, Some(id))?;

@@ -54,7 +54,7 @@ impl Catalog {
         self.check_new_sets(&topic, &wanted.growth(), unreachable, node_replicas_max, room).map(|()| topic)
     }
 
-    /// Checks the growth of a topic without applying it.
+    /// Checks the growth of a topic from [`Self::resolved`] without applying it.
     ///
     /// # Errors
     /// The refusal that the command would get.
@@ -163,7 +163,9 @@ impl Catalog {
         unreachable: &[NodeId],
         node_replicas_max: u32,
     ) -> Result<Applied, Refusal> {
-        let mut topic = self.topics.require_user(name, expected)?.clone();
+        let stored = self.topics.require_user(name, expected)?;
+        let setting = stored.config.replicas;
+        let mut topic = self.resolved_for_commands(stored);
         let id = topic.id;
         let before = topic.partition_count();
         if growth.partitions == before {
@@ -172,6 +174,8 @@ impl Catalog {
         self.check_growth(&topic, &growth, unreachable, node_replicas_max)?;
         topic.earlier_counts.push(before);
         self.place_topic(topic, growth, unreachable);
+        // The setting stays, so that moves can take back the replicas that moves have added.
+        self.topics.set_replicas(id, setting);
         Ok(Changed(Outcome::TopicGrown { id }))
     }
 
@@ -193,7 +197,8 @@ impl Catalog {
         }
         let topic = self.topics.require_user(name, expected)?;
         self.policies.check_topic_deletion(name)?;
-        self.deleted_topics.add(topic, self.version + 1, self.feature_level)?;
+        let resolved = self.resolved_for_commands(topic);
+        self.deleted_topics.add(&resolved, self.version + 1, self.feature_level)?;
         self.placement.remove_sets(topic);
         let id = topic.id;
         let name = topic.name.clone();

@@ -17,6 +17,7 @@ mod rebuild;
 mod remote;
 mod removal;
 mod repair;
+mod replica_counts;
 mod restore;
 mod rollback;
 mod sendfile;

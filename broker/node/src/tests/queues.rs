@@ -14,7 +14,10 @@ use busbar_machine::{
 };
 use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, batch};
 
-use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, create, transactions::Writer};
+use super::{
+    CONTEXT, TIMEOUT, TOPIC, TestCluster, create, create_with, replica_counts::move_first_partition,
+    transactions::Writer,
+};
 
 const DEAD_LETTERS: TopicId = TopicId::from_bytes([2; 16]);
 
@@ -122,6 +125,35 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
         batch::records(lease(&cluster, DEAD_LETTERS).await.batches.remove(0)).unwrap().next().unwrap().unwrap();
     assert_eq!(letter.value.as_deref(), Some(&b"bad"[..]));
     assert_eq!(letter.header("busbar-dlq-reason").unwrap(), "unreadable");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_topic_gets_the_replicas_that_a_move_gave_its_origin() {
+    let cluster = TestCluster::start().await;
+    let origin = TopicId::from_bytes([3; 16]);
+    create_with(cluster.broker(0), origin, TopicConfig { replicas: 1, ..TopicConfig::default() }).await;
+    move_first_partition(cluster.broker(0), &origin.to_string(), 3).await;
+    let brokers: Vec<&Broker> = cluster.brokers().map(|broker| &**broker).collect();
+    for broker in &brokers {
+        assert!(broker.catalog().catch_up().await);
+    }
+
+    super::publish(&brokers, origin, b"bad").await;
+    let leased = lease(&cluster, origin).await;
+    let offset = leased.records[0].offset;
+    let action = Action::Reject { reason: "unreadable".into() };
+    let settlement = Settlement { offsets: offset..offset.advance(1), lease_id: Some(leased.lease_id), action };
+    let (worker, exchange) = request(origin, Some(settlement));
+    let reject = async |broker: &Broker| {
+        broker.queues.exchange(&CONTEXT, &worker, exchange.clone()).await?.settled.pop().transpose()
+    };
+    retry(&cluster, reject).await;
+
+    let name = format!("{origin}.dlq");
+    let replicas =
+        async |broker: &Broker| Ok(broker.catalog().read(|it| Some(it.topics().by_name(&name)?.config.replicas)));
+    assert_eq!(retry(&cluster, replicas).await, 3);
     cluster.shutdown().await;
 }
 

@@ -138,6 +138,12 @@ async fn a_file_with_a_mistake_changes_nothing() {
         ("topics:", "found no value"),
         ("topics: {t: {retention: 7}}", "not a time"),
         ("topics: {t: {retention: 0}}", "ambiguous"),
+        ("topics: {t: {retention: 5M}}", "not a time"),
+        ("topics: {t: {retention_bytes: 1.000GB}}", "ambiguous"),
+        ("topics: {t: {retention_bytes: 1.5}}", "not a size"),
+        ("topics: {t: {retention_bytes: 1.5.5GB}}", "not a size"),
+        ("topics: {t: {retention_bytes: 99999999.5TiB}}", "not a size"),
+        ("topics:\n  u:\n  partitions: 3", "topics.partitions: expected keys and values"),
         ("topics: {t: {partitions: 1}}", "never shrinks"),
         ("topics: {t: {replicas: 3}}", "needs 3 nodes"),
         ("topics: {t: {replicas: 0}}", "1 to 7"),
@@ -213,4 +219,48 @@ async fn a_file_raises_replicas_and_lowers_them_only_with_the_flag() {
     cluster.catch_up().await;
     assert!(cluster.replica(2).unwrap().bounds().1 >= Offset::new(3));
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn common_spellings_mean_the_same_as_the_exported_ones() {
+    let lenient = "
+x-week: &week {retention: 7D, retention_bytes: 1.5GiB, remote: no, cleanup: Both}
+topics:
+  bare:
+  x-ray: *week
+queues: {q: {key_order: Yes, lease: 2 Min}}
+kafka_acls: [{effect: DENY, principal: 'User:a', operation: DescribeConfigs, resource: TOPIC, name: bare}]
+";
+    let strict = "
+topics: {bare: {}, x-ray: {retention: 7d, retention_bytes: 1536MiB, remote: false, cleanup: both}}
+queues: {q: {key_order: true, lease: 2m}}
+kafka_acls: [{effect: deny, principal: 'User:a', operation: describe_configs, resource: topic, name: bare}]
+";
+    let node = single_node().await;
+    assert!(apply(&node, lenient, "").await.unwrap().warnings.is_empty());
+    assert_eq!(apply(&node, strict, "prune").await, Ok(ApplySettingsResponse::default()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_doubtful_value_keeps_its_meaning_and_gets_a_warning() {
+    let node = single_node().await;
+    let file = "topics: {t: &t {retention: 1.000d}, u: *t, v: {retention: 1.5d}}\nqueues: {q: {dead_letter: no}}";
+    let warnings = apply(&node, file, "").await.unwrap().warnings;
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[0].starts_with("line 1: `1.000d` is read as 1d"), "{warnings:?}");
+    assert!(warnings[1].starts_with("line 2: `dead_letter: no` is read as the topic named 'no'"), "{warnings:?}");
+
+    assert_eq!(limits(&node, "t").0, Some(DAY_MS));
+    let chosen = node.broker().catalog().read(|it| it.entity_configs().queues()["q"][DEAD_LETTER_TOPIC].clone());
+    assert_eq!(chosen, "no");
+    assert_eq!(apply(&node, &export(&node).await, "prune").await, Ok(ApplySettingsResponse::default()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_applies_with_a_default_local_retention_of_zero() {
+    let node = single_node().await;
+    let values = ["log.local.retention.ms", "log.local.retention.bytes"].map(|name| (name.to_owned(), Some(0))).into();
+    let change = EntityChange { entity: Entity::Broker(String::new()), number: 1, values, texts: [].into() };
+    node.broker().catalog().submit(Command::ConfigureEntity(change)).await.map(drop).unwrap();
+    assert_eq!(apply(&node, &export(&node).await, "prune").await, Ok(ApplySettingsResponse::default()));
 }

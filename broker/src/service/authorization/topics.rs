@@ -60,7 +60,7 @@ pub(crate) async fn require_creation(
         authorizer.denial(context, Access::CreateCustomTopic(name))?;
         let derived = DerivedTopic::of(name)?;
         let fault = authorizer.node.catalog.read(|catalog| match catalog.topics().by_name(derived.origin()) {
-            Some(origin) => fault_of(derived, origin, partitions, config),
+            Some(origin) => fault_of(derived, &catalog.resolved(origin), partitions, config),
             None => Some("its origin must exist"),
         })?;
         Some(not_allowed(context, access, &format!("without the right to manage it, {fault}")))

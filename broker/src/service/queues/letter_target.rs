@@ -143,7 +143,8 @@ async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     name.parse::<TopicName>().map_err(|error| failed(Reason::InvalidName, &error))?;
     let origin =
         find(node, leader.topic.as_str()).ok_or_else(|| failed(Reason::UnknownTopic, &"its origin is gone"))?;
-    let TopicConfig { replicas, durability, max_batch_bytes, .. } = origin.config;
+    let TopicConfig { replicas, durability, max_batch_bytes, .. } =
+        node.catalog.read(|catalog| catalog.config_of(&origin));
     let is_large = max_batch_bytes > limits::BATCH_BYTES_MAX;
     let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
     let config = TopicConfig {

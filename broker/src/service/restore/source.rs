@@ -158,7 +158,8 @@ fn existing_topics(catalog: &Catalog, names: &[String]) -> Vec<SourceTopic> {
     for topic in catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records) {
         let is_named = names.contains(topic.name.as_str());
         if names.is_empty() || is_named || companions.contains_key(topic.name.as_str()) {
-            topics.push(SourceTopic { id: topic.id, description: TopicDescription::of(topic), is_named });
+            let description = TopicDescription::of(&catalog.resolved(topic));
+            topics.push(SourceTopic { id: topic.id, description, is_named });
         }
     }
     topics

@@ -59,14 +59,16 @@ impl DefaultsSpec {
 pub(super) fn export(catalog: &Catalog) -> DefaultsSpec {
     let defaults = TopicDefaults::of(catalog);
     let mut values = defaults.by_config();
+    // Kafka's tools can store a local retention of 0. A topic takes that as 1, and a file refuses it as ambiguous.
+    let above_zero = |limit: String| if limit == "0" { "1".to_owned() } else { limit };
     DefaultsSpec {
         replicas: defaults.replicas(),
         retention: values.remove(keys::RETENTION_MS).map(TimeLimit::from_config),
         retention_bytes: values.remove(keys::RETENTION_BYTES).map(SizeLimit::from_config),
         max_batch_bytes: values.remove(keys::MAX_MESSAGE_BYTES).map(Size::from_config),
         remote: values.remove(keys::REMOTE_STORAGE).map(|value| value == "true"),
-        local_retention: values.remove(keys::LOCAL_RETENTION_MS).map(TimeLimit::from_config),
-        local_retention_bytes: values.remove(keys::LOCAL_RETENTION_BYTES).map(SizeLimit::from_config),
+        local_retention: values.remove(keys::LOCAL_RETENTION_MS).map(above_zero).map(TimeLimit::from_config),
+        local_retention_bytes: values.remove(keys::LOCAL_RETENTION_BYTES).map(above_zero).map(SizeLimit::from_config),
     }
 }
 

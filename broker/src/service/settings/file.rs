@@ -1,6 +1,6 @@
 //! The file of settings as a whole: its sections, its limits and its schema.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, rc::Rc};
 
 use busbar_proto::{NamePattern, Refusal, policy::Policy};
 use schemars::JsonSchema;
@@ -10,18 +10,22 @@ use super::{
     defaults::DefaultsSpec,
     internal, invalid,
     queues::QueueSpec,
+    readings,
     rules::{KafkaAclSpec, RulesSpec},
     topics::TopicSpec,
 };
 use crate::service::{
     policies::document,
-    yaml::{self, Problem, Tree, Value},
+    yaml::{self, Node, Problem, Tree, Value},
 };
 
 /// Bytes of a file, as UTF-8.
 const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Bytes of a file in any encoding: UTF-16 with a byte order mark.
 pub const FILE_BYTES_MAX: usize = 2 * TEXT_BYTES_MAX + 2;
+
+/// Top-level keys with this prefix only hold anchors, as in Docker Compose.
+const EXTENSION_PREFIX: &str = "x-";
 
 /// Values by the names of Kafka's configs.
 pub(super) type Configs = BTreeMap<String, String>;
@@ -46,6 +50,7 @@ mapping! {
         /// What a new topic gets unless it says otherwise.
         defaults: DefaultsSpec,
         /// Topics, by name.
+        #[schemars(with = "Option<BTreeMap<String, Option<TopicSpec>>>")]
         topics: BTreeMap<String, TopicSpec>,
         /// The settings of queues, by group.
         queues: BTreeMap<String, QueueSpec>,
@@ -83,14 +88,15 @@ pub(super) fn joined(own: &[(&str, Option<String>)], others: Option<&OtherConfig
 }
 
 impl SettingsFile {
-    pub(super) fn read(file: &[u8]) -> Result<Self, Refusal> {
+    /// Returns the settings, and warnings about how values were read.
+    pub(super) fn read(file: &[u8]) -> Result<(Self, Vec<String>), Refusal> {
         Self::parse(file).map_err(|problem| invalid(problem.to_string()))
     }
 
-    fn parse(file: &[u8]) -> Result<Self, Problem> {
+    fn parse(file: &[u8]) -> Result<(Self, Vec<String>), Problem> {
         let trees = yaml::parse(file, TEXT_BYTES_MAX)?;
         let root = match trees.as_slice() {
-            [only] => &only.root,
+            [only] => &normalized(&only.root),
             [] => return Err(Problem::new("the file has no settings: `busbar export` writes one that has")),
             [_, second, ..] => {
                 return Err(Problem::new("a second document starts here: join the two").at(second.root.line));
@@ -110,8 +116,27 @@ impl SettingsFile {
                 }
             }
         }
-        Ok(settings)
+        Ok((settings, readings::warnings(root)))
     }
+}
+
+/// The document without its extension keys, and with `{}` for each topic that has only a name.
+fn normalized(root: &Node) -> Node {
+    let Value::Mapping(sections) = &*root.value else { return root.clone() };
+    let mut sections = sections.clone();
+    sections.retain(|section| !section.key.starts_with(EXTENSION_PREFIX));
+
+    if let Some(section) = sections.iter_mut().find(|section| section.key == "topics")
+        && let Value::Mapping(topics) = &*section.value.value
+    {
+        let mut topics = topics.clone();
+        for topic in topics.iter_mut().filter(|topic| matches!(*topic.value.value, Value::Blank | Value::Null)) {
+            topic.value.value = Rc::new(Value::Mapping(Vec::new()));
+        }
+        section.value.value = Rc::new(Value::Mapping(topics));
+    }
+
+    Node { line: root.line, value: Rc::new(Value::Mapping(sections)) }
 }
 
 pub(super) fn to_yaml(value: &impl Serialize) -> Result<String, Refusal> {
@@ -120,5 +145,8 @@ pub(super) fn to_yaml(value: &impl Serialize) -> Result<String, Refusal> {
 
 /// The JSON Schema of the file.
 pub fn schema() -> serde_json::Value {
-    yaml::schema::<SettingsFile>("Busbar settings")
+    let mut schema = yaml::schema::<SettingsFile>("Busbar settings");
+    schema["patternProperties"][format!("^{EXTENSION_PREFIX}")] = true.into();
+    schema.sort_all_objects();
+    schema
 }

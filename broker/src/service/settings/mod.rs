@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `file`, `units` | the format |
+//! | `file`, `units`, `readings` | the format, and warnings about doubtful values |
 //! | `plan` | the steps, their order and their descriptions |
 //! | `defaults`, `topics`, `queues`, `rules`, `policies` | one section each: its keys, its export and its steps |
 //!
@@ -18,6 +18,7 @@ mod file;
 mod plan;
 mod policies;
 mod queues;
+mod readings;
 mod rules;
 mod topics;
 mod units;
@@ -41,6 +42,8 @@ use super::{Broker, RequestContext, topic_configs::defaults::ALL_BROKERS};
 
 /// A request starts no step after this time, so that it responds within its deadline however long the file is.
 const STEPS_TIME_MAX: Duration = Duration::from_secs(10);
+/// A response counts the warnings beyond this number.
+const WARNINGS_MAX: usize = 100;
 
 /// Checks a file, and makes its changes.
 pub fn apply<'a>(
@@ -51,7 +54,8 @@ pub fn apply<'a>(
     Box::pin(async move {
         broker.authorizer.require(context, Access::Admin).await?;
         let ApplySettingsRequest { file, dry_run, prune, allow_data_loss, .. } = request;
-        let file = broker.tasks().spawn_blocking(move || SettingsFile::read(&file)).await.map_err(internal)??;
+        let (file, readings) =
+            broker.tasks().spawn_blocking(move || SettingsFile::read(&file)).await.map_err(internal)??;
         let mut plan = Plan::make(broker, context, &file, prune).await?;
         let end = broker.clock().now() + STEPS_TIME_MAX;
         let mut response = ApplySettingsResponse::default();
@@ -76,8 +80,18 @@ pub fn apply<'a>(
         }
         response.changes.extend(plan.changes().cloned());
         response.unlisted = plan.unlisted;
+        response.warnings = limited([readings, plan.warnings].concat());
         Ok(response)
     })
+}
+
+fn limited(mut warnings: Vec<String>) -> Vec<String> {
+    let omitted = warnings.len().saturating_sub(WARNINGS_MAX);
+    if omitted > 0 {
+        warnings.truncate(WARNINGS_MAX);
+        warnings.push(format!("and {omitted} more"));
+    }
+    warnings
 }
 
 /// Runs steps until one fails or the time is over. Each that succeeds passes from the plan to `done`.
@@ -132,15 +146,17 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
 pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportSettingsResponse, Refusal> {
     broker.authorizer.require(context, Access::Admin).await?;
     let catalog = broker.catalog().read(Catalog::clone);
+    let mut notes = Vec::new();
     let file = SettingsFile {
         defaults: Some(defaults::export(&catalog)),
-        topics: Some(topics::export(broker.config(), &catalog)),
+        topics: Some(topics::export(broker.config(), &catalog, &mut notes)),
         queues: Some(queues::export(&catalog)),
         rules: Some(rules::export(&catalog)),
         kafka_acls: Some(rules::export_kafka(&catalog)),
         policies: Some(policies::export(&catalog)?),
     };
     let mut response = ExportSettingsResponse::default();
+    response.notes = limited(notes);
     for policy in file.policies.iter().flatten().filter(|policy| policy.fault.is_some()) {
         response.notes.push(format!("policy {} has a fault, which starts in a cluster that lacks it", policy.name));
     }

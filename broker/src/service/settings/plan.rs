@@ -52,6 +52,7 @@ pub(super) struct Plan<'a> {
     pub(super) catalog: Catalog,
     pub(super) steps: VecDeque<Step>,
     pub(super) unlisted: Vec<String>,
+    pub(super) warnings: Vec<String>,
     pub(super) prunes: bool,
 }
 
@@ -62,11 +63,20 @@ impl<'a> Plan<'a> {
         file: &SettingsFile,
         prunes: bool,
     ) -> Result<Self, Refusal> {
+        topics::wait_for_nodes(broker, file).await?;
         // A new cluster is about to reach its level. In an older one, each step checks the level that it needs.
         reaches_level(broker.node(), topic_configs::defaults::LEVEL).await;
         broker.topics.confirm_catalog().await?;
         let catalog = broker.catalog().read(Catalog::clone);
-        let mut plan = Self { broker, context, catalog, steps: VecDeque::new(), unlisted: Vec::new(), prunes };
+        let mut plan = Self {
+            broker,
+            context,
+            catalog,
+            steps: VecDeque::new(),
+            unlisted: Vec::new(),
+            warnings: Vec::new(),
+            prunes,
+        };
         // Rules are first, so that no new topic is readable before its denials. New topics depend on the defaults and
         // on the queues' dead-letter topics, and policies on topics. What can't be undone is last.
         rules::plan(&mut plan, file).await?;

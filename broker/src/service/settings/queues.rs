@@ -18,6 +18,8 @@ use crate::{
 
 /// The words for no dead-letter topic. Helm and other tools of YAML 1.1 turn the first into the second.
 const OFF: [&str; 2] = ["off", "false"];
+/// Words that look like a switch, but that release 0.4.0 reads as the name of a dead-letter topic.
+const SWITCH_LIKE: [&str; 9] = ["no", "n", "none", "disabled", "yes", "y", "on", "true", "enabled"];
 
 mapping! {
     /// The settings of a queue.
@@ -45,8 +47,9 @@ mapping! {
 
 impl QueueSpec {
     fn of(mut texts: Configs) -> Self {
-        // A topic that is named like a word for none stays among the other configs.
-        let is_word = texts.get(names::DEAD_LETTER_TOPIC).is_some_and(|topic| is_off(topic));
+        // A topic that is named like a switch stays among the other configs.
+        let is_word =
+            texts.get(names::DEAD_LETTER_TOPIC).is_some_and(|topic| is_off(topic) || looks_like_switch(topic));
         let dead_letter = if is_word { None } else { texts.remove(names::DEAD_LETTER_TOPIC) };
         Self {
             key_order: texts.remove(names::KEY_ORDER).map(|text| text == "true"),
@@ -85,6 +88,10 @@ impl QueueSpec {
 
 fn is_off(text: &str) -> bool {
     OFF.iter().any(|word| word.eq_ignore_ascii_case(text))
+}
+
+pub(super) fn looks_like_switch(text: &str) -> bool {
+    SWITCH_LIKE.iter().any(|word| word.eq_ignore_ascii_case(text))
 }
 
 fn start_at_age(ms: u64) -> String {

@@ -8,18 +8,22 @@ use std::{
 };
 
 use busbar_machine::catalog::{
-    Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, ReplicaChange, Topic, TopicConfig, TopicKind,
+    Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, NewTopic, ReplicaChange, Topic,
+    TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
 use super::{
-    file::{Configs, OtherConfigs, joined, mapping},
+    file::{Configs, OtherConfigs, SettingsFile, joined, mapping},
     invalid,
     plan::{Action, Plan, describe, within},
     units::{Size, SizeLimit, TimeLimit},
 };
 use crate::{
-    cluster::placement::{Excluded, avoided_nodes, wait_for_racks},
+    cluster::{
+        placement::{Excluded, avoided_nodes, wait_for_racks},
+        replica_counts::{origin_replicas, wait_for_default_replicas},
+    },
     config::Config,
     queue::settings::is_chosen_for_dead_letters,
     service::{
@@ -59,7 +63,7 @@ mapping! {
 }
 
 impl TopicSpec {
-    /// All of a topic's settings.
+    /// All the settings of a [resolved](Catalog::resolved) topic.
     fn of(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
         let config = &topic.config;
         let mut others = other_configs(&TopicConfigs::of(node, catalog.feature_level(), topic));
@@ -81,7 +85,7 @@ impl TopicSpec {
 
     /// Without the keys that go without saying under the cluster's defaults. The retention never does.
     fn brief(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
-        let all = Self::of(node, catalog, topic);
+        let all = Self::of(node, catalog, &catalog.resolved(topic));
         let defaults = super::defaults::export(catalog);
         let is_remote = topic.config.remote.is_enabled;
         let has_own_size = topic.config.max_batch_bytes != limits::BATCH_BYTES_DEFAULT;
@@ -153,12 +157,44 @@ fn with_records(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
     catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records)
 }
 
-pub(super) fn export(node: &Config, catalog: &Catalog) -> BTreeMap<String, TopicSpec> {
-    with_records(catalog).map(|topic| (topic.name.to_string(), TopicSpec::brief(node, catalog, topic))).collect()
+pub(super) fn export(node: &Config, catalog: &Catalog, notes: &mut Vec<String>) -> BTreeMap<String, TopicSpec> {
+    with_records(catalog).map(|topic| (topic.name.to_string(), export_topic(node, catalog, topic, notes))).collect()
+}
+
+/// Moves, restores and `busbar topic set` can leave a stored value without effect. A new topic would be refused with
+/// such a value, so the export has the value in force, and a note.
+fn export_topic(node: &Config, catalog: &Catalog, topic: &Topic, notes: &mut Vec<String>) -> TopicSpec {
+    let mut spec = TopicSpec::brief(node, catalog, topic);
+    notes.extend(replica_warning(catalog, topic));
+    let mut note = |key: &str, cause: &str| {
+        notes.push(format!("topic {}: the file has the {key} in force, not the stored one: {cause}", topic.name));
+    };
+
+    let configs = TopicConfigs::of(node, catalog.feature_level(), &catalog.resolved(topic));
+    for (key, _) in configs.unhonoured() {
+        spec.configs.get_or_insert_default().0.insert(key.name.to_owned(), configs.default_of(key));
+        note(key.name, key.note);
+    }
+
+    let config = &topic.config;
+    let exceeds = |local: Option<u64>, total: Option<u64>| total.is_some() && local > total;
+    if exceeds(config.remote.local_retention_ms, config.retention_ms) {
+        spec.local_retention = Some(TimeLimit(config.retention_ms));
+        note("local_retention", "the retention is lower");
+    }
+    if exceeds(config.remote.local_retention_bytes, config.retention_bytes) {
+        spec.local_retention_bytes = Some(SizeLimit(config.retention_bytes));
+        note("local_retention_bytes", "the retention is lower");
+    }
+    spec
 }
 
 pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
-    for (name, spec) in wanted {
+    // A dead-letter topic follows its origin, whose replicas it depends on. `T.dlq` sorts after `T` anyway.
+    let mut ordered: Vec<_> = wanted.iter().collect();
+    ordered.sort_by_cached_key(|(name, _)| is_chosen_for_dead_letters(plan.catalog.entity_configs(), name));
+
+    for (name, spec) in ordered {
         tokio::task::yield_now().await;
         let subject = format!("topic {name}");
         let existing = plan.catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned();
@@ -168,14 +204,48 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpe
         };
         planned.map_err(within(&subject))?;
     }
+
+    let listed = with_records(&plan.catalog).filter(|topic| is_wanted(&plan.catalog, wanted, topic.name.as_str()));
+    plan.warnings.extend(listed.filter_map(|topic| replica_warning(&plan.catalog, topic)));
     Ok(())
+}
+
+/// Waits for late initial nodes, if the size of the cluster decides the replicas of one of the file's new topics.
+pub(super) async fn wait_for_nodes(broker: &Broker, file: &SettingsFile) -> Result<(), Refusal> {
+    let has_default = file.defaults.as_ref().is_some_and(|defaults| defaults.replicas.is_some());
+    let has_unstated = broker.catalog().read(|catalog| {
+        let mut topics = file.topics.iter().flatten();
+        topics.any(|(name, spec)| spec.replicas.is_none() && catalog.topics().by_name(name).is_none())
+    });
+
+    if has_unstated && !has_default {
+        wait_for_default_replicas(broker.node()).await?;
+    }
+    Ok(())
+}
+
+/// Says where a topic's records have fewer replicas than a reader of the file would expect.
+fn replica_warning(catalog: &Catalog, topic: &Topic) -> Option<String> {
+    let name = topic.name.as_str();
+    let replicas = catalog.replicas_of(topic);
+    if let Some(set) = catalog.placement().sets_of(topic).find(|set| set.planned_replicas() < replicas) {
+        let fewer = set.planned_replicas();
+        return Some(format!("topic {name} has {replicas} replicas, but partition {} has only {fewer}", set.partition));
+    }
+
+    let of_origin = origin_replicas(catalog, name);
+    (replicas < of_origin)
+        .then(|| format!("topic {name} has fewer replicas than the topic that it serves: set `replicas: {of_origin}`"))
 }
 
 async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &TopicSpec) -> Result<(), Refusal> {
     let broker = plan.broker;
     let name = validate::topic_name(name)?;
     let defaults = TopicDefaults::of(&plan.catalog);
-    let replicas = spec.replicas.or(defaults.replicas()).unwrap_or_else(|| plan.catalog.nodes().default_replicas(&[]));
+    let replicas = spec.replicas.unwrap_or_else(|| {
+        let default = defaults.replicas().unwrap_or_else(|| plan.catalog.nodes().default_replicas(&[]));
+        default.max(origin_replicas(&plan.catalog, name.as_str()))
+    });
     if replicas == 0 {
         return Err(invalid("replicas is 0: write at least 1, or leave it out"));
     }
@@ -216,6 +286,38 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
 
 async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
     check_fixed(topic, spec)?;
+    let current = plan.catalog.replicas_of(topic);
+    let replicas = spec.replicas.unwrap_or(current);
+
+    // Configs are judged by the replicas that the topic has after the change.
+    let resized = Topic { config: TopicConfig { replicas, ..topic.config }, ..topic.clone() };
+    let changed = plan_configs(plan, subject, &resized, spec)?;
+    for (_, refusal) in TopicConfigs::of(plan.broker.config(), plan.catalog.feature_level(), &changed).unhonoured() {
+        if replicas != current {
+            return Err(within(&format!("with {replicas} replicas"))(refusal));
+        }
+        // The file does not cause this conflict, so the conflict must not block the file's other changes.
+        plan.warnings.push(format!("{subject}: {}", refusal.message));
+    }
+
+    if replicas != current || (spec.replicas.is_some() && can_finish_raise(&plan.catalog, topic)) {
+        plan_replicas(plan, subject, topic, replicas).await?;
+    }
+    if let Some(partitions) = spec.partitions.filter(|count| *count > topic.partition_count()) {
+        plan_growth(plan, subject, &changed, partitions).await?;
+    }
+    Ok(())
+}
+
+/// Whether moves have raised only some of a topic's partitions above the stored setting, and the rest can follow.
+fn can_finish_raise(catalog: &Catalog, topic: &Topic) -> bool {
+    let replicas = catalog.replicas_of(topic);
+    let is_uneven = catalog.placement().sets_of(topic).any(|set| set.planned_replicas() < replicas);
+    is_uneven && replicas > topic.config.replicas && catalog.feature_level() >= FeatureLevel::V11
+}
+
+/// Returns the topic with the file's settings and configs.
+fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<Topic, Refusal> {
     let node = plan.broker.config();
     let level = plan.catalog.feature_level();
     let mut configs = TopicConfigs::of(node, level, topic);
@@ -225,6 +327,7 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
             None => configs.reset(&name)?,
         }
     }
+
     let changed = Topic { config: spec.settings(&configs)?, properties: configs.overrides().clone(), ..topic.clone() };
     let before = TopicSpec::of(node, &plan.catalog, topic);
     let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &plan.catalog, &changed)));
@@ -232,20 +335,19 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
         plan.catalog.topics().check_reconfiguration(topic, &changed.config, &changed.properties, level)?;
         change.loss = loss(node, &topic.config, &changed.config);
         change.notes.extend(ignored_note(&configs));
-        plan.push(Action::ConfigureTopic(Box::new(changed)), change);
+        plan.push(Action::ConfigureTopic(Box::new(changed.clone())), change);
     }
-    let replicas = spec.replicas.unwrap_or(topic.config.replicas);
-    if replicas != topic.config.replicas {
-        plan_replicas(plan, subject, topic, replicas).await?;
-    }
-    if let Some(partitions) = spec.partitions.filter(|count| *count > topic.partition_count()) {
-        let topic = Topic { config: TopicConfig { replicas, ..topic.config }, ..topic.clone() };
-        plan.broker.topics.check_growth(&topic, Growth { partitions, ..Growth::default() }).await?;
-        let grown = TopicSpec { partitions: Some(partitions), ..before.clone() };
-        let mut change = describe(subject, Some(&before), Some(&grown));
-        change.notes.push("a key's new records may go to another partition than its earlier ones".to_owned());
-        plan.push(Action::GrowTopic(topic.name.to_string(), partitions), change);
-    }
+    Ok(changed)
+}
+
+async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitions: u32) -> Result<(), Refusal> {
+    plan.catalog.change_before_growth(topic.id, rand::random())?;
+    plan.broker.topics.check_new_partitions(topic, Growth { partitions, ..Growth::default() }).await?;
+
+    let spec = |partitions| TopicSpec { partitions: Some(partitions), ..TopicSpec::default() };
+    let mut change = describe(subject, Some(&spec(topic.partition_count())), Some(&spec(partitions)));
+    change.notes.push("a key's new records may go to another partition than its earlier ones".to_owned());
+    plan.push(Action::GrowTopic(topic.name.to_string(), partitions), change);
     Ok(())
 }
 
@@ -265,9 +367,11 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
         node_replicas_max: node.config.limits.replicas_max,
     };
     let spec = |replicas| TopicSpec { replicas: Some(replicas), ..TopicSpec::default() };
-    let mut change = describe(subject, Some(&spec(from)), Some(&spec(to)));
-    // A partition that was moved by hand may have more than the setting.
-    if to < from || plan.catalog.placement().sets_of(topic).any(|set| set.target().len() > to as usize) {
+    let current = plan.catalog.replicas_of(topic);
+    // If moves have raised only some partitions, the change is to the others.
+    let shown = if current == to { from } else { current };
+    let mut change = describe(subject, Some(&spec(shown)), Some(&spec(to)));
+    if to < current {
         change.loss = "replicas are deleted, so the records survive fewer failures".to_owned();
     }
     change.notes.push("the replicas move in the background; `busbar cluster status` shows the progress".to_owned());
@@ -276,12 +380,14 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
     Ok(())
 }
 
-/// Refuses what only a new topic could have.
+/// Refuses the values that no change could give the topic.
 fn check_fixed(topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
     let fault = if spec.partitions.is_some_and(|count| count < topic.partition_count()) {
         format!("it has {} partitions, and a topic never shrinks", topic.partition_count())
     } else if spec.durability.is_some_and(|durability| durability != topic.config.durability) {
         "it keeps the durability that it was created with".to_owned()
+    } else if spec.replicas.is_some_and(|count| !(1..=limits::REPLICAS_MAX).contains(&count)) {
+        format!("a topic has 1 to {} replicas", limits::REPLICAS_MAX)
     } else {
         return Ok(());
     };
@@ -291,7 +397,9 @@ fn check_fixed(topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
 /// How a change of settings can remove records that would have stayed; empty if it can't.
 fn loss(node: &Config, before: &TopicConfig, after: &TopicConfig) -> String {
     let is_lower = |limit: fn(&TopicConfig) -> Option<u64>| {
-        limit(after).is_some_and(|after| limit(before).is_none_or(|before| after < before))
+        // A file can state no more than this, although the native API can store more.
+        let stated_max = i64::MAX as u64;
+        limit(after).is_some_and(|after| limit(before).is_none_or(|before| after < before.min(stated_max)))
     };
     let tombstone_ms = |it: &TopicConfig| it.delete_retention_ms.unwrap_or(node.compaction.delete_retention_ms.get());
     let age_basis = |it: &TopicConfig| it.times.retains_by_record_time;
@@ -312,7 +420,8 @@ fn loss(node: &Config, before: &TopicConfig, after: &TopicConfig) -> String {
 pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted: &Topic) -> Result<(), Refusal> {
     let change = |topic: &Topic| {
         if topic.id == wanted.id && topic.changes.count() == wanted.changes.count() {
-            Ok((wanted.config, wanted.properties.clone()))
+            // A step of its own changes the replicas.
+            Ok((TopicConfig { replicas: topic.config.replicas, ..wanted.config }, wanted.properties.clone()))
         } else {
             Err(Refusal::new(Reason::FailedPrecondition, "someone else has changed it meanwhile"))
         }

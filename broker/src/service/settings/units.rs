@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use busbar_proto::size;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
@@ -9,8 +10,9 @@ use crate::{config::ByteSize, service::yaml::quoted};
 
 /// Milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, String> {
-    // The parser reads a capital M as months, and most who write it mean minutes.
-    let time = busbar_proto::duration::parse(text.trim()).ok().filter(|_| !text.contains('M'));
+    // A capital M means months to some and minutes to others.
+    let is_ambiguous = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
+    let time = busbar_proto::duration::parse(&text.trim().to_ascii_lowercase()).ok().filter(|_| !is_ambiguous);
     let ms = time.and_then(|time| u64::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
     ms.ok_or_else(|| format!("{} is not a time: write a number with ms, s, m, h or d, such as 7d", quoted(text)))
 }
@@ -20,6 +22,36 @@ pub(super) fn time_text(ms: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let (name, unit) = units.into_iter().find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit)).unwrap_or(("ms", 1));
     format!("{}{name}", ms / unit)
+}
+
+/// Bytes. A fraction of a byte is rounded up, so that a retention never keeps less than the file says.
+fn parse_size(text: &str) -> Result<u64, String> {
+    let Some((whole, fraction, unit)) = split_decimal(text) else { return size::parse(text) };
+    if looks_like_thousands(text) {
+        return Err(format!("{} is ambiguous: write it without a point, or with fewer decimals", quoted(text)));
+    }
+
+    let bytes = || {
+        let unit_bytes = size::parse(&format!("1 {unit}")).ok().filter(|bytes| *bytes > 1)?;
+        let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+        let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+        u64::try_from(digits.checked_mul(unit_bytes.into())?.div_ceil(divisor)).ok()
+    };
+    bytes().ok_or_else(|| format!("{} is not a size: write a number with KiB, MiB, GiB or TiB", quoted(text)))
+}
+
+/// Whether a quantity starts with a number such as `1.000`, which is a thousand in much of the world.
+pub(super) fn looks_like_thousands(text: &str) -> bool {
+    split_decimal(text).is_some_and(|(whole, fraction, _)| {
+        (1..=3).contains(&whole.len()) && !whole.starts_with('0') && fraction.len() == 3
+    })
+}
+
+/// Splits `1.5GiB` into `1`, `5` and `GiB`.
+fn split_decimal(text: &str) -> Option<(&str, &str, &str)> {
+    let (whole, rest) = text.trim().split_once('.')?;
+    let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+    Some((whole, rest.strip_suffix(unit)?, unit))
 }
 
 fn size_text(bytes: u64) -> String {
@@ -48,7 +80,9 @@ macro_rules! quantity {
 
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                to.serialize_str(&self.0.map_or_else(|| Self::ENDLESS.unwrap_or_default().to_owned(), $text))
+                // Other APIs can store more than a config holds, and the file must read back as it was written.
+                let number = self.0.map(|number| number.min(i64::MAX as u64));
+                to.serialize_str(&number.map_or_else(|| Self::ENDLESS.unwrap_or_default().to_owned(), $text))
             }
         }
 
@@ -71,9 +105,9 @@ macro_rules! quantity {
 }
 
 quantity!(Time, parse_time, time_text, None, "A time with a unit, such as 30s.");
-quantity!(Size, busbar_proto::size::parse, size_text, None, "A size, such as 4MiB.");
+quantity!(Size, parse_size, size_text, None, "A size, such as 4MiB.");
 quantity!(TimeLimit, parse_time, time_text, Some("forever"), "A time with a unit, such as 7d, or forever.");
-quantity!(SizeLimit, busbar_proto::size::parse, size_text, Some("unlimited"), "A size, such as 10GiB, or unlimited.");
+quantity!(SizeLimit, parse_size, size_text, Some("unlimited"), "A size, such as 10GiB, or unlimited.");
 
 fn read(text: &str, parse: fn(&str) -> Result<u64, String>, endless: Option<&str>) -> Result<Option<u64>, String> {
     let Some(word) = endless else { return parse(text).map(Some) };

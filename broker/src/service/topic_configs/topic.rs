@@ -103,7 +103,16 @@ impl<'a> TopicConfigs<'a> {
                 limits::LARGE_BATCH_BYTES_MAX
             )));
         }
-        let default = key.default(self.node, &self.base);
+        self.check_honoured(key, &value)?;
+        self.overrides.insert(name.to_owned(), value);
+        if !Topic::has_room_for(&self.overrides, self.level) {
+            shorten_replica_lists(&mut self.overrides);
+        }
+        Ok(())
+    }
+
+    fn check_honoured(&self, key: &Key, value: &str) -> Result<(), Refusal> {
+        let default = self.default_of(key);
         let replicas = self.base.replicas;
         let is_honoured = match key.support {
             Support::Applied | Support::Ignored => true,
@@ -111,18 +120,19 @@ impl<'a> TopicConfigs<'a> {
             Support::Quorum => value.parse().is_ok_and(|wanted: u32| wanted.min(replicas) <= replicas / 2 + 1),
             Support::Fsync => self.base.durability == Durability::Fsync,
         };
-        if !is_honoured && value != default {
-            let shown = quoted(&value);
-            let note = key.note;
-            return Err(invalid(format!(
-                "Busbar can't honour {name} = {shown}: {note}. Leave it out, or use {default}"
-            )));
+        if is_honoured || value == default {
+            return Ok(());
         }
-        self.overrides.insert(name.to_owned(), value);
-        if !Topic::has_room_for(&self.overrides, self.level) {
-            shorten_replica_lists(&mut self.overrides);
-        }
-        Ok(())
+
+        let Key { name, note, .. } = key;
+        let shown = quoted(value);
+        Err(invalid(format!("Busbar can't honour {name} = {shown}: {note}. Leave it out, or use {default}")))
+    }
+
+    /// The configs that [`Self::set`] would refuse now, because the topic's number of replicas has changed.
+    pub(crate) fn unhonoured(&self) -> Vec<(&'static Key, Refusal)> {
+        let refusal_of = |key: &Key| self.check_honoured(key, self.overrides.get(key.name)?).err();
+        KEYS.iter().filter_map(|key| Some((key, refusal_of(key)?))).collect()
     }
 
     pub fn reset(&mut self, name: &str) -> Result<(), Refusal> {

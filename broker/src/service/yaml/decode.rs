@@ -99,7 +99,11 @@ impl<'de> de::Deserializer<'de> for &Node {
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         let expected = "true or false";
-        visitor.visit_bool(self.text(expected)?.to_lowercase().parse().map_err(|_| self.mismatch(expected))?)
+        match self.text(expected)?.to_lowercase().as_str() {
+            "true" | "yes" | "on" => visitor.visit_bool(true),
+            "false" | "no" | "off" => visitor.visit_bool(false),
+            _ => Err(self.mismatch(expected)),
+        }
     }
 
     /// A key without a value is more often a mistake in the indentation than a way to leave it out.
@@ -145,7 +149,11 @@ impl<'de> de::Deserializer<'de> for &Node {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Problem> {
-        visitor.visit_enum(self.text(&format!("one of {}", variants.join(", ")))?.into_deserializer())
+        let text = self.text(&format!("one of {}", variants.join(", ")))?;
+        // Kafka's tools write both DESCRIBE_CONFIGS and DescribeConfigs.
+        let letters = text.replace('_', "");
+        let known = variants.iter().copied().find(|variant| variant.replace('_', "").eq_ignore_ascii_case(&letters));
+        visitor.visit_enum(known.unwrap_or(text).into_deserializer())
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Problem> {

@@ -12,7 +12,7 @@ mod tree;
 use std::fmt;
 
 pub(crate) use schema::schema;
-pub(crate) use tree::{Tree, Value};
+pub(crate) use tree::{Node, Tree, Value};
 
 /// The documents of a file that has at most `text_bytes_max` as UTF-8, except empty ones.
 pub(crate) fn parse(file: &[u8], text_bytes_max: usize) -> Result<Vec<Tree>, Problem> {

@@ -47,7 +47,7 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     let mut wanted = layout(topic, call.broker.config().kafka.default_partitions)?;
     let defaults = topics.defaults(&call.context, &name).await.map_err(Failure::of_topic)?;
     if wanted.config.replicas == 0 {
-        wanted.config.replicas = defaults.replicas().unwrap_or(0);
+        wanted.config.replicas = topics.unstated_replicas(&name, defaults.replicas().unwrap_or(0));
     }
     let replicas = Some(wanted.config.replicas).filter(|&count| count > 0).unwrap_or_else(|| topics.default_replicas());
     let base = TopicConfig { replicas, ..TopicConfig::default() };

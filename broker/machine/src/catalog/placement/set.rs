@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Healed, counts::Counts};
 use crate::{
-    catalog::{FeatureLevel, Nodes, TopicKind, Topics, ensure, list, refusal},
+    catalog::{FeatureLevel, Nodes, TopicKind, Topics, count, ensure, list, refusal},
     codec::DecodeError,
 };
 
@@ -95,6 +95,11 @@ impl PartitionSet {
     /// The replicas after the move in progress, or the current replicas if there is none.
     pub fn target(&self) -> &[NodeId] {
         self.moving_to.as_deref().unwrap_or(&self.replicas)
+    }
+
+    /// The number of replicas that the set has once its move is complete, and a recovered cluster has grown again.
+    pub fn planned_replicas(&self) -> u32 {
+        count(self.target().len()).max(self.replicas_wanted.unwrap_or(0))
     }
 
     /// The nodes that get a new replica in the move in progress.

@@ -54,6 +54,9 @@ impl Cleanup {
 #[serde(deny_unknown_fields)]
 pub struct TopicConfig {
     /// Replicas of each partition. In a command, 0 means 3, or the number of nodes if that is smaller.
+    ///
+    /// The stored value is only a minimum, because moves can add replicas. For an existing topic, use
+    /// [`Catalog::replicas_of`](crate::catalog::Catalog::replicas_of).
     pub replicas: u32,
     /// When a record counts as stored.
     pub durability: Durability,

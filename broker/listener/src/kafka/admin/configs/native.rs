@@ -27,7 +27,8 @@ pub(crate) async fn configure_with_defaults(
 ) -> Result<NewTopic, Refusal> {
     let defaults = broker.topics.defaults(context, name).await?;
     if !stated.iter().any(|it| it == REPLICAS) {
-        wanted.config.replicas = defaults.replicas().unwrap_or(wanted.config.replicas);
+        let default = defaults.replicas().unwrap_or(wanted.config.replicas);
+        wanted.config.replicas = broker.topics.unstated_replicas(name, default);
     }
     if changes.is_empty() && defaults.is_empty() {
         return Ok(wanted);

@@ -1,0 +1,77 @@
+//! The number of replicas of a new topic that states none.
+//!
+//! Invariant: the default depends on which nodes belong to the cluster, and not on which are running. A topic keeps its
+//! number of replicas long after an outage or a slow start.
+
+use std::time::Duration;
+
+use busbar_machine::catalog::{Catalog, DerivedTopic, REPLICAS_DEFAULT};
+use busbar_proto::{NodeId, Reason, Refusal};
+
+use super::LocalNode;
+use crate::queue::settings::dead_letter_origins;
+
+/// Nodes that start together register within this time. Not every client retries a refused creation.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(3);
+
+/// Three, or the size of a smaller cluster. Initial nodes count before their first start.
+pub(crate) fn default_replicas(local: &LocalNode) -> u32 {
+    let members = catalog_members(local);
+    local.catalog.read(|catalog| {
+        let registered = catalog.nodes().iter().filter(|node| !node.draining).count();
+        let expected = registered + awaited_nodes(catalog, &members).len();
+        expected.clamp(1, REPLICAS_DEFAULT) as u32
+    })
+}
+
+/// Returns [`default_replicas`] once that many nodes have registered.
+///
+/// A topic can't start with fewer replicas and get the rest later: the late node holds the cluster at feature level 1,
+/// where the catalog can't record that replicas are missing.
+pub(crate) async fn wait_for_default_replicas(local: &LocalNode) -> Result<u32, Refusal> {
+    if (default_replicas(local) as usize) < REPLICAS_DEFAULT {
+        // This node may not have heard of a join yet. Without a quorum, the creation fails anyway.
+        local.catalog.catch_up().await;
+    }
+
+    let members = catalog_members(local);
+    local.catalog.wait_until(REGISTRATION_WAIT, |catalog| awaited_nodes(catalog, &members).is_empty()).await;
+
+    local.catalog.read(|catalog| {
+        let awaited = awaited_nodes(catalog, &members);
+        let Some(late) = awaited.first() else { return Ok(catalog.nodes().default_replicas(&[])) };
+        let message = format!(
+            "the default number of replicas needs initial node {late}, which has never started: start that node, \
+             drain and remove it, or state the topic's replicas"
+        );
+        // Clients retry for this reason, so a deployment succeeds once the node is up.
+        Err(Refusal::new(Reason::NoLeader, message))
+    })
+}
+
+/// The most replicas of a topic whose dead letters or replays go to the topic `name`; 0 if there is no such topic.
+pub(crate) fn origin_replicas(catalog: &Catalog, name: &str) -> u32 {
+    let by_suffix = match DerivedTopic::of(name) {
+        Some(DerivedTopic::DeadLetters { origin } | DerivedTopic::Journal { origin }) => Some(origin),
+        Some(DerivedTopic::Replies { .. }) | None => None,
+    };
+    let origins = dead_letter_origins(catalog.entity_configs(), name).chain(by_suffix);
+    let topics = origins.filter_map(|origin| catalog.topics().by_name(origin));
+    topics.map(|topic| catalog.replicas_of(topic)).max().unwrap_or(0)
+}
+
+/// An initial node is a member of the catalog's Raft group before its first start.
+fn catalog_members(local: &LocalNode) -> Vec<NodeId> {
+    let (voters, learners) = local.catalog.group().members();
+    voters.union(&learners).copied().collect()
+}
+
+/// The members whose registration would raise the default.
+fn awaited_nodes(catalog: &Catalog, members: &[NodeId]) -> Vec<NodeId> {
+    let nodes = catalog.nodes();
+    if nodes.default_replicas(&[]) as usize == REPLICAS_DEFAULT {
+        return Vec::new();
+    }
+
+    members.iter().copied().filter(|node| nodes.get(*node).is_none() && !nodes.is_removed(*node)).collect()
+}
