@@ -15,6 +15,8 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// It may have to read them all.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A node refuses to wait longer for uploads.
+const UPLOAD_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts and lists restores; see [`Admin::restores`](crate::Admin::restores). Cheap to clone.
 ///
@@ -95,6 +97,21 @@ impl Restores {
         let call = Call { what: "take over the bucket", repeat, timeout: self.cluster.request_timeout };
         let evidence = self.call(call, &request).await?.other_history;
         Ok((!evidence.is_empty()).then_some(evidence))
+    }
+
+    /// Uploads the records of all topics with remote storage, the groups' offsets and the catalog, and waits up to
+    /// `timeout`. Check `is_current` in the result: an unfinished upload is not an error. Brokers need release 0.5.0.
+    ///
+    /// # Errors
+    /// The cluster has no bucket, or has met another history there; the catalog has no quorum; `timeout` is not between
+    /// 1 ms and 24 h.
+    pub async fn upload_all(&self, timeout: Duration) -> Result<ops::UploadAllResponse, ClientError> {
+        let mut request = ops::UploadAllRequest::default();
+        request.timeout_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
+
+        // The node responds after its timeout. A repeatable call would go to further nodes while the first one waits.
+        let timeout = timeout.min(UPLOAD_TIMEOUT_MAX).saturating_add(self.cluster.request_timeout);
+        self.call(Call { what: "upload to the bucket", repeat: Repeat::Unsent, timeout }, &request).await
     }
 
     /// The topics that are being restored, by name.

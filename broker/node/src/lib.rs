@@ -20,7 +20,7 @@ use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
     cluster::{
-        Components, LocalNode, ReplicatedCatalog, leaders::Leaders, read_barrier, replicas::ReplicaTable,
+        Components, LocalNode, ReplicatedCatalog, flush, leaders::Leaders, read_barrier, replicas::ReplicaTable,
         serving::Serving,
     },
     config::Config,
@@ -222,15 +222,20 @@ impl Node {
         Box::pin(safe_stop::wait(&self.local))
     }
 
-    /// Transfers leaderships, stops all tasks and closes the log cleanly. Not cancel safe.
+    /// Uploads what no other node could, transfers leaderships, stops all tasks and closes the log cleanly.
+    /// Not cancel safe.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop())
     }
 
     async fn stop(self) {
+        let closure = flush::stop::upload(&self.local).await;
         let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.controllers.stop_replicas()).await;
         if stopped.is_err() {
             tracing::warn!("some partitions did not stop in time; their logs are safe");
+        } else if let Some(closure) = closure {
+            // After a quick restart, the other replicas would stay closed for the rest of the lease.
+            closure.reopen().await;
         }
         if !self.local.tasks.shutdown(SHUTDOWN_TIMEOUT).await {
             tracing::warn!("some tasks did not stop in time");

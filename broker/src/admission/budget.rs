@@ -31,6 +31,7 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Limits the bytes of one partition's publishes in flight.
 pub(crate) struct ByteBudget {
     budget: Arc<Semaphore>,
+    total_permits: usize,
     bytes: u32,
     /// Whether the last publish that was admitted has a large batch.
     is_last_large: AtomicBool,
@@ -76,12 +77,18 @@ impl ByteBudget {
         let next_wait = Mutex::new(WaitBackoff::new(clock.now()));
         Self {
             budget: Arc::new(Semaphore::new(bytes)),
+            total_permits: bytes,
             bytes: bytes.try_into().unwrap_or(u32::MAX),
             is_last_large: AtomicBool::new(false),
             clock,
             stalled_at: Mutex::default(),
             next_wait,
         }
+    }
+
+    /// Whether any publish holds a part of the budget.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.budget.available_permits() < self.total_permits
     }
 
     /// Refuses all current and future waiters.

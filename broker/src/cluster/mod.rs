@@ -21,11 +21,13 @@
 //! | `serving` | whether this node serves clients |
 //! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
+//! | `flush` | uploads that can't wait: before a deletion, at a stop, and on request |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 //! | `voters` | which nodes should vote on the catalog |
 
 mod catalog;
 mod catalog_trust;
+pub mod flush;
 pub(crate) mod healing;
 pub mod in_sync;
 pub(crate) mod isolation;

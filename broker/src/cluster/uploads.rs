@@ -4,17 +4,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::{catalog::PartitionSet as Placed, group::PartitionKey, remote::RecordEnds};
-use busbar_peer::{DescribeUploadsResponse, GroupUploads};
+use busbar_peer::{DescribeUploadsRequest, DescribeUploadsResponse, GroupUploads};
 use busbar_proto::{NodeId, Offset, Reason, Refusal, TopicId};
 use futures::future::join_all;
 
-use super::{LocalNode, quorum};
+use super::{LocalNode, flush, quorum};
 use crate::partition::{PartitionSet, remote::RemoteJob};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a deletion waits for the last uploads, and how often it looks.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-const FLUSH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The ends of the partitions that have remote storage, or are about to get it.
 #[derive(Default)]
@@ -23,20 +20,20 @@ pub(crate) struct Uploads {
     pub(crate) high_watermarks: RecordEnds,
     /// The bucket has all records below these.
     pub(crate) uploaded: RecordEnds,
-    is_failing: bool,
 }
 
-/// This node's replicas. With a `flushed` topic, only those of that one, and their leaders upload at once.
+/// This node's replicas. With a `flushed` topic, only those of that one, and their leaders upload at once:
+/// release 0.4.0 asks for that before a deletion.
 pub(crate) fn describe(node: &LocalNode, flushed: Option<TopicId>) -> DescribeUploadsResponse {
     let mut sets = node.replicas.sets();
     sets.retain(|set| set.config().remote.is_enabled && flushed.is_none_or(|topic| topic == set.topic()));
     if flushed.is_some() {
         sets.iter().for_each(|set| set.remote().hurry());
     }
-    DescribeUploadsResponse { groups: sets.iter().map(describe_set).collect() }
+    DescribeUploadsResponse { groups: sets.iter().map(describe_set).collect(), ..Default::default() }
 }
 
-fn describe_set(set: &Arc<PartitionSet>) -> GroupUploads {
+pub(super) fn describe_set(set: &Arc<PartitionSet>) -> GroupUploads {
     let term = set.group().leadership().term.get();
     let is_leading = set.require_leading().is_ok();
     let mut described = GroupUploads { group: set.group_id().get(), term, is_leading, ..GroupUploads::default() };
@@ -51,38 +48,15 @@ fn describe_set(set: &Arc<PartitionSet>) -> GroupUploads {
     described
 }
 
-/// Has a topic's records so far uploaded now. Returns whether that has succeeded in time. Needs feature level 9.
-pub(crate) async fn flush(node: &LocalNode, topic: TopicId) -> bool {
-    let flushed = async {
-        let mut wanted = None;
-        loop {
-            let uploads = gather_of(node, Some(topic)).await.ok()?;
-            wanted = wanted.or(Some(uploads.high_watermarks).filter(RecordEnds::are_known));
-            if wanted.as_ref().is_some_and(|wanted| wanted.first_beyond(&uploads.uploaded, |_| true).is_none()) {
-                return Some(());
-            }
-            if uploads.is_failing {
-                return None;
-            }
-            tokio::time::sleep(FLUSH_CHECK_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(FLUSH_TIMEOUT, flushed).await == Ok(Some(()))
-}
-
 /// Needs feature level 9.
 pub(crate) async fn gather(node: &LocalNode) -> Result<Uploads, Refusal> {
-    gather_of(node, None).await
-}
-
-async fn gather_of(node: &LocalNode, flushed: Option<TopicId>) -> Result<Uploads, Refusal> {
     // A topic that was just created may have records.
     if !node.catalog.catch_up().await {
         return Err(Refusal::new(Reason::NoLeader, "the catalog has no quorum"));
     }
     let nodes: Vec<NodeId> = node.catalog.read(|catalog| catalog.nodes().ids().collect());
     let mut by_group = BTreeMap::<u64, BTreeMap<NodeId, GroupUploads>>::new();
-    let responses = join_all(nodes.iter().map(|id| ask(node, *id, flushed))).await;
+    let responses = join_all(nodes.iter().map(|id| ask(node, *id, DescribeUploadsRequest::default()))).await;
     for (id, response) in nodes.iter().zip(responses) {
         for group in response.into_iter().flat_map(|response| response.groups) {
             by_group.entry(group.group).or_default().insert(*id, group);
@@ -92,10 +66,8 @@ async fn gather_of(node: &LocalNode, flushed: Option<TopicId>) -> Result<Uploads
     node.catalog.read(|catalog| {
         let topics = catalog.topics();
         let remote = topics.iter().filter(|topic| topics.should_be_remote(topic) && !topic.config.remote.is_restoring);
-        let remote = remote.filter(|topic| flushed.is_none_or(|id| id == topic.id));
         for set in remote.flat_map(|topic| catalog.placement().sets_of(topic)) {
             let leader = by_group.get(&set.group.get()).and_then(|replicas| confirmed_leader(set, replicas));
-            uploads.is_failing |= leader.is_some_and(|leader| leader.is_failing);
             for (at, partition) in set.members().enumerate() {
                 let key = PartitionKey { topic: set.topic, partition };
                 let end = leader.and_then(|leader| leader.high_watermarks.get(at).copied());
@@ -108,20 +80,34 @@ async fn gather_of(node: &LocalNode, flushed: Option<TopicId>) -> Result<Uploads
     Ok(uploads)
 }
 
-async fn ask(node: &LocalNode, id: NodeId, flushed: Option<TopicId>) -> Option<DescribeUploadsResponse> {
+pub(super) async fn ask(
+    node: &LocalNode,
+    id: NodeId,
+    request: DescribeUploadsRequest,
+) -> Option<DescribeUploadsResponse> {
     if id == node.id() {
-        return Some(describe(node, flushed));
+        return Some(flush::survey::respond(node, &request));
     }
     let callee = node.callee(id)?;
-    let response = node.rpc.describe_uploads(&callee, flushed, CALL_TIMEOUT).await;
+    let response = node.rpc.describe_uploads(&callee, request, CALL_TIMEOUT).await;
     response.inspect_err(|refusal| tracing::debug!(node = %id, %refusal, "a node did not describe its uploads")).ok()
 }
 
 /// The leader's response, if a quorum knows of no later term. A deposed leader lacks records that were acknowledged.
-fn confirmed_leader<'a>(set: &Placed, replicas: &'a BTreeMap<NodeId, GroupUploads>) -> Option<&'a GroupUploads> {
+pub(super) fn confirmed_leader<'a>(
+    set: &Placed,
+    replicas: &'a BTreeMap<NodeId, GroupUploads>,
+) -> Option<&'a GroupUploads> {
+    // During a move, only the leader knows which of the two lists votes.
+    leader_confirmed_by(std::iter::once(&set.replicas).chain(&set.moving_to), replicas)
+}
+
+/// Like [`confirmed_leader`], with a quorum of any of these lists of voters.
+pub(super) fn leader_confirmed_by<'a, 'b>(
+    lists: impl IntoIterator<Item = &'b Vec<NodeId>>,
+    replicas: &'a BTreeMap<NodeId, GroupUploads>,
+) -> Option<&'a GroupUploads> {
     let leader = replicas.values().filter(|replica| replica.is_leading).max_by_key(|replica| replica.term)?;
     let follows = |id: NodeId| replicas.get(&id).is_some_and(|replica| replica.term <= leader.term);
-    // During a move, only the leader knows which of the two lists votes.
-    let mut lists = std::iter::once(&set.replicas).chain(&set.moving_to);
-    lists.any(|nodes| quorum::is_quorum(&nodes.iter().copied().collect(), follows)).then_some(leader)
+    lists.into_iter().any(|nodes| quorum::is_quorum(&nodes.iter().copied().collect(), follows)).then_some(leader)
 }

@@ -341,6 +341,8 @@ schema! {
         /// keep up, a restore loses at most this much. Each active Raft group makes three requests in this time. A topic
         /// can set its own.
         upload_within_ms: Millis = Millis::new(60_000), min Millis::new(100);
+        /// How long a stopping node may upload, if its stop leaves Raft groups without a quorum. 0 uploads nothing.
+        stop_upload_ms: Millis = Millis::new(10_000);
         /// Size at which a Raft group's new records are uploaded at once, as one object. At most 256 MiB.
         object_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(1 << 10);
         /// Memory for records and indexes that were read from the bucket.

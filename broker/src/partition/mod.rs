@@ -11,6 +11,7 @@ pub mod claims;
 pub mod compactor;
 mod dense;
 pub(crate) mod expiry;
+pub(crate) mod gate;
 mod inspect;
 pub mod log;
 mod open_entry;

@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::{
     Claims, Replica,
     compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor, limit_to_uploaded},
+    gate::PublishGate,
     inspect,
     log::{self, PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
@@ -118,6 +119,7 @@ pub struct PartitionSet {
     node_budget: Arc<Semaphore>,
     node_budget_bytes: u32,
     budget: ByteBudget,
+    gate: PublishGate,
     queue: Sender<Request>,
 }
 
@@ -146,6 +148,7 @@ impl PartitionSet {
             is_quorum_disk_low: AtomicBool::new(false),
             traffic_bytes: AtomicU64::new(0),
             budget: ByteBudget::new(budget_bytes, clock.clone()),
+            gate: PublishGate::default(),
             clock,
             tasks,
             node_budget,
@@ -243,6 +246,16 @@ impl PartitionSet {
         &self.remote
     }
 
+    /// Closes the group to the publishes of all protocols. Markers pass, so that open transactions can end.
+    pub(crate) fn gate(&self) -> &PublishGate {
+        &self.gate
+    }
+
+    /// Whether any admitted publish waits for its response.
+    pub(crate) fn has_publishes(&self) -> bool {
+        self.budget.is_in_use()
+    }
+
     pub(super) fn log(&self, position: usize) -> &PartitionLog {
         &self.logs[position]
     }
@@ -331,6 +344,11 @@ impl PartitionSet {
             // Only a publish that waits creates a timer.
             () = async { tokio::time::sleep(ADMISSION_TIMEOUT).await } => return respond(Err(overloaded())),
         };
+        // The gate comes after the budget, so that `has_publishes` sees every publish that has passed the gate.
+        if let Err(refusal) = self.gate.require_open(|| self.clock.now()) {
+            drop(permits);
+            return respond(Err(refusal));
+        }
         let stamps_time = time_config.stamps_append_time;
         let publish = Publish {
             slot,

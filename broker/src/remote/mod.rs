@@ -15,6 +15,7 @@ mod backups;
 mod cache;
 mod dir;
 mod draft;
+mod flush_state;
 mod losses;
 pub(crate) mod offsets;
 mod source_cluster;

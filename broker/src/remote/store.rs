@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::{Dir, cache::Cache};
+use super::{Dir, cache::Cache, flush_state::FlushState};
 use crate::{
     config::Config,
     env::{Bucket, BucketError, Buckets, Clock, Tasks, bucket::Request},
@@ -166,6 +166,7 @@ pub struct RemoteStore {
     pub(crate) incomplete_restores: AtomicU64,
     /// Since when each backup that is due has waited, in milliseconds since the Unix epoch.
     pending_backups: Mutex<Vec<i64>>,
+    pub(crate) flushes: FlushState,
 }
 
 impl RemoteStore {
@@ -198,6 +199,7 @@ impl RemoteStore {
             lost_objects: AtomicU64::new(0),
             incomplete_restores: AtomicU64::new(0),
             pending_backups: Mutex::default(),
+            flushes: FlushState::default(),
         })
     }
 

@@ -28,6 +28,7 @@ use super::{
     restore::RestoreHandler,
     topics::TopicHandler,
     transactions::TransactionHandler,
+    upload::UploadHandler,
     users::UserHandler,
 };
 use crate::{
@@ -82,6 +83,7 @@ pub struct Handlers {
     pub entity_configs: EntityConfigHandler,
     pub users: UserHandler,
     pub restores: RestoreHandler,
+    pub uploads: UploadHandler,
     pub cluster_admin: ClusterAdminHandler,
     /// Readiness, metrics and versions.
     pub monitoring: MonitoringHandler,
@@ -117,6 +119,7 @@ impl Broker {
             entity_configs: EntityConfigHandler::new(node.clone(), authorizer.clone()),
             users: UserHandler::new(node.clone(), authorizer.clone(), audit.clone()),
             restores: RestoreHandler::new(node.clone(), authorizer.clone()),
+            uploads: UploadHandler::new(node.clone(), authorizer.clone()),
             authenticator,
             authorizer,
             audit,

@@ -26,6 +26,7 @@
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `relations` | a topic's companions and ancestors |
+//! | `upload` | brings the bucket up to date on request |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
 //! | `peers`, `join` | requests from other nodes, except Raft's |
@@ -67,6 +68,7 @@ pub mod topic_configs;
 pub mod topic_lookup;
 mod topics;
 pub mod transactions;
+mod upload;
 mod users;
 pub mod validate;
 pub mod views;

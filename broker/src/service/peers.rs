@@ -10,9 +10,9 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
-    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders as LeaderReport,
-    ProbeManifestRequest, ProbeManifestResponse,
+    Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
+    FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse,
+    Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -26,7 +26,7 @@ use super::{
     queues, replica_states, validate,
 };
 use crate::{
-    cluster::{LocalNode, read_barrier, uploads, usage},
+    cluster::{LocalNode, flush, read_barrier, usage},
     controller::{
         cluster::quotas, remote::shared_bucket, replicas::stale_replica, retention::tombstones, transactions,
     },
@@ -148,8 +148,8 @@ impl PeerHooks for PeerHandler {
         Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*serving(&self.local)?, topic) })
     }
 
-    fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal> {
-        Ok(uploads::describe(&*serving(&self.local)?, flushed))
+    fn describe_uploads(&self, request: &DescribeUploadsRequest) -> Result<DescribeUploadsResponse, Refusal> {
+        Ok(flush::survey::respond(&*serving(&self.local)?, request))
     }
 
     fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>> {

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome,
-    Properties, Reconfiguration, ReplicaChange, Topic, TopicConfig, TopicKind,
+    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome, Properties,
+    Reconfiguration, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
@@ -20,11 +20,11 @@ use super::{
 };
 use crate::cluster::{
     LocalNode,
+    flush::deletion::upload_and_delete,
     local_node::unknown_topic_id,
     placement::{avoided_nodes, reaches_level, wait_for_racks},
     replica_counts::{self, origin_replicas, wait_for_default_replicas},
     sharing::{Choice, Sharing},
-    uploads,
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -468,27 +468,9 @@ impl TopicHandler {
     /// Deletes a topic. One with remote storage is uploaded first, because the deletion may be a mistake.
     #[boxed]
     async fn delete_uploaded(&self, context: &RequestContext, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
-        let node = &self.node;
-        let restorable = id.filter(|id| {
-            let is_remote = |topic: &Topic| topic.config.remote.is_enabled && !topic.config.remote.is_restoring;
-            node.catalog
-                .read(|it| it.feature_level() >= FeatureLevel::V9 && it.topics().by_id(*id).is_some_and(is_remote))
-        });
-        let is_uploaded = match restorable {
-            Some(id) => Box::pin(uploads::flush(node, id)).await,
-            None => false,
-        };
-        let command = Command::DeleteTopic { name: name.to_owned(), id };
-        let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
-        match restorable {
-            // If this fails, a restore is only called incomplete.
-            Some(id) if is_uploaded => {
-                drop(node.catalog.submit(Command::Bucket(BucketCommand::NoteUploaded(id))).await)
-            }
-            Some(_) => tracing::warn!(topic = name, "a topic is deleted with records that are not in the bucket"),
-            None => {}
-        }
-        Ok(())
+        let deletion = upload_and_delete(&self.node, name, id);
+        let deleted = self.authorizer.audit().record(context, "topic.delete", name, deletion).await;
+        deleted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 }
 

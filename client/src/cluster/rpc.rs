@@ -102,6 +102,7 @@ rpcs! {
         list_restores(ops::ListRestoresRequest) -> ops::ListRestoresResponse;
         restore(ops::RestoreRequest) -> ops::StartRestoreResponse;
         take_over_bucket(ops::TakeOverBucketRequest) -> ops::TakeOverBucketResponse;
+        upload_all(ops::UploadAllRequest) -> ops::UploadAllResponse;
     }
     SettingsClient::new {
         apply_settings(ops::ApplySettingsRequest) -> ops::ApplySettingsResponse;

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use busbar_client::Record;
 use busbar_kafka::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use busbar_tests::{
-    cli::Busbar,
+    cli::{self, Busbar},
     http::{HTTP_PORT, Scrape, get},
     kafka::KafkaClient,
     process::ProcessCluster,
@@ -138,5 +138,44 @@ async fn delayed_records_in_an_unavailable_bucket_hold_up_no_local_record() -> a
     for received in read_with_both(DELAYED).await? {
         assert_eq!(received, "delayed\n".repeat(DELAYED));
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_upload_command_and_a_stop_say_what_the_bucket_lacks() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let bucket = dir.path().join("bucket");
+    fs::create_dir(&bucket)?;
+    fs::write(bucket.join(".busbar-bucket"), "")?;
+    let url = format!("file://{}", bucket.display());
+    let settings = [HTTP_PORT, ("remote.url", &url), ("remote.upload_within_ms", "3600000")];
+    let mut cluster = ProcessCluster::start_with(3, &settings).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "t", "--remote", "--replicas=3"]).await?;
+    busbar.text(&["cluster", "upload"]).await?;
+
+    busbar.text(&["pub", "t", "a", "b"]).await?;
+    let text = busbar.text(&["cluster", "upload"]).await?;
+    ensure!(text.contains("the bucket is current"), "{text}");
+    let exported = cli::run(&["log", "export", "--remote", &url, "--topic", "t"]).await?.success()?;
+    assert_eq!(exported.json_lines()?.len(), 2);
+
+    fs::rename(&bucket, dir.path().join("away"))?;
+    fs::write(&bucket, "")?;
+    busbar.text(&["pub", "t", "c"]).await?;
+    let failed = busbar.run(&["cluster", "upload", "--timeout=1s", "-o", "json"]).await?;
+    assert_eq!(failed.code, Some(1), "{failed:?}");
+    assert_eq!(failed.json()?["current"], false);
+    ensure!(failed.stdout.contains("topic t, partition 0"), "{failed:?}");
+    let incomplete = Scrape::of(&cluster.http_addresses()).await?.sum("busbar_remote_incomplete_flushes_total");
+    ensure!(incomplete > 0.0, "the failure is not counted");
+
+    for id in [3, 2] {
+        ensure!(cluster.stop(id).await?.success(), "node {id} has not stopped cleanly");
+    }
+    let log = cluster.node(2)?.log();
+    let left = log.lines().find(|line| line.contains("records are not in the bucket")).unwrap_or_default();
+    ensure!(left.contains("topic t, partition 0"), "the log names no partition: {log}");
+    ensure!(left.contains("offsets=1"), "wrong number of offsets: {left}");
     cluster.finish().await
 }

@@ -9,6 +9,7 @@ mod rebalance;
 mod recover;
 mod status;
 mod take_over;
+mod upload;
 mod wait;
 
 use std::process::ExitCode;
@@ -43,6 +44,8 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Let this cluster write to its bucket again, after it has met another history there
     TakeOverBucket(take_over::TakeOverArgs),
+    /// Upload all records, offsets and the catalog now, and wait until the bucket is current
+    Upload(upload::UploadArgs),
 }
 
 #[derive(clap::Args)]
@@ -64,6 +67,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Remove(args) => nodes::remove(args).await?,
         Command::Recover(args) => recover::run(&args)?,
         Command::TakeOverBucket(args) => take_over::run(args).await?,
+        Command::Upload(args) => upload::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,6 @@
 //! The `Restores` service of `busbar.ops.v1`.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use busbar_broker::service::Broker;
 use busbar_macros::grpc_service;
@@ -8,7 +8,7 @@ use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
         ListRestoresRequest, ListRestoresResponse, RestoreRequest, StartRestoreRequest, StartRestoreResponse,
-        TakeOverBucketRequest, TakeOverBucketResponse,
+        TakeOverBucketRequest, TakeOverBucketResponse, UploadAllRequest, UploadAllResponse,
         restores_server::{Restores, RestoresServer},
     },
 };
@@ -54,6 +54,12 @@ impl Restores for RestoresService {
     ) -> Result<Response<TakeOverBucketResponse>, Status> {
         let (context, request) = convert::split(request);
         Ok(Response::new(self.broker.restores.take_over(&context, request.dry_run).await?))
+    }
+
+    async fn upload_all(&self, request: Request<UploadAllRequest>) -> Result<Response<UploadAllResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let timeout = Duration::from_millis(request.timeout_ms);
+        Ok(Response::new(self.broker.uploads.upload_all(&context, timeout).await?))
     }
 
     async fn list_restores(

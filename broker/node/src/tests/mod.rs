@@ -41,7 +41,7 @@ use busbar_broker::{
     partition::{PublishBatch, PublishResult, Replica},
     service::{Broker, ClientProtocol, RequestContext},
 };
-use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, state::MemoryState};
+use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, bucket::MemoryBuckets, state::MemoryState};
 use busbar_machine::catalog::{Command, FeatureLevel, TopicConfig};
 use busbar_proto::{
     Offset, PartitionId, TopicId,
@@ -67,12 +67,14 @@ struct TestDisk {
     log: LogOptions,
     /// Changes the configuration of a node that starts on this disk.
     configure: fn(&mut Config),
+    /// The buckets of such a node.
+    buckets: Arc<MemoryBuckets>,
 }
 
 impl TestDisk {
     fn new(state: Arc<dyn StateStore>) -> Self {
         let log = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
-        Self { files: SimVfs::new(), state, log, configure: |_| {} }
+        Self { files: SimVfs::new(), state, log, configure: |_| {}, buckets: Arc::default() }
     }
 }
 
@@ -135,7 +137,7 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     config.raft.election_max_ms = Millis::new(3_100);
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
     (disk.configure)(&mut config);
-    Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
+    Node::start(config, Env { net, buckets: disk.buckets.clone(), ..Env::system(disk.clone()) }).await.unwrap()
 }
 
 /// Restores the default failure timeout, for a test that waits for failovers and works with any leader.
@@ -250,8 +252,10 @@ impl TestCluster {
     }
 
     async fn start_with(topic: TopicConfig, configure: fn(&mut Config)) -> Self {
+        let buckets = Arc::<MemoryBuckets>::default();
         let disks = [(); 3].map(|()| {
             let mut disk = TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) };
+            disk.buckets = buckets.clone();
             disk.log.file_bytes = 256 << 10;
             disk.log.segment_bytes = 64 << 10;
             disk.log.tail_cache_bytes = 64 << 10;

@@ -13,7 +13,7 @@ use busbar_peer::{
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
-use busbar_proto::{GroupId, LogIndex, TopicId, limits, v1};
+use busbar_proto::{GroupId, LogIndex, limits, v1};
 use futures::{StreamExt as _, stream::BoxStream};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -163,7 +163,7 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         request: Request<DescribeUploadsRequest>,
     ) -> Result<Response<DescribeUploadsResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
-        Ok(Response::new(self.hooks.describe_uploads(TopicId::from_slice(&request.get_ref().flushed_topic))?))
+        Ok(Response::new(self.hooks.describe_uploads(request.get_ref())?))
     }
 
     async fn describe_usage(

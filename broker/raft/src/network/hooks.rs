@@ -5,11 +5,11 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
-    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders, ProbeManifestRequest,
-    ProbeManifestResponse,
+    Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
+    FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
+    ProbeManifestRequest, ProbeManifestResponse,
 };
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, TopicId, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -41,8 +41,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
     /// Describes this node's replicas of one topic or, with an empty id, of all.
     fn describe_replicas(&self, topic_id: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal>;
-    /// Describes this node's replicas that have remote storage.
-    fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal>;
+    /// Describes this node's replicas that have remote storage, after carrying out any order of a flush.
+    fn describe_uploads(&self, request: &DescribeUploadsRequest) -> Result<DescribeUploadsResponse, Refusal>;
     /// Measures this node's disk and replicas.
     fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>>;
     /// Looks for a leader's manifest in this node's bucket.

@@ -26,7 +26,7 @@ use busbar_peer::{
     peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
-    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, headers,
+    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
     limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
@@ -378,14 +378,13 @@ impl RpcClient {
     pub async fn describe_uploads(
         &self,
         callee: &Callee,
-        flushed: Option<TopicId>,
+        request: DescribeUploadsRequest,
         limit: Duration,
     ) -> Result<DescribeUploadsResponse, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let call = async {
-            let flushed_topic = flushed.map(|id| id.as_bytes().to_vec().into()).unwrap_or_default();
             let response =
-                client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee), flushed_topic }).await;
+                client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee), ..request }).await;
             response.map(Response::into_inner).map_err(|status| refusal(&callee.peer_address, &status))
         };
         callee.within(limit, call).await

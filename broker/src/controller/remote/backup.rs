@@ -26,7 +26,7 @@ use super::{
     backup_ends::BackupEnds,
     companions, delete_delay, deleted_topics, heartbeats,
     history::{self, Claim, History, Owner},
-    jobs::{Jobs, Retries},
+    jobs::{Jobs, Retries, wait_to_retry},
     old_backups, repair,
     uploader::upload_delay,
 };
@@ -112,6 +112,12 @@ struct Stored {
     ends: Option<BackupEnds>,
 }
 
+impl Stored {
+    fn has_known_ends(&self) -> bool {
+        self.ends.as_ref().is_none_or(|ends| ends.high_watermarks.are_known())
+    }
+}
+
 /// A time on both clocks: the metric needs the one, and the timer the other.
 #[derive(Clone, Copy)]
 struct Moment {
@@ -126,16 +132,24 @@ impl Keeper<'_> {
         let mut claim = None;
         let mut stored = None;
         let mut pending = self.node.remote.pending_backup(self.now().unix_ms);
+        let rounds = self.node.remote.flushes.backup_rounds(self.shard.map_or(GroupId::CATALOG, Shard::group_id));
         loop {
+            let round = rounds.begin();
             let began = self.now();
             let seen = self.position();
             let topics = self.remote_topics();
             if let Err(error) = self.store(&mut claim, &mut stored).await {
                 claim = claim.filter(|_| error.is_outage());
-                tokio::time::sleep(retries.failed(&error).min(delay)).await;
+                rounds.fail(error.to_string());
+                wait_to_retry(retries.failed(&error).min(delay), rounds.hurried()).await;
                 continue;
             }
             retries.succeeded();
+            if stored.as_ref().is_some_and(Stored::has_known_ends) {
+                rounds.succeed(round);
+            } else {
+                rounds.fail("a partition with remote storage has no leader".to_owned());
+            }
             drop(pending);
 
             let ends = stored.as_ref().and_then(|stored| stored.ends.clone());
@@ -159,6 +173,7 @@ impl Keeper<'_> {
             };
             pending = tokio::select! {
                 biased;
+                () = rounds.hurried() => self.node.remote.pending_backup(self.now().unix_ms),
                 pending = state_is_due => pending,
                 () = self.wait_for_new_ends(ends, delay) => self.node.remote.pending_backup(self.now().unix_ms),
             };

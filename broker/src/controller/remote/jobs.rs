@@ -9,6 +9,17 @@ use crate::{cluster::LocalNode, env::Tasks};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// A flush must not flood a failing bucket with requests.
+const HURRIED_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Waits for `delay` after a failure, or less once a flush has `hurried` the job: the bucket may work again.
+pub(super) async fn wait_to_retry(delay: Duration, hurried: impl Future<Output = ()>) {
+    let shortened = async {
+        tokio::time::sleep(HURRIED_RETRY_DELAY).await;
+        hurried.await;
+    };
+    let _ = tokio::time::timeout(delay, shortened).await;
+}
 
 /// At most one task for each leadership.
 #[derive(Default)]

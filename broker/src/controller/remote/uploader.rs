@@ -13,6 +13,7 @@ use super::{
     base::if_intact,
     committed_id,
     history::{self, History, Owner},
+    jobs::wait_to_retry,
     repair,
     replacement::Replacement,
     report_result,
@@ -24,7 +25,7 @@ use crate::{
     env::{BucketError, clock::Downtime},
     partition::{
         PartitionSet, Replica,
-        remote::{RemoteJob, UploadSource},
+        remote::{RemoteJob, UploadSource, manifest_has_deleted},
     },
     remote::{Roots, Tree},
 };
@@ -94,7 +95,7 @@ impl<'a> Uploader<'a> {
             self.set.remote().status.lock().awaits_take_over = matches!(result, Err(RemoteError::OtherHistory(_)));
             repair::show_lost_records(self.node, self.set);
             let Ok(has_worked) = result else {
-                tokio::time::sleep(retry_delay.min(self.delay())).await;
+                wait_to_retry(retry_delay.min(self.delay()), self.set.remote().hurried()).await;
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                 continue;
             };
@@ -185,7 +186,7 @@ impl<'a> Uploader<'a> {
         if self.waits_for_turn {
             chore = None;
         }
-        if !(chore.is_some() || self.is_due() || self.has_new_starts(manifest).await) {
+        if !(self.is_due(manifest) || chore.is_some() || self.has_new_starts(manifest).await) {
             return Ok(false);
         }
         self.is_unfinished = true;
@@ -250,12 +251,13 @@ impl<'a> Uploader<'a> {
     }
 
     /// Whether a manifest is due, for new records or for the directory's sake.
-    fn is_due(&self) -> bool {
+    fn is_due(&self, manifest: Option<&Manifest>) -> bool {
         let new_bytes = self.set.group().machine().read().applied_bytes().wrapping_sub(self.uploaded_bytes);
         let fills_object = new_bytes >= self.node.config.remote.object_bytes.get();
         let needs_manifest = self.set.remote().status.lock().needs_manifest;
         let is_hurried = std::mem::take(&mut self.set.remote().status.lock().is_hurried);
         self.time_until_due().is_some_and(|wait| wait.is_zero() || fills_object || is_hurried)
+            || (is_hurried && manifest.is_some_and(|manifest| manifest_has_deleted(manifest, &self.set.bounds())))
             || self.is_unfinished
             || needs_manifest
             || History::new(self.node, Owner::Set(self.set)).is_take_over_due()
@@ -268,7 +270,7 @@ impl<'a> Uploader<'a> {
         if now < self.committed_at + self.delay() || self.has_pending() {
             return false;
         }
-        if self.set.bounds().into_iter().any(|(partition, start, _)| start > manifest.offsets_of(partition).start) {
+        if manifest_has_deleted(manifest, &self.set.bounds()) {
             return true;
         }
         if now < self.local_checked_at + self.node.config.retention.check_interval_ms.duration() {

@@ -4,7 +4,10 @@ use std::{io, time::Duration};
 
 use busbar_proto::GroupId;
 
-use crate::{cluster::LocalNode, raft::adapter::checkpoint};
+use crate::{
+    cluster::{LocalNode, flush::deletion},
+    raft::adapter::checkpoint,
+};
 
 /// How long a replica may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -14,10 +17,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> bool {
     let replica = local.replicas.remove(group);
     // A group that waits for space in a full journal stops only when there is some. Its log is removed by then.
-    if let Some(replica) = &replica
-        && tokio::time::timeout(STOP_TIMEOUT, replica.stop(false)).await.is_err()
-    {
-        tracing::warn!(%group, "a replica did not stop in time; removing its log anyway");
+    if let Some(replica) = &replica {
+        match tokio::time::timeout(STOP_TIMEOUT, replica.stop(false)).await {
+            Ok(()) => deletion::note_stopped(local, replica),
+            Err(_) => tracing::warn!(%group, "a replica did not stop in time; removing its log anyway"),
+        }
     }
     // Remove the log first: a log without its checkpoints could not be opened if the partition returns.
     match remove_log(local, group, keep_tombstone).await {

@@ -16,7 +16,7 @@ use std::{
 
 use busbar_machine::{
     catalog::TopicConfig,
-    remote::{ObjectId, RemoteState},
+    remote::{Manifest, ObjectId, RemoteState},
 };
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use parking_lot::Mutex;
@@ -91,7 +91,7 @@ pub struct RemoteStatus {
     pub last_lost_manifest: Option<ObjectId>,
     /// Whether a manifest is due because the committed one is lost, or a lost one is back.
     pub needs_manifest: bool,
-    /// Whether the next upload is due at once, because the topic is about to be deleted.
+    /// Whether the next upload is due at once, because a flush waits for it.
     pub is_hurried: bool,
     /// Whether the cluster has met another history, which may have replaced this one's manifest.
     pub awaits_take_over: bool,
@@ -126,6 +126,22 @@ impl RemoteLog {
         self.changed.notify_one();
     }
 
+    /// Waits for a call of [`Self::hurry`] that the uploader has not seen yet. Only the uploader may wait. Cancel safe.
+    pub(crate) async fn hurried(&self) {
+        while !std::mem::take(&mut self.status.lock().is_hurried) {
+            self.changed.notified().await;
+        }
+    }
+
+    /// Whether the leader's manifest is missing, lists lost objects, or has records below the log starts in `bounds`.
+    pub(crate) fn is_manifest_outdated(&self, bounds: &[(PartitionId, Offset, Offset)]) -> bool {
+        let Some(tree) = self.known.lock().clone() else { return true };
+        let is_trimmed = manifest_has_deleted(tree.manifest(), bounds);
+
+        let status = self.status.lock();
+        is_trimmed || status.needs_manifest || status.losses.iter().any(|loss| tree.manifest().needs(&loss.part))
+    }
+
     pub(crate) fn dir(&self) -> &Dir {
         &self.dir
     }
@@ -154,6 +170,11 @@ impl RemoteLog {
         }
         Tree::open_cached(&self.dir, id).await.inspect(|tree| self.remember(tree))
     }
+}
+
+/// Whether a manifest still has records below the log starts in [`PartitionSet::bounds`].
+pub(crate) fn manifest_has_deleted(manifest: &Manifest, bounds: &[(PartitionId, Offset, Offset)]) -> bool {
+    bounds.iter().any(|&(partition, start, _)| start > manifest.offsets_of(partition).start)
 }
 
 /// The retained records that the bucket has lost and the leader does not have.

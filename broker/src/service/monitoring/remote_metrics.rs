@@ -48,6 +48,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_remote_other_history", help, u64::from(has_other));
     let help = "Restores that this node has started, and that lack something or leave something out.";
     out.counter("busbar_remote_incomplete_restores_total", help, node.remote.incomplete_restores.load(Relaxed));
+    let help = "Deletions of topics and requested uploads for which this node could not confirm the last upload.";
+    out.counter("busbar_remote_incomplete_flushes_total", help, node.remote.flushes.incomplete.load(Relaxed));
 }
 
 fn export_groups(node: &LocalNode, out: &mut Exposition) {

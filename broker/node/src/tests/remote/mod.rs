@@ -73,6 +73,8 @@ impl World {
         config.remote.url = Some(URL.to_owned());
         config.remote.object_bytes = ByteSize::new(object_bytes);
         config.remote.upload_within_ms = Millis::new(100);
+        // A stop stands for the loss of the node, and must leave the bucket as it is.
+        config.remote.stop_upload_ms = Millis::new(0);
         config.retention.check_interval_ms = Millis::new(100);
         config.retention.erase_within_ms = Millis::new(1_000);
         config.compaction.check_interval_ms = Millis::new(100);

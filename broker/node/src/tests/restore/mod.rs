@@ -1,6 +1,7 @@
 //! Tests of backups and restores between clusters of one node, with buckets in memory.
 
 mod comparison;
+mod flush;
 mod mishaps;
 mod relations;
 mod site;

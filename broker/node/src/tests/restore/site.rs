@@ -47,6 +47,8 @@ impl Site {
         config.remote.url = url.map(str::to_owned);
         config.remote.object_bytes = ByteSize::new(1 << 10);
         config.remote.upload_within_ms = Millis::new(100);
+        // A stop stands for the loss of the node, and must leave the bucket as it is.
+        config.remote.stop_upload_ms = Millis::new(0);
         config.retention.check_interval_ms = Millis::new(100);
         Self::open(TestDisk::new(Arc::new(MemoryState::default())), config, buckets.clone()).await
     }

@@ -1,0 +1,159 @@
+//! Uploads a topic before the catalog deletes it, because the deletion may be a mistake.
+//!
+//! ```text
+//!   close ──▶ flush ──▶ delete ─┬─▶ compare the logs' final marks with the flush ──▶ note the topic as uploaded
+//!                               └─ refused ──▶ reopen
+//! ```
+//!
+//! Invariant: the closure proves nothing, because a restarted or unreachable replica has no lease. A topic counts
+//! as uploaded only if a quorum of each Raft group has stopped without a record beyond the flush. Any acknowledged
+//! record is in the log of at least one replica of that quorum.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use busbar_machine::catalog::{BucketCommand, Catalog, Command, FeatureLevel, PartitionSet, Topic};
+use busbar_macros::boxed;
+use busbar_peer::FlushOrder;
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, backoff::Backoff};
+
+use super::{Closure, Flush, Limits, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, survey::Survey};
+use crate::cluster::{LocalNode, LocalReplica, quorum};
+
+/// A topic can be deleted while the bucket is down, so the upload has a limit.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the replicas of a deleted topic may take to stop.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Deletes a topic. A topic that could be restored is closed and uploaded first.
+#[boxed]
+pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
+    let command = Command::DeleteTopic { name: name.to_owned(), id };
+    let Some(topic) = node.catalog.read(|catalog| find_restorable(catalog, id?)) else {
+        return node.catalog.submit(command).await.map(drop);
+    };
+    // Publishes need no quorum of the catalog, so a deletion that can't succeed must not hold them up.
+    node.catalog.isolation.require_quorum().await?;
+
+    let groups: Vec<_> = placement_of(node, &topic).iter().map(|set| set.group).collect();
+    let closure = Closure::begin(node, Some(topic.id), groups.iter().copied().collect());
+    let limits = Limits::while_closed(node, UPLOAD_TIMEOUT);
+    let mut flush = Flush::new(node, Some(topic.id), Some(&closure));
+    flush.require(&groups);
+    let _ = tokio::time::timeout(limits.total, flush.wait(limits.blocked)).await;
+
+    // A move may have ended during the flush.
+    let sets = placement_of(node, &topic);
+    if let Err(refusal) = node.catalog.submit(command).await {
+        // A deletion with an unknown outcome may yet be applied, so the lease runs out instead.
+        if refusal.reason != Reason::OutcomeUnknown {
+            closure.reopen().await;
+        }
+        return Err(refusal);
+    }
+
+    if let Err(cause) = note_uploaded(&flush, topic.id, &sets).await {
+        node.remote.flushes.incomplete.fetch_add(1, Relaxed);
+        tracing::warn!(topic = %topic.name, cause, "a topic is deleted with records that may not be in the bucket");
+    }
+    Ok(())
+}
+
+/// Remembers where a stopped replica's log ends, if the topic is deleted. Call this before the log is removed.
+pub(crate) fn note_stopped(node: &LocalNode, replica: &LocalReplica) {
+    let LocalReplica::Set(set) = replica else { return };
+    if node.catalog.read(|catalog| catalog.deleted_topics().restorable().contains_key(&set.topic())) {
+        // A follower may not have applied an acknowledged entry yet, and a purged log has no entry.
+        let logged_mark = set.group().log().state().last_mark.unwrap_or(0);
+        node.remote.flushes.note_final_mark(set.topic(), set.group_id(), logged_mark.max(set.group().mark()));
+    }
+}
+
+fn find_restorable(catalog: &Catalog, id: TopicId) -> Option<Topic> {
+    let topic = catalog.topics().by_id(id)?;
+    let remote = topic.config.remote;
+    (catalog.feature_level() >= FeatureLevel::V9 && remote.is_enabled && !remote.is_restoring).then(|| topic.clone())
+}
+
+fn placement_of(node: &LocalNode, topic: &Topic) -> Vec<PartitionSet> {
+    node.catalog.read(|catalog| {
+        let current = catalog.topics().by_id(topic.id);
+        current.into_iter().flat_map(|current| catalog.placement().sets_of(current)).cloned().collect()
+    })
+}
+
+/// Records in the catalog that the bucket has all of a deleted topic, or returns why that is not certain.
+async fn note_uploaded(flush: &Flush<'_>, topic: TopicId, sets: &[PartitionSet]) -> Result<(), String> {
+    if let Some(gap) = flush.gaps.values().next() {
+        return Err(gap.cause().to_owned());
+    }
+
+    let catalog = &flush.node.catalog;
+    catalog.wait_until(CONFIRMATION_TIMEOUT, |catalog| catalog.topics().by_id(topic).is_none()).await;
+    let deleted_partitions = catalog.read(|catalog| {
+        let deleted = catalog.deleted_topics().restorable().get(&topic)?;
+        Some(deleted.description.sets.iter().flatten().count())
+    });
+    let goals = sets.iter().filter_map(|set| flush.goals.get(&set.group));
+    if deleted_partitions != Some(goals.map(|goal| goal.high_watermarks.len()).sum()) {
+        return Err("another request has changed the topic during the last upload".to_owned());
+    }
+
+    compare_final_marks(flush, topic, sets).await?;
+    let noted = catalog.submit(Command::Bucket(BucketCommand::NoteUploaded(topic))).await;
+    noted.map(drop).map_err(|refusal| refusal.message)
+}
+
+/// Waits until a quorum of each Raft group has stopped with no record beyond the flush.
+async fn compare_final_marks(flush: &Flush<'_>, topic: TopicId, sets: &[PartitionSet]) -> Result<(), String> {
+    let deadline = flush.node.clock.now() + CONFIRMATION_TIMEOUT;
+    let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+    loop {
+        let survey = Survey::take(flush.node, Some(topic), FlushOrder::default()).await;
+        let is_confirmed = |set: &PartitionSet| {
+            let Some(goal) = flush.goals.get(&set.group) else { return false };
+            let final_mark = |node| survey.final_marks.get(&(set.group, node)).copied();
+            // During a move, either list of nodes may have acknowledged a record.
+            let mut lists = std::iter::once(&set.replicas).chain(&set.moving_to);
+            lists.all(|voters| has_quorum_ended_by(voters, goal.mark, final_mark))
+        };
+        if sets.iter().all(is_confirmed) {
+            return Ok(());
+        }
+
+        if let Some(outdated) = survey.outdated_node {
+            return Err(format!("node {outdated} runs an older release, which does not stop publishes"));
+        }
+        if flush.node.clock.now() >= deadline {
+            return Err("too few replicas confirm that they stored nothing after the last upload".to_owned());
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+fn has_quorum_ended_by(voters: &[NodeId], uploaded_mark: u64, final_mark: impl Fn(NodeId) -> Option<u64>) -> bool {
+    let has_ended = |node| final_mark(node).is_some_and(|mark| mark <= uploaded_mark);
+    quorum::is_quorum(&voters.iter().copied().collect(), has_ended)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_is_confirmed_only_if_no_quorum_can_have_a_later_record() {
+        let voters = [1, 2, 3].map(NodeId::new);
+        for (final_marks, is_confirmed) in [
+            ([Some(7), Some(5), None], true),
+            ([Some(7), Some(7), Some(8)], true),
+            ([Some(7), Some(8), None], false),
+            ([Some(7), Some(8), Some(8)], false),
+            ([Some(7), None, None], false),
+        ] {
+            let final_mark = |node: NodeId| final_marks[node.get() as usize - 1];
+            assert_eq!(has_quorum_ended_by(&voters, 7, final_mark), is_confirmed, "{final_marks:?}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! One round of a flush: the request that goes to the nodes, and what each node does and reports.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_peer::{DescribeUploadsRequest, DescribeUploadsResponse, FinalMark, FlushOrder, GroupUploads};
+use busbar_proto::{GroupId, NodeId, TopicId};
+use futures::future::join_all;
+
+use crate::{
+    cluster::{LocalNode, uploads},
+    partition::{PartitionSet, remote::RemoteJob},
+    raft::GroupHandle,
+};
+
+/// The responses of the nodes that are in reach.
+#[derive(Default)]
+pub(super) struct Survey {
+    replicas: BTreeMap<GroupId, BTreeMap<NodeId, GroupUploads>>,
+    /// Where the logs of a deleted topic have ended.
+    pub(super) final_marks: BTreeMap<(GroupId, NodeId), u64>,
+    /// A node whose release ignores a [`FlushOrder`].
+    pub(super) outdated_node: Option<NodeId>,
+}
+
+impl Survey {
+    /// Sends an order to all nodes. With a `topic`, the nodes report only on that topic.
+    pub(super) async fn take(node: &LocalNode, topic: Option<TopicId>, order: FlushOrder) -> Self {
+        let flushed_topic = topic.map(|id| id.as_bytes().to_vec().into()).unwrap_or_default();
+        let request = DescribeUploadsRequest { hello: None, flushed_topic, order: Some(order) };
+
+        // A node that hangs would cost each round a timeout.
+        let mut peers: Vec<NodeId> = node.catalog.read(|catalog| catalog.nodes().ids().collect());
+        peers.retain(|peer| node.is_in_contact(*peer));
+        let responses = join_all(peers.iter().map(|peer| uploads::ask(node, *peer, request.clone()))).await;
+
+        let mut survey = Self::default();
+        for (peer, response) in peers.into_iter().zip(responses) {
+            let Some(response) = response else { continue };
+            if !response.has_followed_order {
+                survey.outdated_node = Some(peer);
+            }
+            for report in response.groups {
+                survey.replicas.entry(GroupId::new(report.group)).or_default().insert(peer, report);
+            }
+            for FinalMark { group, mark } in response.final_marks {
+                survey.final_marks.insert((GroupId::new(group), peer), mark);
+            }
+        }
+        survey
+    }
+
+    /// The report of a group's leader, or why there is no such report.
+    pub(super) fn leader(&self, node: &LocalNode, group: GroupId) -> Result<&GroupUploads, String> {
+        let leader = self.replicas.get(&group).and_then(|replicas| {
+            if group == GroupId::CATALOG {
+                let voters = node.catalog.group().members().0.into_iter().collect();
+                return uploads::leader_confirmed_by([&voters], replicas);
+            }
+            node.catalog.read(|catalog| uploads::confirmed_leader(catalog.placement().set(group)?, replicas))
+        });
+
+        leader.ok_or_else(|| match self.outdated_node {
+            Some(outdated) => format!("no leader reports on the upload, and node {outdated} runs an older release"),
+            None => "no leader with a quorum responds".to_owned(),
+        })
+    }
+}
+
+/// Carries out a request on this node, and describes the node's replicas.
+pub(crate) fn respond(node: &LocalNode, request: &DescribeUploadsRequest) -> DescribeUploadsResponse {
+    let topic = TopicId::from_slice(&request.flushed_topic);
+    let Some(order) = &request.order else { return uploads::describe(node, topic) };
+    follow(node, order);
+
+    let mut sets = node.replicas.sets();
+    sets.retain(|set| set.config().remote.is_enabled && topic.is_none_or(|topic| topic == set.topic()));
+    let mut groups: Vec<_> = sets.iter().map(describe_records).collect();
+    if topic.is_none() {
+        groups.push(describe_backups(node, node.catalog.group()));
+        groups.extend(node.replicas.shards().iter().map(|shard| describe_backups(node, shard.group())));
+    }
+
+    let final_marks = topic.map(|topic| node.remote.flushes.final_marks(topic)).unwrap_or_default();
+    let final_marks = final_marks.into_iter().map(|(group, mark)| FinalMark { group: group.get(), mark }).collect();
+    DescribeUploadsResponse { groups, final_marks, has_followed_order: true }
+}
+
+fn follow(node: &LocalNode, order: &FlushOrder) {
+    let local_set = |group: &u64| node.replicas.get(GroupId::new(*group))?.into_set();
+
+    // Followers close too, because any of them may lead next.
+    for set in order.closed_groups.iter().filter_map(local_set) {
+        set.gate().close(order.closure, node.clock.now());
+    }
+    for set in order.reopened_groups.iter().filter_map(local_set) {
+        set.gate().reopen(order.closure);
+    }
+
+    for set in order.hurried_groups.iter().filter_map(local_set) {
+        set.remote().hurry();
+    }
+    for wanted in &order.wanted_backups {
+        let group = GroupId::new(wanted.group);
+        let leads_catalog = group == GroupId::CATALOG && node.catalog.group().leadership().is_self;
+        if leads_catalog || node.replicas.shard(group).is_some_and(|shard| shard.require_leading().is_ok()) {
+            node.remote.flushes.backup_rounds(group).hurry(wanted.after_round);
+        }
+    }
+}
+
+fn describe_records(set: &Arc<PartitionSet>) -> GroupUploads {
+    // Both are read before the high watermarks, which must cover every finished publish and all that the mark counts.
+    let has_publishes = set.has_publishes();
+    let mark = set.group().mark();
+    let report = uploads::describe_set(set);
+    if !report.is_leading {
+        return report;
+    }
+
+    let is_unshared = set.remote().status.lock().failures.contains_key(&RemoteJob::SharedBucket);
+    let is_manifest_unfit =
+        is_unshared || set.config().remote.is_restoring || set.remote().is_manifest_outdated(&set.bounds());
+    let obstacle = find_obstacle(set).unwrap_or_default();
+    GroupUploads { has_publishes, mark, is_manifest_unfit, obstacle, ..report }
+}
+
+/// Why a leader can't upload all that the group has.
+fn find_obstacle(set: &PartitionSet) -> Option<String> {
+    if set.config().remote.is_restoring {
+        return Some("the topic is being restored".to_owned());
+    }
+
+    let mut failures = set.remote().status.lock().failures.clone();
+    if let Some(failure) = failures.remove(&RemoteJob::Upload) {
+        return Some(failure);
+    }
+
+    let machine = set.group().machine().read();
+    if machine.partitions().any(|(_, state)| state.upload_start() < state.last_stable_offset()) {
+        return None;
+    }
+    if machine.partitions().any(|(_, state)| state.last_stable_offset() < state.high_watermark()) {
+        return Some("an open transaction holds records back: see `busbar transaction list`".to_owned());
+    }
+    failures.remove(&RemoteJob::Repair).or_else(|| failures.remove(&RemoteJob::SharedBucket))
+}
+
+fn describe_backups(node: &LocalNode, group: &GroupHandle) -> GroupUploads {
+    let leadership = group.leadership();
+    let progress = node.remote.flushes.backup_rounds(group.id()).progress();
+    let lacks_bucket = node.config.remote.url.is_none().then(|| format!("node {} has no remote.url", node.id()));
+    GroupUploads {
+        group: group.id().get(),
+        term: leadership.term.get(),
+        is_leading: leadership.is_self && group.progress().applied.is_some_and(|at| at.term == leadership.term),
+        obstacle: lacks_bucket.or(progress.failure).unwrap_or_default(),
+        backup_rounds_begun: Some(progress.begun),
+        backup_round_stored: progress.stored,
+        ..GroupUploads::default()
+    }
+}
