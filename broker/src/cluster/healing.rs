@@ -6,7 +6,7 @@ use std::time::Duration;
 use busbar_machine::catalog::{Catalog, FeatureLevel, PartitionSet};
 use busbar_proto::NodeId;
 
-use super::LocalNode;
+use super::{LocalNode, usability::Usability};
 
 /// A Raft group with a replica on a dead node, which no move replaces.
 pub(crate) struct Unhealed {
@@ -46,15 +46,17 @@ pub(crate) fn unhealed(local: &LocalNode) -> Vec<Unhealed> {
     if dead.is_empty() {
         return Vec::new();
     }
-    let unreachable = down_for(local, Duration::ZERO);
+    let usability = Usability::of(local);
     local.catalog.read(|catalog| {
         let describe = |set: &PartitionSet| {
             let node = *set.target().iter().find(|node| dead.contains(node))?;
-            let mut others = catalog.nodes().iter().filter(|other| !set.target().contains(&other.id));
+            let others = || catalog.nodes().iter().filter(|other| !set.target().contains(&other.id));
             let obstacle = if local.leaders.leader(set.group).is_none() {
                 "it has no quorum without that node"
-            } else if others.all(|other| other.draining || unreachable.contains(&other.id)) {
+            } else if others().all(|other| other.draining || usability.is_down(other.id)) {
                 "every running node has a replica of it: add a node"
+            } else if !others().any(|other| usability.is_usable(other.id)) {
+                "every node that could take the replica has a nearly full disk: free some space, or add a node"
             } else {
                 "it waits for other copies, or for a disk with room"
             };

@@ -11,6 +11,7 @@
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
+//! | `usability` | which nodes are working, and which are usable for new replicas |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
 //! | `usage` | the sizes and traffic of Raft groups, and the space on the disks |
 //! | `healing` | which nodes count as dead, and which of their replicas are not rebuilt |
@@ -47,6 +48,7 @@ pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod table_usage;
 pub(crate) mod uploads;
+pub(crate) mod usability;
 pub(crate) mod usage;
 pub(crate) mod voters;
 

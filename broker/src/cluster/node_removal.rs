@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use busbar_machine::catalog::{Command, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 
-use super::{LocalNode, placement::wait_for_racks, voters::voter_count};
+use super::{LocalNode, placement::wait_for_racks, usability::Usability, voters::voter_count};
 
 /// How long a removal waits for the node to leave the catalog's voters.
 const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
@@ -15,14 +15,18 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
     wait_for_racks(local).await;
     register_if_absent(local, node).await?;
     let catalog = &local.catalog;
-    let unreachable = local.unreachable_nodes();
-    require_quorum_without(local, node, &unreachable)?;
+    let usability = Usability::of(local);
+    require_quorum_without(local, node, &usability.down())?;
+
+    let unreachable = usability.not_working();
     let mut redirected = 0;
     for redirect in catalog.read(|catalog| catalog.redirects_before_drain(node, &unreachable)) {
         let _: Outcome = catalog.submit(redirect).await?;
         redirected += 1;
     }
-    match catalog.submit(Command::DrainNode { node, unreachable }).await? {
+
+    let submitted = catalog.submit(Command::DrainNode { node, unreachable }).await;
+    match submitted.map_err(|refusal| with_faults(refusal, &usability))? {
         Outcome::DrainStarted { moves } => {
             let staying =
                 catalog.read(|it| it.nodes().iter().filter(|other| !other.draining && other.id != node).count());
@@ -33,6 +37,16 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
         }
         other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
     }
+}
+
+/// The catalog calls every node that it must avoid unreachable, which would mislead the owner of a full disk.
+fn with_faults(mut refusal: Refusal, usability: &Usability) -> Refusal {
+    if refusal.reason == Reason::FailedPrecondition
+        && let Some(faults) = usability.describe_faults()
+    {
+        refusal.message += &format!(" ({faults})");
+    }
+    refusal
 }
 
 /// Only a registered node can be drained and removed, so an initial node that has never started is registered first.

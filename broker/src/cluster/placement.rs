@@ -5,7 +5,11 @@ use std::{sync::Arc, time::Duration};
 use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
 use busbar_proto::{NodeId, Reason, Refusal};
 
-use super::{LocalNode, usage};
+use super::{
+    LocalNode,
+    usability::{Fault, Usability},
+    usage,
+};
 
 /// How long a placement waits for the racks of nodes that have just started.
 const RACKS_WAIT: Duration = Duration::from_secs(5);
@@ -14,7 +18,7 @@ const RACKS_POLL: Duration = Duration::from_millis(20);
 /// The nodes that get no replicas from a rebalance, apart from draining ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Excluded {
-    /// Nodes that are silent, or whose rack is not known yet.
+    /// Nodes that are silent or stalled, or whose rack is not known yet.
     pub(crate) unreachable: Vec<NodeId>,
     /// Nodes whose disk is nearly full.
     pub(crate) full: Vec<NodeId>,
@@ -23,13 +27,14 @@ pub(crate) struct Excluded {
 impl Excluded {
     /// The nodes that are excluded now.
     pub(crate) fn of(local: &LocalNode) -> Self {
-        let mut unreachable = local.unreachable_nodes();
+        let usability = Usability::of(local);
+        let mut unreachable = usability.down();
         if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
             unreachable.extend(unreported_racks(local));
         }
         unreachable.sort_unstable();
         unreachable.dedup();
-        Self { unreachable, full: local.leaders.full_disks().into_iter().collect() }
+        Self { unreachable, full: usability.with_fault(Fault::DiskFull) }
     }
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
@@ -37,19 +42,13 @@ impl Excluded {
     }
 }
 
-/// The nodes that get no new partitions of a topic with this many `replicas` (0 = the default). These are the
-/// unreachable ones, except for those that are needed as a minority of the replicas. They catch up when they return.
+/// The nodes that get no new partitions of a topic with this many `replicas` (0 = the default).
 pub(crate) fn avoided_nodes(local: &LocalNode, replicas: u32) -> Vec<NodeId> {
-    let mut avoided = local.unreachable_nodes();
-    local.catalog.read(|catalog| {
-        let wanted = if replicas == 0 { catalog.nodes().default_replicas(&[]) } else { replicas } as usize;
-        let in_service = catalog.nodes().iter().filter(|node| !node.draining).map(|node| node.id);
-        let (down, up): (Vec<NodeId>, Vec<NodeId>) = in_service.partition(|node| avoided.contains(node));
-        if let Some(needed) = down.get(..wanted.saturating_sub(up.len())).filter(|needed| needed.len() < up.len()) {
-            avoided.retain(|node| !needed.contains(node));
-        }
-    });
-    avoided
+    let wanted = match replicas {
+        0 => local.catalog.read(|catalog| catalog.nodes().default_replicas(&[])),
+        stated => stated,
+    };
+    Usability::of(local).avoided_by_new_partitions(wanted as usize)
 }
 
 /// What a rebalance evens out.

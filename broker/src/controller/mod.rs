@@ -32,7 +32,7 @@ use cluster::{
     replacement, tables,
 };
 use placement::{
-    disk_pressure::DiskPressure, healing::Healer, leadership::transfer_all_leaderships, moves::MoveController,
+    disk_pressure::DiskPressure, drains, healing::Healer, leadership::transfer_all_leaderships, moves::MoveController,
     rebalance::Rebalancer, replica_growth::ReplicaGrowth,
 };
 use replicas::{
@@ -76,6 +76,7 @@ impl Controllers {
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
         tasks.spawn("quotas", QuotaController::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
+        tasks.spawn("drains", drains::replace_lost_targets(node.clone()));
         tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
         if node.config.cluster.heal_after_ms.get() > 0 {
             tasks.spawn("healing", Healer::new(node.clone()).run());

@@ -12,6 +12,7 @@ use super::{authorization::Authorizer, context::RequestContext};
 use crate::cluster::{
     LocalNode, healing,
     placement::{Excluded, Goal, plan_rebalance, wait_for_racks},
+    usability::{Fault, Usability},
 };
 
 /// The moves that a response lists. With the longest topic names they take a quarter of a message.
@@ -41,8 +42,17 @@ impl PlacementHandler {
             response.rebalance = rebalance_progress(catalog);
         });
         response.healing = healing_status(&self.node);
-        let stalled = self.node.leaders.stalled_for(Duration::ZERO, self.node.clock.now());
-        response.stalled_nodes = stalled.into_iter().map(NodeId::get).collect();
+
+        let usability = Usability::of(&self.node);
+        let with_fault = |fault| usability.with_fault(fault).into_iter().map(NodeId::get).collect();
+        response.stalled_nodes = with_fault(Fault::Stalled);
+        response.full_nodes = with_fault(Fault::DiskFull);
+
+        let now = self.node.clock.now();
+        let nodes = response.nodes.iter().map(|placement| placement.node);
+        response.unreported_nodes = nodes.filter(|node| !self.node.leaders.is_alive(NodeId::new(*node), now)).collect();
+
+        response.catalog_voters_changing = self.node.catalog.group().is_joint_consensus();
         response.catalog_voters = self.node.catalog.group().members().0.into_iter().map(NodeId::get).collect();
         Ok(response)
     }

@@ -13,7 +13,11 @@ use busbar_proto::{GroupId, NodeId};
 use futures::future::join_all;
 
 use crate::{
-    cluster::{LocalNode, quorum::is_quorum},
+    cluster::{
+        LocalNode,
+        quorum::is_quorum,
+        usability::{Fault, Usability},
+    },
     raft::GroupHandle,
     telemetry::LogRateLimiter,
 };
@@ -43,7 +47,8 @@ pub async fn wait(local: &LocalNode) {
     while !limit.is_zero() {
         let peers = ask_peers(local, &mut last_contacts).await;
         let rival = peers.iter().find(|(_, peer)| **peer == Peer::Leaving).map(|(node, _)| *node);
-        let needed_by = needed_by(local, &peers);
+        let usability = Usability::of(local);
+        let needed_by = needed_by(local, &peers, &usability);
         let reason = match (rival, needed_by) {
             (None, None) if is_leaving => break,
             // A node that said so at every check could keep the others from ever seeing their turn.
@@ -55,15 +60,16 @@ pub async fn wait(local: &LocalNode) {
             (Some(node), _) => format!("node {node} is stopping"),
             (None, Some(group)) => format!("{} would lose its quorum", local.display_name(group)),
         };
+        let faults = usability.describe_faults();
         if local.clock.now() >= until {
-            tracing::warn!(reason, "stopping although it is not safe, because node.stop_wait_ms has passed");
+            tracing::warn!(reason, faults, "stopping although it is not safe, because node.stop_wait_ms has passed");
             break;
         }
         // Of two nodes that ask at once, the one with the lower id goes first.
         is_leaving &= rival.is_some_and(|rival| local.id() < rival);
         local.serving.set_leaving(is_leaving);
         if log.note(local.clock.now()).is_some() {
-            tracing::info!(reason, "still serving");
+            tracing::info!(reason, faults, "still serving");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -81,7 +87,14 @@ fn warn_of_lost_quorums(local: &LocalNode) {
     let replicas = local.replicas.all();
     let catalog: &GroupHandle = local.catalog.group();
     let groups = [catalog].into_iter().chain(replicas.iter().map(|replica| replica.group()));
-    let mut lost = groups.filter(|group| group.is_quorum(|node| local.is_in_contact(node)) && !group.is_quorum(stays));
+    let usability = Usability::of(local);
+    let loses_quorum = |group: &GroupHandle, counts: &dyn Fn(NodeId) -> bool| {
+        group.is_quorum(|node| counts(node) && local.is_in_contact(node))
+            && !group.is_quorum(|node| counts(node) && stays(node))
+    };
+    let takes_records = |node| usability.is_working(node);
+    let votes = |node| !usability.is_down(node);
+    let mut lost = groups.filter(|group| loses_quorum(group, &takes_records) || loses_quorum(group, &votes));
     if let Some(first) = lost.next() {
         let first = local.display_name(first.id());
         let groups = 1 + lost.count();
@@ -113,14 +126,15 @@ async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Insta
 }
 
 /// A group that needs this node for its quorum.
-fn needed_by(local: &LocalNode, peers: &BTreeMap<NodeId, Peer>) -> Option<GroupId> {
+fn needed_by(local: &LocalNode, peers: &BTreeMap<NodeId, Peer>, usability: &Usability) -> Option<GroupId> {
     let is_needed = |group: &GroupHandle| {
         // Leaders don't report on the catalog. A node that has caught up since its start has that too.
         let is_in_sync =
             |node| group.id() == GroupId::CATALOG || local.leaders.is_in_sync(group.id(), node) == Some(true);
         let (voters, _) = group.members();
         // A change of voters has two quorums for a moment.
-        is_needed(local.id(), &voters, peers, |node| is_in_sync(node) && !group.is_joint_consensus())
+        let is_ready = |node| is_in_sync(node) && !group.is_joint_consensus();
+        is_needed(local.id(), &voters, peers, is_ready, |node| usability.fault(node))
     };
     let replicas = local.replicas.all();
     let catalog: &GroupHandle = local.catalog.group();
@@ -133,11 +147,21 @@ fn is_needed(
     voters: &BTreeSet<NodeId>,
     peers: &BTreeMap<NodeId, Peer>,
     is_in_sync: impl Fn(NodeId) -> bool,
+    fault_of: impl Fn(NodeId) -> Option<Fault>,
 ) -> bool {
+    let is_present = |voter| voter == node || peers.contains_key(&voter);
+    let has_space = is_quorum(voters, |voter| is_present(voter) && fault_of(voter) != Some(Fault::DiskFull));
+    let counts = |voter| match fault_of(voter) {
+        None => true,
+        // If full disks halt publishing already, only reads and deletions are left to protect, and a full node serves both.
+        Some(Fault::DiskFull) => !has_space,
+        Some(Fault::Stalled | Fault::Silent) => false,
+    };
+
     voters.contains(&node)
-        && is_quorum(voters, |voter| voter == node || peers.contains_key(&voter))
+        && is_quorum(voters, is_present)
         && is_quorum(voters, |voter| voter != node)
-        && !is_quorum(voters, |voter| peers.get(&voter) == Some(&Peer::Serving) && is_in_sync(voter))
+        && !is_quorum(voters, |voter| peers.get(&voter) == Some(&Peer::Serving) && is_in_sync(voter) && counts(voter))
 }
 
 #[cfg(test)]
@@ -146,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_node_is_needed_while_the_others_are_no_quorum_in_sync() {
-        // One letter for each other voter: serving, behind, uncertain, leaving or lost.
+        // One letter for each other voter: serving, behind, full, hanging, uncertain, leaving or lost.
         for (others, wanted) in [
             ("ss", false),
             ("sx", true),
@@ -154,6 +178,12 @@ mod tests {
             ("su", true),
             ("uu", true),
             ("sl", true),
+            ("sf", true),
+            ("sh", true),
+            ("sssf", false),
+            ("fx", true),
+            // Publishing has halted already, and reads go on.
+            ("ff", false),
             ("sssx", false),
             ("ssbx", true),
             // There is no quorum to lose.
@@ -164,7 +194,7 @@ mod tests {
         ] {
             let others: BTreeMap<NodeId, char> = (2..).map(NodeId::new).zip(others.chars()).collect();
             let peer = |(node, letter): (&NodeId, &char)| match letter {
-                's' | 'b' => Some((*node, Peer::Serving)),
+                's' | 'b' | 'f' | 'h' => Some((*node, Peer::Serving)),
                 'u' => Some((*node, Peer::Uncertain)),
                 'l' => Some((*node, Peer::Leaving)),
                 _ => None,
@@ -172,8 +202,13 @@ mod tests {
             let node = NodeId::new(1);
             let peers = others.iter().filter_map(peer).collect();
             let voters = others.keys().copied().chain([node]).collect();
-            assert_eq!(is_needed(node, &voters, &peers, |voter| others[&voter] != 'b'), wanted, "{others:?}");
-            assert!(!is_needed(NodeId::new(9), &voters, &peers, |_| false), "it has no vote");
+            let fault_of = |voter: NodeId| match others.get(&voter) {
+                Some('f') => Some(Fault::DiskFull),
+                Some('h') => Some(Fault::Stalled),
+                _ => None,
+            };
+            assert_eq!(is_needed(node, &voters, &peers, |voter| others[&voter] != 'b', fault_of), wanted, "{others:?}");
+            assert!(!is_needed(NodeId::new(9), &voters, &peers, |_| false, fault_of), "it has no vote");
         }
     }
 }

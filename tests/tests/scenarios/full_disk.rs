@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, Compression, DeliveryError, Producer, Reason, Record, StartAt, TopicOptions};
 use busbar_tests::{
+    cli::Busbar,
     process::ProcessCluster,
     verify::{Outcome, Published, RecordId, verify_from},
     wait::eventually,
@@ -123,5 +124,15 @@ async fn a_node_with_a_full_disk_gives_up_leadership() -> anyhow::Result<()> {
         let partitions = client.admin().describe_topic(TOPIC).await?.partitions;
         ensure!(partitions.iter().all(|partition| partition.leader != 1), "{partitions:?}");
     }
+
+    // The loss of either other node would halt publishing.
+    let busbar = Busbar::new(cluster.servers());
+    eventually(LIMIT, "the status shows the risk", || async {
+        let status = busbar.run(&["cluster", "status", "-o", "json"]).await?.success()?.json()?;
+        ensure!(status["nodes"][0]["disk_full"] == true, "node 1 is not shown as full: {status}");
+        ensure!(status["tolerated_failures"]["partitions"] == 0, "a wrong margin: {status}");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }

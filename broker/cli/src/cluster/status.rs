@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{ops, v1};
-use busbar_views::{some_unless_zero, topics::Partition};
+use busbar_proto::{Reason, ops, v1};
+use busbar_views::{some_unless_zero, tolerance::ToleratedFailures, topics::Partition};
 use serde::Serialize;
 
 use super::{CommonArgs, healing::Healing};
@@ -36,30 +36,6 @@ struct Status {
     healing: Option<Healing>,
 }
 
-/// How many more nodes may fail, whichever they are. `None` without a quorum, or if there is nothing to tell.
-#[derive(Serialize)]
-struct ToleratedFailures {
-    catalog: Option<usize>,
-    /// By the weakest one.
-    partitions: Option<usize>,
-}
-
-fn tolerated(up: usize, voters: usize) -> Option<usize> {
-    up.checked_sub(voters / 2 + 1)
-}
-
-fn weakest(partitions: &[TopicPartition], stalled: &[u64]) -> Option<usize> {
-    partitions.iter().map(|it| tolerated_by(&it.state, stalled)).min().flatten()
-}
-
-fn tolerated_by(partition: &Partition, stalled: &[u64]) -> Option<usize> {
-    // An idle partition does not notice a disk that hangs, and lists its replica as in sync.
-    let works = |node: &&u64| partition.in_sync.contains(node) && !stalled.contains(node);
-    let margin = |voters: &Vec<u64>| tolerated(voters.iter().filter(works).count(), voters.len());
-    // A move's target may already vote once it has a quorum, and the report does not say whether it does.
-    [&partition.replicas, &partition.moving_to].into_iter().filter_map(margin).min()
-}
-
 #[derive(Serialize)]
 struct RunningRebalance {
     done: u32,
@@ -75,6 +51,9 @@ struct NodeView {
     /// It responds, but its syncs hang.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     stalled: bool,
+    /// The node's free space is below its reserve.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disk_full: bool,
     draining: bool,
     leaders: u32,
     replicas: u32,
@@ -101,8 +80,9 @@ impl TopicPartition {
     }
 }
 
-impl From<v1::DescribeClusterResponse> for Status {
-    fn from(response: v1::DescribeClusterResponse) -> Self {
+impl Status {
+    fn new(response: v1::DescribeClusterResponse, placement: ops::DescribePlacementResponse) -> Self {
+        let tolerated_failures = ToleratedFailures::new(&response, &placement);
         let partitions: Vec<_> = response
             .partitions
             .into_iter()
@@ -114,10 +94,10 @@ impl From<v1::DescribeClusterResponse> for Status {
         let named = |wanted: fn(&Partition) -> bool| -> Vec<String> {
             partitions.iter().filter(|partition| wanted(&partition.state)).map(TopicPartition::name).collect()
         };
-        Self {
+        let mut status = Self {
             reduced: Vec::new(),
             catalog_voters: Vec::new(),
-            tolerated_failures: ToleratedFailures { catalog: None, partitions: weakest(&partitions, &[]) },
+            tolerated_failures,
             under_replicated: named(Partition::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
@@ -129,25 +109,19 @@ impl From<v1::DescribeClusterResponse> for Status {
             partitions,
             rebalance: None,
             healing: None,
-        }
+        };
+        status.add_placement(placement);
+        status
     }
-}
 
-impl Status {
     fn add_placement(&mut self, placement: ops::DescribePlacementResponse) {
         for node in &mut self.nodes {
             let known = placement.nodes.iter().find(|known| known.node == node.id && !known.rack.is_empty());
             node.rack = known.map(|known| known.rack.clone());
             node.stalled = node.alive && placement.stalled_nodes.contains(&node.id);
+            node.disk_full = node.alive && placement.full_nodes.contains(&node.id);
         }
-        self.tolerated_failures.partitions = weakest(&self.partitions, &placement.stalled_nodes);
         self.catalog_voters = placement.catalog_voters;
-        let up = self
-            .nodes
-            .iter()
-            .filter(|node| node.alive && !node.stalled && self.catalog_voters.contains(&node.id))
-            .count();
-        self.tolerated_failures.catalog = tolerated(up, self.catalog_voters.len());
         self.healing = placement.healing.map(Healing::from);
         let running = placement.rebalance.filter(|latest| latest.state() == ops::RebalanceState::Running);
         self.rebalance = running.map(|ops::RebalanceProgress { done, moving, waiting, .. }| RunningRebalance {
@@ -187,6 +161,9 @@ impl Status {
         for node in self.nodes.iter().filter(|node| node.stalled) {
             text += &format!("\nnode {} responds, but its disk completes no syncs: it counts as down", node.id);
         }
+        for node in self.nodes.iter().filter(|node| node.disk_full) {
+            text += &format!("\nnode {} has a nearly full disk: it counts as failed until it has space", node.id);
+        }
         for voter in self.catalog_voters.iter().filter(|voter| !self.nodes.iter().any(|node| node.id == **voter)) {
             text += &format!("\ninitial node {voter} has never started: start it, or drain and remove it");
         }
@@ -212,6 +189,7 @@ impl From<v1::NodeState> for NodeView {
             address: node.address,
             alive: state.answered,
             stalled: false,
+            disk_full: false,
             draining: node.draining,
             leaders: state.leaders,
             replicas: state.replicas,
@@ -224,14 +202,18 @@ impl From<v1::NodeState> for NodeView {
 
 pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     let client = args.server.connect().await?;
-    let mut status = Status::from(client.admin().describe_cluster().await?);
+    let cluster = client.admin().describe_cluster().await?;
+    let placement = match client.admin().placement().describe().await {
+        // An older broker has neither racks nor rebalances.
+        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => Default::default(),
+        // Without the state of the disks, the status could claim a margin that is not there.
+        described => described?,
+    };
+
+    let mut status = Status::new(cluster, placement);
     // The first release reports no versions, and the rest is useful without them.
     if let Ok(versions) = client.monitoring().versions().await {
         status.add_versions(versions);
-    }
-    // An older broker has neither racks nor rebalances.
-    if let Ok(placement) = client.admin().placement().describe().await {
-        status.add_placement(placement);
     }
     if let Ok(topics) = client.admin().list_topics().await {
         status.add_topics(topics);
@@ -248,6 +230,7 @@ fn status_text(status: &Status) -> String {
         let state = match (node.alive, node.draining) {
             (false, _) => "down",
             _ if node.stalled => "stalled",
+            _ if node.disk_full => "full",
             (true, true) => "draining",
             (true, false) => "up",
         };
@@ -313,24 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_new_replicas_of_a_move_add_no_margin_yet() {
-        let margin = |moving_to: &[u64], in_sync: &[u64]| {
-            let state = Partition {
-                replicas: vec![1, 2, 3],
-                moving_to: moving_to.to_vec(),
-                in_sync: in_sync.to_vec(),
-                ..v1::PartitionState::default().into()
-            };
-            tolerated_by(&state, &[])
-        };
-        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 3, 4]), Some(1));
-        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 4, 5]), Some(0));
-        assert_eq!(margin(&[4, 5, 6], &[1, 2, 3]), Some(1));
-        assert_eq!(margin(&[], &[1]), None);
-    }
-
-    #[test]
-    fn a_node_whose_syncs_hang_is_not_up() {
+    fn a_node_whose_disk_hangs_or_is_full_is_not_up() {
         let node = |id| v1::NodeState {
             node: Some(v1::Node { id, ..Default::default() }),
             answered: true,
@@ -338,18 +304,22 @@ mod tests {
         };
         let state =
             v1::PartitionState { leader: 2, replicas: vec![1, 2, 3], in_sync: vec![1, 2, 3], ..Default::default() };
-        let mut status = Status::from(v1::DescribeClusterResponse {
+        let cluster = v1::DescribeClusterResponse {
             nodes: [1, 2, 3].map(node).into(),
             partitions: vec![v1::TopicPartitionState { topic: "t".into(), state: Some(state) }],
             ..Default::default()
-        });
+        };
         let mut placement = ops::DescribePlacementResponse::default();
         placement.catalog_voters = vec![1, 2, 3];
         placement.stalled_nodes = vec![1];
-        status.add_placement(placement);
-        let text = status_text(&status);
+        let text = status_text(&Status::new(cluster.clone(), placement.clone()));
         let counts = [" stalled ", " up ", "survives no further failure"].map(|part| text.matches(part).count());
         assert_eq!(counts, [1, 2, 2], "{text}");
+
+        placement.full_nodes = std::mem::take(&mut placement.stalled_nodes);
+        let text = status_text(&Status::new(cluster, placement));
+        let parts = ["node 1 has a nearly full disk", " up ", "survives no further failure"];
+        assert_eq!(parts.map(|part| text.matches(part).count()), [1, 2, 2], "{text}");
     }
 
     #[test]
@@ -369,7 +339,7 @@ mod tests {
             partitions: vec![state(0, 1, &[1, 2, 3]), state(1, 2, &[1, 2]), state(2, 0, &[])],
             ..Default::default()
         };
-        let status = Status::from(response);
+        let status = Status::new(response, Default::default());
         assert_eq!(status.under_replicated, ["t/1", "t/2"]);
         assert_eq!(status.leaderless, ["t/2"]);
         let text = status_text(&status);

@@ -86,6 +86,13 @@ impl Catalog {
         drain::plan(self, node, unreachable, true).unwrap_or_default().into_iter().filter_map(redirect).collect()
     }
 
+    /// The sets whose move in progress takes a replica off a draining node.
+    pub fn drain_moves(&self) -> impl Iterator<Item = &super::PartitionSet> {
+        let moving = self.placement.sets().filter(|set| set.moving_to.is_some());
+        moving
+            .filter(|set| set.replicas.iter().any(|node| self.nodes.is_draining(*node) && !set.target().contains(node)))
+    }
+
     /// Whether [`Command::AddReplicas`] would start a move.
     pub fn can_add_replicas(&self, unreachable: &[NodeId]) -> bool {
         replica_counts::lacking(self, unreachable).next().is_some()

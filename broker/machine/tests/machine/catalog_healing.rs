@@ -203,6 +203,20 @@ fn a_rebuild_whose_target_goes_down_takes_another() {
 }
 
 #[test]
+fn a_drain_whose_target_fills_up_takes_a_node_with_room() {
+    let mut site = Site::new("------", &[(1, 3)]);
+    site.weigh(|_| [10 * GIB, 0]);
+    site.capacities.insert(node(5), GIB);
+    site.cluster.ok(Command::DrainNode { node: node(1), unreachable: Vec::new() });
+    assert_eq!(site.planner().drain_redirects(), []);
+
+    site.health.full.push(node(4));
+    assert_eq!(site.planner().drain_redirects(), site.plan());
+    assert_eq!(site.start(), [MoveCause::LostTarget(node(4))]);
+    assert_eq!(site.sets()[0].target(), [2, 3, 6].map(node));
+}
+
+#[test]
 fn replicas_leave_a_disk_that_fills_and_do_not_return() {
     let mut site = Site::new("----", &[(12, 3)]);
     site.weigh(|_| [10 * GIB, 0]);

@@ -28,6 +28,7 @@ mod supervisor;
 mod tables;
 mod throttle;
 mod transactions;
+mod usability;
 mod wide_fetch;
 
 use std::{

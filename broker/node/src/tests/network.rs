@@ -28,6 +28,8 @@ struct State {
     listeners: BTreeMap<String, usize>,
     cuts: BTreeSet<Direction>,
     is_slow: bool,
+    /// The least delay of the bytes that each node sends.
+    delays: BTreeMap<usize, Duration>,
 }
 
 impl TestNetwork {
@@ -45,6 +47,11 @@ impl TestNetwork {
         self.0.send_modify(|state| state.is_slow = true);
     }
 
+    /// Delays all that a node sends by `delay`, or by up to twice as much on a busy connection.
+    pub(super) fn delay_from(&self, node: usize, delay: Duration) {
+        self.0.send_modify(|state| state.delays.extend([(node, delay)]));
+    }
+
     async fn wait_open(&self, direction: Direction) {
         self.0.subscribe().wait_for(|state| !state.cuts.contains(&direction)).await.map(drop).unwrap();
     }
@@ -54,6 +61,10 @@ impl TestNetwork {
         loop {
             let read = from.read(&mut buffer).await.unwrap_or(0);
             self.wait_open(direction).await;
+            let delay = self.0.borrow().delays.get(&direction.0).copied();
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             let is_slow = self.0.borrow().is_slow;
             if is_slow {
                 tokio::time::sleep(Duration::from_micros(read as u64 / 2)).await;

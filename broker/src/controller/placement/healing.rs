@@ -19,14 +19,19 @@ use busbar_machine::catalog::{
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::obstacles::Obstacles;
-use crate::cluster::{LocalNode, healing, placement::Excluded, usage};
+use crate::cluster::{
+    LocalNode, healing,
+    placement::Excluded,
+    usability::{Fault, Usability},
+    usage,
+};
 
 const TICK: Duration = Duration::from_millis(250);
 /// A round takes this part of `cluster.heal_after_ms`, and at most [`ROUND_MAX`].
 const ROUNDS_UNTIL_DEAD: u32 = 10;
 const ROUND_MAX: Duration = Duration::from_secs(30);
 /// Longer than a restart, and than the time between two nodes of a deployment or of a scale-up.
-const SETTLE_MAX: Duration = Duration::from_secs(60);
+pub(super) const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// How long an obstacle lasts before it is reported. Less than [`ROUND_MAX`], so that the second round does that.
 const GRACE_MAX: Duration = Duration::from_secs(20);
 
@@ -82,11 +87,9 @@ impl Healer {
 
     /// Drops the plan if the nodes have changed.
     fn observe(&mut self, dead_after: Duration) -> NodeStates {
-        let mut excluded = Excluded::of(&self.node);
-        excluded.unreachable.extend(self.node.leaders.stalled_for(Duration::ZERO, self.node.clock.now()));
         let states = NodeStates {
             nodes: self.node.catalog.read(|catalog| catalog.nodes().iter().cloned().collect()),
-            excluded,
+            excluded: Excluded::of(&self.node),
             dead: healing::dead_nodes(&self.node),
         };
         if self.seen.as_ref() != Some(&states) {
@@ -136,9 +139,11 @@ impl Healer {
         let is_restarting = |node: &Node| health.unreachable.contains(&node.id) && !health.dead.contains(&node.id);
         let is_steady = local.clock.now() >= self.steady_at && !states.nodes.iter().any(is_restarting);
         let may_balance = is_steady && self.plan.is_empty() && !self.is_rebalancing() && self.in_flight(states) == 0;
+        let usability = Usability::of(&local);
         let mut planner = local.catalog.read(|catalog| {
             let sets = catalog.placement().sets();
-            health.in_sync = sets.filter_map(|set| Some((set.group, working_replicas(&local, set)?))).collect();
+            health.in_sync =
+                sets.filter_map(|set| Some((set.group, working_replicas(&local, &usability, set)?))).collect();
             HealingPlanner::new(catalog, health, &usage)
         });
         let planned = local.tasks.spawn_blocking(move || {
@@ -173,11 +178,7 @@ impl Healer {
         if moves.is_empty() {
             return Ok(());
         }
-        let command = Command::Healing(HealingCommand::Move { moves: moves.clone(), now_ms: local.clock.unix_ms() });
-        // Not `submit`: after a change of leader, two nodes would start moves.
-        local.catalog.propose(command.encode()).await?.into_result().map(drop)?;
-        moves.iter().for_each(|wanted| report(local, wanted));
-        Ok(())
+        propose_moves(local, &moves).await
     }
 
     fn is_rebalancing(&self) -> bool {
@@ -196,9 +197,18 @@ impl Healer {
     }
 }
 
+/// Starts or redirects at most [`HEALING_MOVES_PER_COMMAND_MAX`] moves, and reports them.
+pub(super) async fn propose_moves(local: &LocalNode, moves: &[HealingMove]) -> Result<(), Refusal> {
+    let command = Command::Healing(HealingCommand::Move { moves: moves.to_vec(), now_ms: local.clock.unix_ms() });
+    // Not `submit`: after a change of leader, two nodes would start moves.
+    local.catalog.propose(command.encode()).await?.into_result().map(drop)?;
+    moves.iter().for_each(|wanted| report(local, wanted));
+    Ok(())
+}
+
 /// The replicas that are in sync, if the group has a quorum. An idle group does not notice a disk that hangs.
-fn working_replicas(local: &LocalNode, set: &PartitionSet) -> Option<Vec<NodeId>> {
-    let stalled = local.leaders.stalled_for(Duration::ZERO, local.clock.now());
+fn working_replicas(local: &LocalNode, usability: &Usability, set: &PartitionSet) -> Option<Vec<NodeId>> {
+    let stalled = usability.with_fault(Fault::Stalled);
     let mut in_sync = local.leaders.in_sync(set.group)?;
     in_sync.retain(|node| !stalled.contains(node));
     let working = set.replicas.iter().filter(|node| !stalled.contains(node)).count();

@@ -9,7 +9,7 @@ use super::{
     lag::{can_lead, is_responsive},
 };
 use crate::{
-    cluster::{LocalNode, LocalReplica},
+    cluster::{LocalNode, LocalReplica, usability::Usability},
     raft::GroupHandle,
 };
 
@@ -90,8 +90,10 @@ impl LeaderBalancer {
             let stationary = local_partitions.filter(|partition| partition.moving_to.is_none());
             stationary.filter_map(|partition| Some((partition.group, *partition.replicas.first()?))).collect()
         });
+        let usability = Usability::of(&self.node);
         let mut misplaced = wanted
             .into_iter()
+            .filter(|(_, preferred)| usability.is_working(*preferred))
             .filter(|(_, preferred)| *preferred != self.node.id() && self.node.leaders.is_alive(*preferred, now))
             .filter(|(_, preferred)| {
                 self.node.leaders.has_stable_free_space(*preferred, now) && self.node.links.is_up(*preferred)
@@ -136,18 +138,18 @@ pub(crate) async fn transfer_all_leaderships(local: &LocalNode, replicas: &[Loca
     }
 }
 
-/// Transfers the leadership of each group to the replica with the least lag, preferring those with free disk
-/// space. Waits briefly for the new leaders.
+/// Transfers the leadership of each group to the replica with the least lag, preferring working nodes.
+/// Waits briefly for the new leaders.
 pub(crate) async fn transfer_leaderships(local: &LocalNode, groups: Vec<&GroupHandle>) {
     let mut transferred = Vec::new();
-    let full = local.leaders.full_disks();
+    let usability = Usability::of(local);
     for group in groups {
         let (voters, _) = group.members();
         // Only a leader has lags.
         let lags = group.lags();
         let targets = lags.iter().filter(|lag| voters.contains(&lag.node) && is_responsive(lag));
         let up = targets.filter(|lag| local.links.is_up(lag.node));
-        let Some(best) = up.min_by_key(|lag| (full.contains(&lag.node), lag.entries)) else { continue };
+        let Some(best) = up.min_by_key(|lag| (usability.fault(lag.node), lag.entries)) else { continue };
         if group.transfer_leader(best.node).await.is_ok() {
             transferred.push(group.watch_leadership());
         }

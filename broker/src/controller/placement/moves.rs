@@ -9,6 +9,7 @@
 //! Invariants:
 //! - Only a replica that has the log and responds becomes a voter, and a majority of the new voters responds. Dead
 //!   voters could cost the partition its quorum, and undoing the change needs a quorum.
+//! - A partition whose voters can accept records never changes to voters that can't, because of full or stalled disks.
 //! - A move is finished when only the new voters are in effect, and no leader changes the voters for an earlier move
 //!   after that. The other nodes delete their replicas then.
 
@@ -21,16 +22,24 @@ use parking_lot::Mutex;
 use super::{
     copy_slots::{CopySlots, Targets, WantedCopy},
     disk_pressure::DiskPressure,
-    lag::{can_vote, is_responsive},
+    lag::{can_lead, can_vote, is_responsive},
     leadership::LeaderBalancer,
 };
 use crate::{
-    cluster::{LocalNode, LocalReplica, move_rate},
+    cluster::{
+        LocalNode, LocalReplica, move_rate,
+        quorum::is_quorum,
+        usability::{Fault, Usability},
+    },
     controller::replicas::stale_replica::prepare_learner,
     raft::{GroupError, GroupHandle},
 };
 
 const TICK: Duration = Duration::from_millis(300);
+/// The time in which new replicas must reach the end that the log had at the start of a round. Under load the end keeps
+/// moving, so a round must outlast the slowest response that still counts. A replica that needs longer has a backlog,
+/// and as a voter it could hold up commits.
+const CATCH_UP_ROUND: Duration = Duration::from_secs(4);
 /// A check that visits every replica skips a tick for each of this many.
 const REPLICAS_PER_TICK: usize = 500;
 
@@ -120,7 +129,8 @@ impl MoveController {
     fn limit_copies(&self, moves: &[Move], slots: &mut CopySlots) {
         let limits = &self.node.config.moves;
         let now = self.node.clock.now();
-        let wanted: Vec<WantedCopy> = moves.iter().filter_map(|step| self.wanted_copy(step)).collect();
+        let usability = Usability::of(&self.node);
+        let wanted: Vec<WantedCopy> = moves.iter().filter_map(|step| self.wanted_copy(step, &usability)).collect();
         slots.assign(&wanted, limits.in_flight_max as usize, now);
         let mut copies = Vec::new();
         for step in moves.iter().filter(|step| slots.may_copy(step.group().id())) {
@@ -131,16 +141,15 @@ impl MoveController {
         self.node.links.copy_throttle.update(rate.unwrap_or(limits.bytes_per_second.get()), copies);
     }
 
-    fn wanted_copy(&self, step: &Move) -> Option<WantedCopy> {
+    fn wanted_copy(&self, step: &Move, usability: &Usability) -> Option<WantedCopy> {
         let joining = step.joining();
-        let full = self.node.leaders.full_disks();
         let now = self.node.clock.now();
         let has_begun = !joining.is_disjoint(&step.learners);
         let responding = if has_begun { self.responding(step.group()) } else { BTreeSet::new() };
         let state = |node: &NodeId| {
-            if !self.node.leaders.is_alive(*node, now) {
+            if usability.is_down(*node) || !self.node.leaders.is_alive(*node, now) {
                 Targets::Down
-            } else if full.contains(node) {
+            } else if usability.fault(*node) == Some(Fault::DiskFull) {
                 Targets::DiskFull
             } else if responding.contains(node) {
                 Targets::Responding
@@ -184,48 +193,79 @@ impl MoveController {
         next.insert(self.node.id()); // if it is not a target, until leadership is transferred
         if next != step.voters || is_joint {
             // Checked before too: asking the catalog writes an entry there, and an unsafe move may wait for long.
-            let is_safe = || is_safe_change(&joining, &target, &self.responding(group));
+            let is_safe = || {
+                let usability = Usability::of(&self.node);
+                let responding = self.responding(group);
+                let is_working = |node| responding.contains(&node) && usability.is_working(node);
+                is_safe_change(&joining, &target, &responding) && keeps_accepting(&step.voters, &target, is_working)
+            };
             if !(is_safe() && self.is_still_wanted(&step).await && is_safe()) {
                 return Ok(());
             }
             group.set_voters(next).await?;
         }
-        let responding = self.responding(group);
-        match step.to.iter().find(|node| responding.contains(node)) {
-            Some(new_leader) if !target.contains(&self.node.id()) => group.transfer_leader(*new_leader).await,
+        match self.next_leader(&step) {
+            Some(new_leader) if !target.contains(&self.node.id()) => group.transfer_leader(new_leader).await,
             _ => Ok(()),
         }
     }
 
-    /// Adds the missing learners. Returns whether all have everything that the log held one tick ago.
+    /// The first of the targets that are fittest to lead. Publishes wait while a transfer to a lagging replica fails.
+    fn next_leader(&self, step: &Move) -> Option<NodeId> {
+        let usability = Usability::of(&self.node);
+        let responding = self.responding(step.group());
+        let lags = step.group().lags();
+        let is_behind = |node: NodeId| !lags.iter().any(|lag| lag.node == node && can_lead(lag));
+
+        let candidates = step.to.iter().copied().filter(|node| responding.contains(node));
+        candidates.min_by_key(|node| (usability.fault(*node), is_behind(*node)))
+    }
+
+    /// Adds the missing learners. Returns whether all have caught up within one [`CATCH_UP_ROUND`].
     async fn copy_log(&self, step: &Move) -> Result<bool, GroupError> {
         let group = step.group();
+        let leadership = group.leadership();
         let joining = step.joining();
         for node in joining.difference(&step.learners) {
             if prepare_learner(&self.node, &step.replica, *node).await {
                 group.add_learner(*node).await?;
             }
         }
+
         let end = group.progress().last.map(|last| last.index);
-        tokio::time::sleep(TICK).await;
-        let lags = group.lags();
-        let have_all = joining.iter().all(|node| lags.iter().any(|lag| lag.node == *node && can_vote(lag, end)));
-        if !have_all {
-            tracing::debug!(group = %group.id(), ?joining, ?end, ?lags, "a move is waiting for its new replicas");
+        let deadline = self.node.clock.now() + CATCH_UP_ROUND;
+        loop {
+            tokio::time::sleep(TICK).await;
+            if group.leadership() != leadership || !self.is_recorded(step) {
+                return Ok(false);
+            }
+
+            let lags = group.lags();
+            if joining.iter().all(|node| lags.iter().any(|lag| lag.node == *node && can_vote(lag, end))) {
+                return Ok(true);
+            }
+
+            // Only the next round adds a learner that was not ready for this one.
+            let lacks_learner = !joining.is_subset(&group.members().1);
+            if lacks_learner || self.node.clock.now() >= deadline {
+                tracing::debug!(group = %group.id(), ?joining, ?end, ?lags, "a move is waiting for its new replicas");
+                return Ok(false);
+            }
         }
-        Ok(have_all)
+    }
+
+    /// Whether the local catalog still has this move.
+    fn is_recorded(&self, step: &Move) -> bool {
+        let is_current = |known: &PartitionSet| known.move_id == step.move_id && known.moving_to.is_some();
+        self.node.catalog.read(|catalog| catalog.placement().set(step.group().id()).is_some_and(is_current))
     }
 
     /// Whether an up-to-date catalog has this move. The local one may lack a cancellation that an earlier leader of the
     /// partition has already carried out.
     async fn is_still_wanted(&self, step: &Move) -> bool {
         let group = step.group();
-        let catalog = &self.node.catalog;
         let before = group.leadership();
-        let is_current = |known: &PartitionSet| known.move_id == step.move_id && known.moving_to.is_some();
-        catalog.catch_up().await
-            && catalog.read(|catalog| catalog.placement().set(group.id()).is_some_and(is_current))
-            && group.leadership() == before
+        self.node.catalog.catch_up().await && self.is_recorded(step) && group.leadership() == before
     }
 
     async fn finish(&self, step: &Move) -> Result<(), GroupError> {
@@ -248,9 +288,24 @@ fn is_safe_change(joining: &BTreeSet<NodeId>, target: &BTreeSet<NodeId>, respond
     joining.is_subset(responding) && target.intersection(responding).count() * 2 > target.len()
 }
 
+/// Whether `target` has a quorum of working nodes if `voters` has one. A group without such a quorum has nothing to lose,
+/// and must be able to leave its full disks one at a time.
+fn keeps_accepting(voters: &BTreeSet<NodeId>, target: &BTreeSet<NodeId>, is_working: impl Fn(NodeId) -> bool) -> bool {
+    is_quorum(target, &is_working) || !is_quorum(voters, &is_working)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_of_voters_does_not_halt_publishing() {
+        let nodes = |ids: [u64; 3]| BTreeSet::from(ids.map(NodeId::new));
+        let is_working = |node: NodeId| node.get() <= 3;
+        assert!(keeps_accepting(&nodes([1, 2, 3]), &nodes([1, 2, 4]), is_working));
+        assert!(!keeps_accepting(&nodes([1, 2, 4]), &nodes([1, 4, 5]), is_working));
+        assert!(keeps_accepting(&nodes([4, 5, 6]), &nodes([1, 4, 5]), is_working));
+    }
 
     #[test]
     fn voters_change_only_to_a_responding_majority() {

@@ -2,10 +2,7 @@
 //!
 //! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
     Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, NewTopic, ReplicaChange, Topic,
@@ -355,7 +352,6 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
     let node = plan.broker.node();
     wait_for_racks(node).await;
     let Excluded { unreachable, full } = Excluded::of(node);
-    let stalled = node.leaders.stalled_for(Duration::ZERO, node.clock.now());
     let from = topic.config.replicas;
     let wanted = ReplicaChange {
         name: topic.name.to_string(),
@@ -363,7 +359,7 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
         number: rand::random(),
         from,
         to,
-        unreachable: [unreachable, full, stalled].concat(),
+        unreachable: [unreachable, full].concat(),
         node_replicas_max: node.config.limits.replicas_max,
     };
     let spec = |replicas| TopicSpec { replicas: Some(replicas), ..TopicSpec::default() };

@@ -59,6 +59,8 @@ pub struct HealingPlanner {
     health: Health,
     /// The number of replicas on each node, with the moves that are planned so far.
     counts: Vec<usize>,
+    /// The groups that are moving off a draining node.
+    draining: BTreeSet<GroupId>,
 }
 
 impl HealingPlanner {
@@ -75,14 +77,27 @@ impl HealingPlanner {
                 weighed.is_some_and(|last| health.now_ms < last.at_ms.saturating_add(WEIGHT_REST_MS));
         }
         let counts = layout.nodes.iter().map(|node| catalog.placement().counts_of(node.id).replicas as usize).collect();
-        Self { layout, health, counts }
+        let draining = catalog.drain_moves().map(|set| set.group).collect();
+        Self { layout, health, counts, draining }
+    }
+
+    /// The moves that replace the lost targets of drains. [`Self::urgent_moves`] includes them.
+    pub fn drain_redirects(&mut self) -> Vec<HealingMove> {
+        let mut order = self.largest_first();
+        order.retain(|index| self.draining.contains(&self.layout.partitions[*index].set.group));
+        order.into_iter().filter_map(|index| self.replace_lost(index)).collect()
+    }
+
+    /// The largest sets are placed first, while there is most room.
+    fn largest_first(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.layout.partitions.len()).collect();
+        order.sort_by_key(|index| Reverse(self.layout.partitions[*index].bytes));
+        order
     }
 
     /// The moves off lost nodes, then those off disks that fill. The planner then counts them as made.
     pub fn urgent_moves(&mut self) -> Vec<HealingMove> {
-        let mut order: Vec<usize> = (0..self.layout.partitions.len()).collect();
-        // The largest are placed first, while there is most room.
-        order.sort_by_key(|index| Reverse(self.layout.partitions[*index].bytes));
+        let order = self.largest_first();
         let mut moves = Vec::new();
         for &index in &order {
             moves.extend(self.replace_lost(index));
@@ -187,15 +202,15 @@ impl HealingPlanner {
         // Without a quorum nothing can be copied, and the dead node may have the only copy of some records.
         let in_sync = in_sync.get(&set.group)?;
         // The group's leader may reach a node that the catalog's leader does not.
-        if in_sync.contains(&node) {
-            return None;
-        }
-        // An operator's move waits for its target until that is dead.
-        let is_own_target = set.healed.is_some() && !set.replicas.contains(&node);
-        if is_own_target && (down.contains(&node) || full.contains(&node)) {
+        let is_reached = in_sync.contains(&node);
+
+        // A move whose target an operator has chosen waits until that target is dead.
+        let is_planned = set.healed.is_some() || self.draining.contains(&set.group);
+        let is_lost = full.contains(&node) || (down.contains(&node) && !is_reached);
+        if is_planned && is_lost && !set.replicas.contains(&node) {
             return Some(MoveCause::LostTarget(node));
         }
-        dead.contains(&node).then_some(MoveCause::DeadNode(node))
+        (dead.contains(&node) && !is_reached).then_some(MoveCause::DeadNode(node))
     }
 
     /// Moves replicas off a node, in this `order`, until its disk is down to the limit.

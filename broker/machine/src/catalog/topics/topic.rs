@@ -95,8 +95,8 @@ impl Topic {
             return Ok(());
         }
         let message = format!(
-            "assign each of the {partitions} new partitions to {replicas} different nodes that are running and not \
-             draining: {}",
+            "assign each of the {partitions} new partitions to {replicas} different nodes that are running, have \
+             disk space and are not draining: {}",
             list(eligible.iter().copied())
         );
         Err(refusal(Reason::InvalidArgument, message))

@@ -1,0 +1,118 @@
+//! How many more nodes a cluster can lose.
+//!
+//! Invariant: where the responses leave a doubt, the result is the lower number.
+
+use busbar_proto::{ops, v1};
+use serde::Serialize;
+
+/// How many more nodes may fail, whichever they are. `None` without a quorum, or if there is nothing to tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct ToleratedFailures {
+    pub catalog: Option<usize>,
+    /// The failures after which the weakest partition still accepts records.
+    pub partitions: Option<usize>,
+}
+
+impl ToleratedFailures {
+    pub fn new(cluster: &v1::DescribeClusterResponse, placement: &ops::DescribePlacementResponse) -> Self {
+        let states = cluster.partitions.iter().filter_map(|partition| partition.state.as_ref());
+        let partitions = states.map(|state| of_partition(state, placement)).min().flatten();
+        Self { catalog: of_catalog(cluster, placement), partitions }
+    }
+}
+
+fn of_catalog(cluster: &v1::DescribeClusterResponse, placement: &ops::DescribePlacementResponse) -> Option<usize> {
+    let answered = cluster.nodes.iter().filter(|state| state.answered);
+    let answered: Vec<u64> = answered.filter_map(|state| Some(state.node.as_ref()?.id)).collect();
+
+    // The catalog writes into a disk's reserve, so a full node is part of the quorum until that reserve is gone.
+    let votes = |node: &u64| answered.contains(node) && !placement.stalled_nodes.contains(node);
+    let tolerated = margin(&placement.catalog_voters, votes, placement)?;
+    Some(if placement.catalog_voters_changing { 0 } else { tolerated })
+}
+
+fn of_partition(state: &v1::PartitionState, placement: &ops::DescribePlacementResponse) -> Option<usize> {
+    // A replica on a disk that hangs or is nearly full can still be listed as in sync.
+    let takes_records = |node: &u64| {
+        state.in_sync.contains(node) && !placement.stalled_nodes.contains(node) && !placement.full_nodes.contains(node)
+    };
+    let of_voters = |voters: &[u64]| margin(voters, takes_records, placement);
+    let before_move = of_voters(&state.replicas);
+    let Some(after_move) = of_voters(&state.moving_to) else { return before_move };
+
+    // The response does not say which voters a move has reached: the old replicas, the targets with the old leader, or
+    // the targets alone.
+    let mut with_leader = state.moving_to.clone();
+    if !with_leader.contains(&state.leader) {
+        with_leader.push(state.leader);
+    }
+    let during_move = of_voters(&with_leader);
+    Some(before_move.min(during_move).unwrap_or(0).min(after_move))
+}
+
+/// The voters beyond a quorum that take part and are known to have free space. `None` if no quorum takes part.
+fn margin(
+    voters: &[u64],
+    takes_part: impl Fn(&u64) -> bool,
+    placement: &ops::DescribePlacementResponse,
+) -> Option<usize> {
+    let quorum = voters.len() / 2 + 1;
+    let present: Vec<u64> = voters.iter().copied().filter(takes_part).collect();
+    let has_space = |node: &&u64| !placement.full_nodes.contains(node) && !placement.unreported_nodes.contains(node);
+    (present.len() >= quorum).then(|| present.iter().filter(has_space).count().saturating_sub(quorum))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn partition(moving_to: &[u64], in_sync: &[u64]) -> v1::PartitionState {
+        v1::PartitionState {
+            leader: 1,
+            replicas: vec![1, 2, 3],
+            moving_to: moving_to.to_vec(),
+            in_sync: in_sync.to_vec(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_new_replicas_of_a_move_add_no_margin_yet() {
+        let margin =
+            |moving_to: &[u64], in_sync: &[u64]| of_partition(&partition(moving_to, in_sync), &Default::default());
+        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 3, 4]), Some(1));
+        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 4, 5]), Some(0));
+        assert_eq!(margin(&[4, 5, 6], &[1, 2, 3]), Some(1));
+        assert_eq!(margin(&[1, 4, 5], &[1, 4, 5]), Some(0));
+        assert_eq!(margin(&[], &[1]), None);
+    }
+
+    #[test]
+    fn a_draining_node_counts_and_a_full_or_unknown_disk_does_not() {
+        let node = |id| v1::NodeState {
+            node: Some(v1::Node { id, draining: id == 2, ..Default::default() }),
+            answered: true,
+            ..Default::default()
+        };
+        let cluster = v1::DescribeClusterResponse {
+            nodes: [1, 2, 3].map(node).into(),
+            partitions: vec![v1::TopicPartitionState { topic: "t".into(), state: Some(partition(&[], &[1, 2, 3])) }],
+            ..Default::default()
+        };
+
+        for (full, unreported, catalog, partitions) in [
+            (vec![], vec![], Some(1), Some(1)),
+            (vec![3], vec![], Some(0), Some(0)),
+            (vec![2, 3], vec![], Some(0), None),
+            (vec![], vec![2, 3], Some(0), Some(0)),
+        ] {
+            let mut placement = ops::DescribePlacementResponse::default();
+            placement.catalog_voters = vec![1, 2, 3];
+            placement.full_nodes = full;
+            placement.unreported_nodes = unreported;
+
+            let tolerated = ToleratedFailures::new(&cluster, &placement);
+            assert_eq!(tolerated, ToleratedFailures { catalog, partitions }, "{placement:?}");
+        }
+    }
+}
