@@ -59,6 +59,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     restore-unchecked) option=--drill=damaged-source ;;
     restore-skips-work | restore-trusts-manifests) option=--drill=disaster ;;
     upload-before-sync) option=--drill=power ;;
+    status-hides-full-disks) option=--placement ;;
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
     *) option= ;;

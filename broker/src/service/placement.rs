@@ -6,6 +6,7 @@ use busbar_machine::catalog::{
     Access, Catalog, Command, FeatureLevel, HealingCommand, Outcome, PlannedMove, RebalanceState,
 };
 use busbar_macros::boxed;
+use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
 
 use super::{authorization::Authorizer, context::RequestContext};
@@ -46,7 +47,9 @@ impl PlacementHandler {
         let usability = Usability::of(&self.node);
         let with_fault = |fault| usability.with_fault(fault).into_iter().map(NodeId::get).collect();
         response.stalled_nodes = with_fault(Fault::Stalled);
-        response.full_nodes = with_fault(Fault::DiskFull);
+        if !planted(Bug::StatusHidesFullDisks) {
+            response.full_nodes = with_fault(Fault::DiskFull);
+        }
 
         let now = self.node.clock.now();
         let nodes = response.nodes.iter().map(|placement| placement.node);

@@ -112,6 +112,8 @@ bugs! {
     HealingDropsReplica = "healing-drops-replica",
     /// With healing, dead nodes stay among the catalog's voters unless another node can take their place.
     HealingKeepsDeadVoters = "healing-keeps-dead-voters",
+    /// The status counts on the replicas of a node whose disk is below its reserve.
+    StatusHidesFullDisks = "status-hides-full-disks",
     /// A partition's local start passes the end of what is uploaded.
     TrimBeforeUpload = "trim-before-upload",
     /// An upload that has failed counts as stored.

@@ -44,6 +44,8 @@ struct State {
     trace: Trace,
     /// The range of the sync latency, in milliseconds.
     sync_ms: (u64, u64),
+    /// The free space that is restored after all work of the log engine.
+    kept_free: Option<u64>,
     busy_until: Duration,
     worked_at: Duration,
     /// The delay from `worked_at` to the next background work.
@@ -76,6 +78,7 @@ impl NodeDisk {
             rng,
             trace,
             sync_ms: (0, 2),
+            kept_free: None,
             busy_until: Duration::ZERO,
             worked_at: Duration::ZERO,
             maintenance_delay: MAINTENANCE_INTERVAL,
@@ -102,6 +105,17 @@ impl NodeDisk {
         files.set_capacity(bytes.map(|bytes| files.used_bytes() + bytes));
     }
 
+    /// Like [`Self::set_free_space`], but the disk stays that full, whatever the node writes or deletes.
+    pub fn keep_free_space(&self, bytes: Option<u64>) {
+        self.0.lock().kept_free = bytes;
+        self.set_free_space(bytes);
+    }
+
+    /// Whether the free space is at least the node's reserve.
+    pub fn has_space(&self) -> bool {
+        self.sim_files().available_bytes(Path::new("/")).is_ok_and(|free| free >= RESERVE_BYTES)
+    }
+
     /// The open log engine, while the node's process exists.
     pub fn engine(&self) -> Option<LogEngine> {
         self.0.lock().engine.clone()
@@ -121,6 +135,10 @@ impl NodeDisk {
         };
         let Some(engine) = engine else { return };
         engine.drive_due();
+        let kept_free = self.0.lock().kept_free;
+        if kept_free.is_some() {
+            self.set_free_space(kept_free);
+        }
         let stats = engine.stats();
         let state = &mut *self.0.lock();
         if state.files.trace_len() >= state.settle_from {

@@ -304,6 +304,11 @@ impl Machine {
         self.frozen_until = os::elapsed() + how_long;
     }
 
+    /// Whether the process is paused.
+    pub fn is_frozen(&self) -> bool {
+        self.frozen_until > os::elapsed()
+    }
+
     /// Whether the wall clock is ahead of the true time.
     pub fn is_clock_ahead(&self) -> bool {
         *self.clock.ahead_ms.lock() > 0

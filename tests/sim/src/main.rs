@@ -32,6 +32,8 @@ use twox_hash::XxHash3_128;
 const NODES: [u8; 6] = [3, 3, 3, 3, 4, 5];
 /// The same for faults that overlap.
 const OVERLAP_NODES: [u8; 3] = [5, 5, 7];
+/// The fewest nodes with which three are usable beside two that are full or draining.
+const PLACEMENT_NODES: u8 = 5;
 /// Choices for the longest delay between a producer's records. Most runs are not busy, because records cost time.
 const PAUSE_MS: [u64; 4] = [100, 300, 300, 1_500];
 /// The share of seeds whose topic has a retention limit.
@@ -160,6 +162,10 @@ struct RunArgs {
     /// Turn healing on, and first lose five to seven nodes one after another until three are left
     #[arg(long, conflicts_with_all = ["availability", "replicated"])]
     healing: bool,
+    /// First move, create and drain beside slow and full disks, with five nodes [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    #[arg(conflicts_with_all = ["availability", "replicated", "kubernetes", "healing", "nodes"])]
+    placement: Option<bool>,
     /// Also write a compacted topic, and check each of its replicas [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     compaction: Option<bool>,
@@ -232,24 +238,29 @@ impl RunArgs {
             None => Length::Short(Duration::from_secs(self.seconds)),
             Some(hours) => Length::Long(Duration::from_secs(hours * 3600)),
         };
-        let is_drawn = SimRng::new(seed ^ 0x8e7e5).percent(KUBERNETES_PERCENT);
+        let is_drawn = SimRng::new(seed ^ 0x8e7e5).percent(KUBERNETES_PERCENT) && self.placement != Some(true);
         let is_on_kubernetes = self.kubernetes.unwrap_or(is_drawn && !load.is_lazy() && lasting_fault.is_none());
         let nodes = if self.healing { 5 + (seed % 3) as u8 } else { nodes };
+        let nodes = if self.placement == Some(true) { PLACEMENT_NODES } else { self.nodes.unwrap_or(nodes) };
+        let has_other_phase = lasting_fault.is_some() || is_on_kubernetes || self.healing;
+        let suits_placement = nodes >= PLACEMENT_NODES && !has_other_phase && !load.is_lazy();
         Options {
             seed,
-            nodes: self.nodes.unwrap_or(nodes),
+            nodes,
             length,
             only,
             lasting_fault,
             is_on_kubernetes,
             has_healing: self.healing,
+            checks_placement: self.placement.unwrap_or(suits_placement),
             load,
         }
     }
 
     /// Chooses the partitions and the durability of the topic.
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
-        let needs_fsync = load.has_transactions || self.kubernetes == Some(true) || self.healing;
+        let needs_fsync =
+            load.has_transactions || [self.kubernetes, self.placement].contains(&Some(true)) || self.healing;
         if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !needs_fsync {
             load.durability = Durability::Replicated;
         }
@@ -271,8 +282,10 @@ impl RunArgs {
         }
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
-        (is_checked && !self.healing && ![self.queues, self.kubernetes, self.remote].contains(&Some(true)))
-            .then(|| *rng.pick(&LastingFault::SINGLE))
+        (is_checked
+            && !self.healing
+            && ![self.queues, self.kubernetes, self.remote, self.placement].contains(&Some(true)))
+        .then(|| *rng.pick(&LastingFault::SINGLE))
     }
 
     /// These options as command-line arguments.
@@ -293,6 +306,7 @@ impl RunArgs {
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
+        arguments.extend(self.placement.map(|placement| format!("--placement={placement}")));
         let drill = self.drill.and_then(|drill| drill.to_possible_value());
         arguments.extend(drill.map(|drill| format!("--drill={}", drill.get_name())));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));

@@ -4,6 +4,7 @@
 mod attrition;
 mod availability;
 mod endings;
+mod placement;
 mod remote;
 
 use std::{thread, time::Duration};
@@ -17,7 +18,7 @@ use crate::{
     content,
     faults::{self, Fault, FaultInjector, FaultProfile, LastingFault},
     history::History,
-    invariants::{Availability, Invariants, unfinished_transactions},
+    invariants::{Availability, HonestStatus, Invariants, unfinished_transactions},
     kubernetes,
     machine::Machine,
     net::MachineId,
@@ -71,6 +72,8 @@ pub struct Options {
     pub is_on_kubernetes: bool,
     /// Whether the nodes have `cluster.heal_after_ms`.
     pub has_healing: bool,
+    /// Whether a move, a creation and a drain meet slow and full disks, before the planned faults.
+    pub checks_placement: bool,
     /// What the clients do.
     pub load: Load,
 }
@@ -80,6 +83,7 @@ struct Run {
     workload: Workload,
     rng: SimRng,
     invariants: Invariants,
+    status: HonestStatus,
     /// Set during a lasting fault.
     availability: Option<Availability>,
     watermarks: Watermarks,
@@ -113,6 +117,7 @@ fn run_here(options: &Options) -> Outcome {
         workload,
         rng,
         invariants: Invariants::new(true),
+        status: HonestStatus::default(),
         availability: None,
         watermarks: Watermarks::default(),
         timeline: Timeline::default(),
@@ -123,6 +128,7 @@ fn run_here(options: &Options) -> Outcome {
     };
     let mut planned = 0;
     let failure = run.all_phases(options, plan_rng, &mut planned).err();
+    run.timeline.note(run.status.summary());
     if let Some(failure) = &failure {
         run.timeline.note(format!("{failure:?}"));
     }
@@ -187,6 +193,9 @@ impl Run {
         let Load { partitions, raft_groups, durability, .. } = options.load;
         self.timeline
             .note(format!("the cluster is up: {partitions} partitions in {raft_groups} groups, {durability:?}"));
+        if options.checks_placement {
+            self.placement_phase()?;
+        }
         if let Some(fault) = options.lasting_fault {
             self.availability_phase(fault)?;
         }
@@ -249,10 +258,12 @@ impl Run {
         }
         self.timeline.note(format!("idle for {:?}, then skipping {} days", round.idle, round.skipped_days));
         self.workload.open(false);
+        self.status.is_idle = true;
         let end = self.world.now() + round.idle;
         while self.world.now() < end {
             self.step(end)?;
         }
+        self.status.is_idle = false;
         os::skip_days(round.skipped_days);
         Ok(())
     }
@@ -450,6 +461,7 @@ impl Run {
             checked
                 .map_err(|text| Failure::Invariant(format!("{text}{}", replicas::describe(&self.world.machines))))?;
         }
+        self.status.check(&self.world).map_err(Failure::Invariant)?;
         self.check_bucket()?;
         let of_queue = self.workload.queue.lock().violation.take();
         of_queue.map_or_else(|| self.invariants.check(&self.world.machines), Err).map_err(Failure::Invariant)

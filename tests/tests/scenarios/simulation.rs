@@ -87,6 +87,13 @@ fn soak_availability_under_many_seeds() {
 }
 
 #[test]
+fn replicas_are_placed_beside_slow_and_full_disks() {
+    let timeline = simulate("--seed 1 --seconds 0 --pause-ms 100 --placement");
+    assert!(timeline.contains("placed: a move, a creation and a drain have ended"), "{timeline}");
+    assert!(!timeline.contains("and 0 claimed a margin"), "{timeline}");
+}
+
+#[test]
 fn healing_survives_the_loss_of_four_of_seven_nodes() {
     let timeline = simulate("--seed 2 --nodes 7 --seconds 5 --pause-ms 1500 --healing");
     assert!(timeline.contains("three nodes have every record"), "{timeline}");

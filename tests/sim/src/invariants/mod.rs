@@ -5,6 +5,7 @@ mod availability;
 mod cache_within_budget;
 mod committed_is_durable;
 mod election_safety;
+mod honest_status;
 mod leader_completeness;
 mod log_matching;
 mod monotonic_commits;
@@ -30,7 +31,9 @@ use busbar_proto::{GroupId, NodeId};
 use busbar_raft::{GroupHandle, Leadership, Progress};
 use busbar_storage::LogEngine;
 
-pub use self::{availability::Availability, no_hanging_transaction::unfinished_transactions};
+pub use self::{
+    availability::Availability, honest_status::HonestStatus, no_hanging_transaction::unfinished_transactions,
+};
 use crate::{machine::Machine, net::MachineId, replicas};
 
 /// The number of entries per group that an invariant remembers.

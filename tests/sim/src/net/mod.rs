@@ -143,6 +143,11 @@ impl Network {
         state.release();
     }
 
+    /// Whether the link from one machine to another is cut.
+    pub fn is_cut(&self, from: MachineId, to: MachineId) -> bool {
+        self.0.lock().conditions(from, to).is_cut
+    }
+
     /// Restores the default conditions on all links.
     pub fn heal(&self) {
         let mut state = self.0.lock();

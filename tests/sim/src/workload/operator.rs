@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use busbar_client::Client;
+use busbar_client::{Client, Reason, TopicOptions};
 
 use super::{REPLICAS, TOPIC, Workload};
 use crate::rng::SimRng;
@@ -10,11 +10,20 @@ use crate::rng::SimRng;
 /// The interval between checks for lost nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Enough that each node would get a replica of a new topic.
+const NEW_PARTITIONS: u32 = 3;
+
 /// What an operator does while nodes fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Moves this partition to random nodes.
     Move(u32),
+    /// Moves this partition to these nodes.
+    MoveTo(u32, [u64; REPLICAS]),
+    /// Creates a topic with this name, which gets no records.
+    CreateTopic(&'static str),
+    /// Deletes the topic with this name.
+    DeleteTopic(&'static str),
     /// Starts a rebalance.
     Rebalance,
     /// Drains this node, unless that is refused.
@@ -28,10 +37,25 @@ pub enum Command {
 impl Workload {
     /// Gives a command.
     pub async fn command(self, command: Command) {
-        let admin = self.client().await.admin();
+        let client = self.client().await;
+        let admin = client.admin();
         loop {
             let done = match command {
                 Command::Move(partition) => return self.clone().move_partition(partition, self.rng()).await,
+                Command::MoveTo(partition, to) => admin.move_partition(TOPIC, partition, to.to_vec()).await,
+                Command::CreateTopic(name) => {
+                    let options = TopicOptions {
+                        partitions: NEW_PARTITIONS,
+                        replicas: REPLICAS as u32,
+                        ..TopicOptions::default()
+                    };
+                    client.ensure_topic(name, options).await.map(drop)
+                }
+                Command::DeleteTopic(name) => match admin.delete_topic(name).await {
+                    // An earlier attempt has succeeded.
+                    Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(()),
+                    deleted => deleted,
+                },
                 Command::Rebalance => admin.placement().rebalance().await.map(drop),
                 Command::Drain(node) => admin.drain_node(node).await.map(drop),
                 Command::Undrain(node) => admin.placement().undrain_node(node).await.map(drop),
