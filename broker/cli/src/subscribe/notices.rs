@@ -69,5 +69,5 @@ pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
 /// Prints the client's warnings about reads that it retries, such as those of a bucket that is unavailable.
 pub(super) fn report_retries() {
     let log = tracing_subscriber::fmt().without_time().with_target(false).with_ansi(false).with_writer(std::io::stderr);
-    log.with_env_filter("busbar_client::consumer::core=warn").init();
+    log.with_env_filter("busbar_client::consumer::core=warn,busbar_client::group::partition_reader=warn").init();
 }
