@@ -8,7 +8,9 @@ use busbar_broker::service::{
     queues::{Action, Exchange, Leased, Settled, Settlement, Worker, WorkerKind, settings},
 };
 use busbar_machine::{
-    catalog::{AclCommand, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig},
+    catalog::{
+        AclCommand, Catalog, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig,
+    },
     group::{PartitionKey, queue::PartitionStatus},
     transaction::Outcome,
 };
@@ -130,13 +132,15 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_topic_gets_the_replicas_that_a_move_gave_its_origin() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(TopicConfig::default(), |config| config.groups.shards = 1).await;
     let origin = TopicId::from_bytes([3; 16]);
     create_with(cluster.broker(0), origin, TopicConfig { replicas: 1, ..TopicConfig::default() }).await;
     move_first_partition(cluster.broker(0), &origin.to_string(), 3).await;
     let brokers: Vec<&Broker> = cluster.brokers().map(|broker| &**broker).collect();
+    let has_moved =
+        |catalog: &Catalog| catalog.set_of(origin, PartitionId::new(0)).is_some_and(|set| set.replicas.len() == 3);
     for broker in &brokers {
-        assert!(broker.catalog().catch_up().await);
+        assert!(broker.catalog().wait_until(TIMEOUT, has_moved).await);
     }
 
     super::publish(&brokers, origin, b"bad").await;

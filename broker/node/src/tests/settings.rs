@@ -224,7 +224,7 @@ async fn a_file_raises_replicas_and_lowers_them_only_with_the_flag() {
 #[tokio::test(flavor = "multi_thread")]
 async fn common_spellings_mean_the_same_as_the_exported_ones() {
     let lenient = "
-x-week: &week {retention: 7D, retention_bytes: 1.5GiB, remote: no, cleanup: Both}
+x-week: &week {retention: 7D, retention_bytes: 1.5GiB, max_batch_bytes: 4096.0, remote: no, cleanup: Both}
 topics:
   bare:
   x-ray: *week
@@ -232,7 +232,7 @@ queues: {q: {key_order: Yes, lease: 2 Min}}
 kafka_acls: [{effect: DENY, principal: 'User:a', operation: DescribeConfigs, resource: TOPIC, name: bare}]
 ";
     let strict = "
-topics: {bare: {}, x-ray: {retention: 7d, retention_bytes: 1536MiB, remote: false, cleanup: both}}
+topics: {bare: {}, x-ray: {retention: 7d, retention_bytes: 1536MiB, max_batch_bytes: 4KiB, remote: false, cleanup: both}}
 queues: {q: {key_order: true, lease: 2m}}
 kafka_acls: [{effect: deny, principal: 'User:a', operation: describe_configs, resource: topic, name: bare}]
 ";

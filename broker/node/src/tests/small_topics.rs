@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use busbar_broker::service::Broker;
 use busbar_env::state::MemoryState;
-use busbar_machine::catalog::{Growth, NewTopic};
+use busbar_machine::catalog::{Growth, NewTopic, TopicConfig};
 use futures::future::join_all;
 
 use super::{ANY_PORTS, CONTEXT, TestDisk, start, wait_until_formed};
@@ -27,7 +27,9 @@ async fn a_small_topic_gets_one_group_while_the_nodes_have_many() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
     wait_until_formed(broker).await;
-    let of = |partitions| NewTopic { partitions, ..NewTopic::default() };
+    // With stated replicas no creation waits for the catalog, so concurrent creations choose their groups in order.
+    let config = TopicConfig { replicas: 1, ..TopicConfig::default() };
+    let of = |partitions| NewTopic { partitions, config, ..NewTopic::default() };
     assert_eq!(create(broker, "first".into(), of(8)).await, [1; 8]);
     let together = join_all(["a", "b", "c"].map(|name| create(broker, name.into(), of(8)))).await;
     assert_eq!(together, [vec![1; 8], vec![8], vec![8]]);

@@ -10,6 +10,11 @@ use crate::{config::ByteSize, service::yaml::quoted};
 
 /// Milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+    // Kafka's applications set a retention of 2^63 - 1 ms, which overflows the general parser's nanoseconds.
+    if let Some(ms) = text.trim().strip_suffix("ms").and_then(|number| number.parse().ok()) {
+        return Ok(ms);
+    }
+
     // A capital M means months to some and minutes to others.
     let is_ambiguous = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
     let time = busbar_proto::duration::parse(&text.trim().to_ascii_lowercase()).ok().filter(|_| !is_ambiguous);
@@ -31,8 +36,10 @@ fn parse_size(text: &str) -> Result<u64, String> {
         return Err(format!("{} is ambiguous: write it without a point, or with fewer decimals", quoted(text)));
     }
 
+    // Programs write a whole number as `1000000.0`. Any other fraction of single bytes means that the unit is missing.
+    let is_whole = fraction.bytes().all(|digit| digit == b'0');
     let bytes = || {
-        let unit_bytes = size::parse(&format!("1 {unit}")).ok().filter(|bytes| *bytes > 1)?;
+        let unit_bytes = size::parse(&format!("1 {unit}")).ok().filter(|bytes| *bytes > 1 || is_whole)?;
         let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
         let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
         u64::try_from(digits.checked_mul(unit_bytes.into())?.div_ceil(divisor)).ok()
