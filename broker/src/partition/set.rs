@@ -246,6 +246,11 @@ impl PartitionSet {
         &self.remote
     }
 
+    /// Whether any stable record is not in the bucket.
+    pub(crate) fn has_records_to_upload(&self) -> bool {
+        self.group.machine().read().partitions().any(|(_, state)| state.upload_start() < state.last_stable_offset())
+    }
+
     /// Closes the group to the publishes of all protocols. Markers pass, so that open transactions can end.
     pub(crate) fn gate(&self) -> &PublishGate {
         &self.gate

@@ -97,7 +97,11 @@ fn follow(node: &LocalNode, order: &FlushOrder) {
     }
 
     for set in order.hurried_groups.iter().filter_map(local_set) {
-        set.remote().hurry();
+        // A request to an idle uploader would stay, and cause a small upload of the next record.
+        let has_work = set.has_records_to_upload() || set.remote().is_manifest_outdated(&set.bounds());
+        if has_work && set.require_leading().is_ok() {
+            set.remote().hurry();
+        }
     }
     for wanted in &order.wanted_backups {
         let group = GroupId::new(wanted.group);
@@ -135,10 +139,11 @@ fn find_obstacle(set: &PartitionSet) -> Option<String> {
         return Some(failure);
     }
 
-    let machine = set.group().machine().read();
-    if machine.partitions().any(|(_, state)| state.upload_start() < state.last_stable_offset()) {
+    if set.has_records_to_upload() {
         return None;
     }
+
+    let machine = set.group().machine().read();
     if machine.partitions().any(|(_, state)| state.last_stable_offset() < state.high_watermark()) {
         return Some("an open transaction holds records back: see `busbar transaction list`".to_owned());
     }

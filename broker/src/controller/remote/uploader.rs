@@ -141,10 +141,6 @@ impl<'a> Uploader<'a> {
         self.set.remote().status.lock().pending_since_ms = oldest_ms.map(|ms| ms.min(self.node.clock.unix_ms()));
     }
 
-    fn has_pending(&self) -> bool {
-        self.set.group().machine().read().partitions().any(|(_, it)| it.upload_start() < it.last_stable_offset())
-    }
-
     /// When the oldest open transaction stored its first record. No later record of its partition can be uploaded.
     fn held_since_ms(&self) -> Option<i64> {
         let machine = self.set.group().machine().read();
@@ -152,7 +148,7 @@ impl<'a> Uploader<'a> {
     }
 
     fn note_pending(&self) {
-        let has_pending = self.has_pending();
+        let has_pending = self.set.has_records_to_upload();
         let held_since_ms = self.held_since_ms();
         let mut status = self.set.remote().status.lock();
         if has_pending {
@@ -267,7 +263,7 @@ impl<'a> Uploader<'a> {
     async fn has_new_starts(&mut self, manifest: Option<&Manifest>) -> bool {
         let Some(manifest) = manifest else { return true };
         let now = self.node.clock.now();
-        if now < self.committed_at + self.delay() || self.has_pending() {
+        if now < self.committed_at + self.delay() || self.set.has_records_to_upload() {
             return false;
         }
         if manifest_has_deleted(manifest, &self.set.bounds()) {
@@ -353,7 +349,7 @@ impl<'a> Uploader<'a> {
         }
         self.commit(writer).await?;
         self.uploaded_bytes = applied_bytes;
-        let has_pending = self.has_pending();
+        let has_pending = self.set.has_records_to_upload();
         let mut status = self.set.remote().status.lock();
         status.pending_since_ms = has_pending.then_some(began_ms);
         status.held_since_ms = held_since_ms;
