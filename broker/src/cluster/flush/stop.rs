@@ -114,6 +114,8 @@ fn log_gaps(node: &LocalNode, gaps: BTreeMap<GroupId, Gap>) {
             offsets = total_offsets,
             "this node stops with records that are not in the bucket: keep the disks until the cluster has run again"
         );
+    } else {
+        tracing::info!("this node knows of no records that the stop leaves outside the bucket");
     }
 }
 
