@@ -62,7 +62,7 @@ async fn enable_remote_storage(site: &Site, name: &str) {
         id: topic.id,
         number: 1,
         after_changes: topic.changes.count(),
-        config: remote(Cleanup::Delete),
+        config: TopicConfig { remote: remote(Cleanup::Delete).remote, ..topic.config },
         properties: topic.properties,
     };
     site.submit(Command::ReconfigureTopic(wanted)).await.unwrap();
