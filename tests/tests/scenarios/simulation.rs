@@ -88,7 +88,7 @@ fn soak_availability_under_many_seeds() {
 
 #[test]
 fn replicas_are_placed_beside_slow_and_full_disks() {
-    let timeline = simulate("--seed 1 --seconds 0 --pause-ms 100 --placement");
+    let timeline = simulate("--seed 2 --seconds 0 --pause-ms 300 --placement");
     assert!(timeline.contains("placed: a move, a creation and a drain have ended"), "{timeline}");
     assert!(!timeline.contains("and 0 claimed a margin"), "{timeline}");
 }

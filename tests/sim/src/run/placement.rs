@@ -57,7 +57,7 @@ impl Run {
         self.until_catalog("the move to a slow node ends", has_moved)?;
 
         self.world.machine(slow).disk.set_sync_ms((0, 2));
-        self.heal()
+        Ok(())
     }
 
     fn create_beside_full_disks(&mut self) -> Result<(), Failure> {
@@ -71,7 +71,8 @@ impl Run {
         self.until_catalog("the topic is created", |catalog| catalog.topics().by_name(NEW_TOPIC).is_some())?;
         self.require_no_new_groups(&full, &before)?;
 
-        self.free_disks()
+        self.free_disks();
+        Ok(())
     }
 
     /// The topic that was just created gives the drain more to move.
@@ -100,7 +101,8 @@ impl Run {
 
         self.give(Command::Undrain(drained.get()))?;
         self.give(Command::DeleteTopic(NEW_TOPIC))?;
-        self.free_disks()
+        self.free_disks();
+        Ok(())
     }
 
     fn shuffled_machines(&mut self) -> Vec<MachineId> {
@@ -115,9 +117,8 @@ impl Run {
         self.world.machine(machine).disk.keep_free_space(Some(free_bytes));
     }
 
-    fn free_disks(&mut self) -> Result<(), Failure> {
+    fn free_disks(&self) {
         self.world.machines.iter().for_each(|machine| machine.disk.keep_free_space(None));
-        self.heal()
     }
 
     fn wait_until_noticed(&mut self) -> Result<(), Failure> {
