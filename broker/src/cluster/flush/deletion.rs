@@ -42,7 +42,7 @@ pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Opt
     let limits = Limits::while_closed(node, UPLOAD_TIMEOUT);
     let mut flush = Flush::new(node, Some(topic.id), Some(&closure));
     flush.require(&groups);
-    let _ = tokio::time::timeout(limits.total, flush.wait(limits.blocked)).await;
+    let _ = tokio::time::timeout(limits.total, flush.finish(limits.blocked)).await;
 
     // A move may have ended during the flush.
     let sets = placement_of(node, &topic);

@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `survey` | one round of requests to the nodes, and a node's response |
+//! | `read_back` | checks the leaders' reports against the bucket |
 //! | `closure` | keeps Raft groups closed to publishes |
 //! | `deletion` | the flush of a topic that is being deleted |
 //! | `stop` | the flush of a stopping node |
@@ -11,14 +12,21 @@
 
 mod closure;
 pub(crate) mod deletion;
+mod read_back;
 pub mod stop;
 pub(crate) mod survey;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use busbar_machine::catalog::{Catalog, Topic};
+use busbar_machine::{
+    catalog::{Catalog, Topic},
+    remote::ObjectId,
+};
 use busbar_peer::{FlushOrder, GroupUploads, WantedBackup};
-use busbar_proto::{GroupId, TopicId, backoff::Backoff};
+use busbar_proto::{GroupId, NodeId, TopicId, backoff::Backoff};
 
 pub use self::closure::Closure;
 use self::survey::Survey;
@@ -26,6 +34,7 @@ use super::LocalNode;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+const READ_BACK_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough for a few retries of a request that has failed.
 const RETRY_TIME: Duration = Duration::from_secs(2);
 
@@ -71,6 +80,10 @@ pub(crate) struct Flush<'a> {
     closure: Option<&'a Closure>,
     /// For each Raft group, the leader's report that the bucket must catch up with.
     goals: BTreeMap<GroupId, GroupUploads>,
+    /// The manifests in the leaders' last reports, until the manifests are read back.
+    manifests: BTreeMap<GroupId, ObjectId>,
+    /// The nodes that have responded in the last round.
+    witnesses: Vec<NodeId>,
     /// Empty once the bucket is current.
     pub(crate) gaps: BTreeMap<GroupId, Gap>,
     /// Whether a partition has stored records during the flush.
@@ -90,7 +103,7 @@ impl<'a> Flush<'a> {
             if flush.gaps.is_empty() {
                 // A restore uses a backup of offsets only with the records that were acknowledged before that backup.
                 flush.require(&records);
-                flush.wait(limits.blocked).await;
+                flush.finish(limits.blocked).await;
             }
         };
         let _ = tokio::time::timeout(limits.total, passes).await;
@@ -98,7 +111,16 @@ impl<'a> Flush<'a> {
     }
 
     fn new(node: &'a LocalNode, topic: Option<TopicId>, closure: Option<&'a Closure>) -> Self {
-        Self { node, topic, closure, goals: BTreeMap::new(), gaps: BTreeMap::new(), has_newer_records: false }
+        Self {
+            node,
+            topic,
+            closure,
+            goals: BTreeMap::new(),
+            manifests: BTreeMap::new(),
+            witnesses: Vec::new(),
+            gaps: BTreeMap::new(),
+            has_newer_records: false,
+        }
     }
 
     /// Makes the flush wait for all that these Raft groups have at their leaders' next reports.
@@ -106,6 +128,46 @@ impl<'a> Flush<'a> {
         for group in groups {
             self.goals.remove(group);
             self.gaps.insert(*group, Gap::default());
+        }
+    }
+
+    /// Like [`Self::wait`], but a Raft group also has a gap until its manifest is read back. Cancel safe.
+    async fn finish(&mut self, blocked_limit: Duration) {
+        let mut doubts = BTreeMap::<GroupId, String>::new();
+        let mut reported = BTreeSet::new();
+        let mut deadline = None;
+        loop {
+            self.wait(blocked_limit).await;
+            if !self.gaps.is_empty() {
+                return;
+            }
+
+            // The gaps are set first, because a flush that times out during the reads must not look complete.
+            let manifests = std::mem::take(&mut self.manifests);
+            for group in manifests.keys() {
+                self.gaps.insert(*group, Gap { offsets: Some(0), obstacle: doubts.remove(group) });
+            }
+
+            let findings = read_back::check(self.node, &manifests, &self.witnesses).await;
+            doubts = findings.doubts;
+            self.gaps.retain(|group, _| doubts.contains_key(group));
+            for (group, gap) in &mut self.gaps {
+                gap.obstacle = doubts.get(group).cloned();
+            }
+
+            // A leader lists all objects of a doubted group, so each leader is told only once.
+            let doubted_groups: Vec<_> = findings.lost.difference(&reported).map(|group| group.get()).collect();
+            reported.extend(findings.lost);
+            if !doubted_groups.is_empty() {
+                Survey::take(self.node, self.topic, FlushOrder { doubted_groups, ..FlushOrder::default() }).await;
+            }
+
+            let now = self.node.clock.now();
+            let give_up_at = *deadline.get_or_insert(now + blocked_limit);
+            if self.gaps.is_empty() || now >= give_up_at {
+                return;
+            }
+            tokio::time::sleep(READ_BACK_INTERVAL).await;
         }
     }
 
@@ -144,6 +206,7 @@ impl<'a> Flush<'a> {
             ..self.closure.map(Closure::order).unwrap_or_default()
         };
         let survey = Survey::take(self.node, self.topic, order).await;
+        self.witnesses.clone_from(&survey.responders);
 
         for (group, goal) in &self.goals {
             self.has_newer_records |= survey.leader(self.node, *group).is_ok_and(|report| report.mark > goal.mark);
@@ -176,6 +239,11 @@ impl<'a> Flush<'a> {
             }
             let is_stored = Some(report.backup_round_stored) > goal.backup_rounds_begun;
             return (!is_stored).then_some(Gap { offsets: None, obstacle });
+        }
+
+        // An older release names no manifest.
+        if let Ok(manifest) = report.manifest.parse() {
+            self.manifests.insert(group, manifest);
         }
 
         // A closed log still grows by the publishes that were admitted before, and by the markers of transactions.

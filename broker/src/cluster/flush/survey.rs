@@ -16,6 +16,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Survey {
     replicas: BTreeMap<GroupId, BTreeMap<NodeId, GroupUploads>>,
+    pub(super) responders: Vec<NodeId>,
     /// Where the logs of a deleted topic have ended.
     pub(super) final_marks: BTreeMap<(GroupId, NodeId), u64>,
     /// A node whose release ignores a [`FlushOrder`].
@@ -36,6 +37,7 @@ impl Survey {
         let mut survey = Self::default();
         for (peer, response) in peers.into_iter().zip(responses) {
             let Some(response) = response else { continue };
+            survey.responders.push(peer);
             if !response.has_followed_order {
                 survey.outdated_node = Some(peer);
             }
@@ -103,6 +105,11 @@ fn follow(node: &LocalNode, order: &FlushOrder) {
             set.remote().hurry();
         }
     }
+    for set in order.doubted_groups.iter().filter_map(local_set) {
+        if set.require_leading().is_ok() {
+            set.remote().doubted.notify_one();
+        }
+    }
     for wanted in &order.wanted_backups {
         let group = GroupId::new(wanted.group);
         let leads_catalog = group == GroupId::CATALOG && node.catalog.group().leadership().is_self;
@@ -121,11 +128,13 @@ fn describe_records(set: &Arc<PartitionSet>) -> GroupUploads {
         return report;
     }
 
-    let is_unshared = set.remote().status.lock().failures.contains_key(&RemoteJob::SharedBucket);
-    let is_manifest_unfit =
-        is_unshared || set.config().remote.is_restoring || set.remote().is_manifest_outdated(&set.bounds());
+    // The manifest is read after the uploaded ends, so that the manifest covers those ends.
+    let committed = set.group().machine().read().partitions().find_map(|(_, state)| state.remote()?.manifest);
+    let manifest = committed.map(|id| id.to_string()).unwrap_or_default();
+
+    let is_manifest_unfit = set.config().remote.is_restoring || set.remote().is_manifest_outdated(&set.bounds());
     let obstacle = find_obstacle(set).unwrap_or_default();
-    GroupUploads { has_publishes, mark, is_manifest_unfit, obstacle, ..report }
+    GroupUploads { has_publishes, mark, manifest, is_manifest_unfit, obstacle, ..report }
 }
 
 /// Why a leader can't upload all that the group has.
@@ -147,7 +156,7 @@ fn find_obstacle(set: &PartitionSet) -> Option<String> {
     if machine.partitions().any(|(_, state)| state.last_stable_offset() < state.high_watermark()) {
         return Some("an open transaction holds records back: see `busbar transaction list`".to_owned());
     }
-    failures.remove(&RemoteJob::Repair).or_else(|| failures.remove(&RemoteJob::SharedBucket))
+    failures.remove(&RemoteJob::Repair)
 }
 
 fn describe_backups(node: &LocalNode, group: &GroupHandle) -> GroupUploads {

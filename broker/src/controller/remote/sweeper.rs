@@ -25,6 +25,13 @@ use crate::{
 /// A sweep lists all objects, so the next one waits this long for each thousand.
 const PAUSE_PER_PAGE: Duration = Duration::from_secs(100);
 
+/// What a sweep does with the objects that no manifest needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Garbage {
+    Delete,
+    Keep,
+}
+
 /// Sweeps around the manifest that was the committed one a delay ago. Without new manifests it sweeps seldom, for
 /// uploads that have arrived late and for objects that are lost.
 pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
@@ -32,7 +39,7 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
     let mut last: Option<(ObjectId, Instant)> = None;
     loop {
         let id = committed_id(set);
-        tokio::time::sleep(pause).await;
+        check_doubts_for(node, set, pause).await;
         let Some(id) = id else { continue };
         let now = node.clock.now();
         let is_recent = last.is_some_and(|(swept, at)| swept == id && now < at + 4 * longest_wait(node));
@@ -42,7 +49,7 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
         if is_recent && !has_losses && !is_unshared {
             continue;
         }
-        let result = sweep(node, set, id).await;
+        let result = sweep(node, set, id, Garbage::Delete).await;
         report_result(node, set, RemoteJob::Sweep, &result);
         if let Ok(objects) = result {
             let pages = u32::try_from(objects / 1000).unwrap_or(u32::MAX);
@@ -52,8 +59,30 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
     }
 }
 
+/// Waits for at least `pause`, and meanwhile looks for losses whenever a flush doubts the manifest.
+async fn check_doubts_for(node: &LocalNode, set: &Arc<PartitionSet>, pause: Duration) {
+    let mut pause_ends = std::pin::pin!(tokio::time::sleep(pause));
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut pause_ends => return,
+            () = set.remote().doubted.notified() => {}
+        }
+
+        // The delete delay has not passed, so readers and restores may still use older manifests.
+        let Some(id) = committed_id(set) else { continue };
+        let result = sweep(node, set, id, Garbage::Keep).await;
+        report_result(node, set, RemoteJob::Sweep, &result);
+    }
+}
+
 /// Returns the number of objects that it has listed.
-async fn sweep(node: &LocalNode, set: &Arc<PartitionSet>, around: ObjectId) -> Result<usize, RemoteError> {
+async fn sweep(
+    node: &LocalNode,
+    set: &Arc<PartitionSet>,
+    around: ObjectId,
+    garbage: Garbage,
+) -> Result<usize, RemoteError> {
     history::require_not_stopped(node)?;
     let dir = set.remote().dir();
     // It is read before the listing, which therefore has all of its objects that are not lost.
@@ -97,7 +126,10 @@ async fn sweep(node: &LocalNode, set: &Arc<PartitionSet>, around: ObjectId) -> R
     record(node, set, &known, losses);
 
     // Without the current manifest, nothing is known to be garbage. The uploader writes a new one.
-    if !is_manifest_lost && let Ok(tree) = delayed {
+    if garbage == Garbage::Delete
+        && !is_manifest_lost
+        && let Ok(tree) = delayed
+    {
         remote::sweep(&tree, &manifests, &objects).await?;
     }
     Ok(objects.ids().len())

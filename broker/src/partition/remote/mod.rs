@@ -113,11 +113,13 @@ pub struct RemoteLog {
     pub status: Mutex<RemoteStatus>,
     /// Wakes the uploader after another task has changed the status.
     pub(crate) changed: Notify,
+    /// Has the sweeper look for losses at once, because a flush could not read the manifest.
+    pub(crate) doubted: Notify,
 }
 
 impl RemoteLog {
     pub(super) fn new(dir: Dir) -> Self {
-        Self { dir, known: Mutex::default(), status: Mutex::default(), changed: Notify::new() }
+        Self { dir, known: Mutex::default(), status: Mutex::default(), changed: Notify::new(), doubted: Notify::new() }
     }
 
     /// Makes the next upload due at once.

@@ -1,6 +1,6 @@
 //! A cluster in which the same URL leads to another bucket on one node.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use busbar_broker::{
     config::{Config, HostPort, Millis},
@@ -9,9 +9,10 @@ use busbar_broker::{
 use busbar_env::{Env, bucket::MemoryBuckets, state::MemoryState};
 use busbar_machine::catalog::TopicConfig;
 
-use super::{TIERED, URL};
+use super::{BACKED_UP, TIERED, URL};
 use crate::tests::{
-    Node, ReservedPorts, TIMEOUT, TOPIC, TestDisk, create_with, ports_of, publish, until, wait_until_formed,
+    CONTEXT, Node, ReservedPorts, TIMEOUT, TOPIC, TestDisk, create_with, eventually, ports_of, publish, until,
+    wait_until_formed,
 };
 
 struct Machine {
@@ -42,9 +43,8 @@ fn replicas(nodes: &[Node]) -> Vec<Arc<Replica>> {
     nodes.iter().flat_map(|node| node.broker().partitions()).collect()
 }
 
-async fn check_with_wrong_bucket_on(wrong: usize) {
-    let shared = Arc::<MemoryBuckets>::default();
-    let machines = [(); 3].map(|()| Machine::new());
+/// Starts three nodes, which have the `shared` buckets, except for the node at the index `wrong`.
+async fn start_cluster(machines: &[Machine; 3], shared: &Arc<MemoryBuckets>, wrong: usize) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for (index, machine) in machines.iter().enumerate() {
         let buckets = if index == wrong { Arc::default() } else { shared.clone() };
@@ -53,6 +53,13 @@ async fn check_with_wrong_bucket_on(wrong: usize) {
         nodes.push(node);
     }
     until("all nodes vote", || nodes.iter().all(|node| node.broker().catalog().group().members().0.len() == 3)).await;
+    nodes
+}
+
+async fn check_with_wrong_bucket_on(wrong: usize) {
+    let shared = Arc::<MemoryBuckets>::default();
+    let machines = [(); 3].map(|()| Machine::new());
+    let mut nodes = start_cluster(&machines, &shared, wrong).await;
 
     create_with(nodes[0].broker(), TOPIC, TopicConfig { remote: TIERED, ..TopicConfig::default() }).await;
     until("all nodes have a replica", || replicas(&nodes).len() == 3).await;
@@ -80,6 +87,34 @@ async fn check_with_wrong_bucket_on(wrong: usize) {
     for node in nodes {
         node.shutdown().await;
     }
+}
+
+/// The topic has no local retention and no sweep is due, so only the flush can notice the wrong bucket.
+#[tokio::test]
+async fn no_flush_claims_an_upload_while_a_node_has_another_bucket() {
+    let machines = [(); 3].map(|()| Machine::new());
+    let nodes = start_cluster(&machines, &Arc::default(), 0).await;
+    create_with(nodes[0].broker(), TOPIC, TopicConfig { remote: BACKED_UP, ..TopicConfig::default() }).await;
+    until("all nodes have a replica", || replicas(&nodes).len() == 3).await;
+    let brokers: Vec<_> = nodes.iter().map(|node| &**node.broker()).collect();
+    tokio::time::timeout(TIMEOUT, publish(&brokers, TOPIC, b"the record")).await.unwrap();
+
+    // One of the two nodes has the leader's bucket, and the other has not.
+    for broker in &brokers[..2] {
+        let attempt = async || {
+            let response = broker.uploads.upload_all(&CONTEXT, Duration::from_secs(1)).await.unwrap();
+            assert!(!response.is_current, "{response:?}");
+            response.pending.into_iter().find(|pending| pending.cause.contains("remote.url"))
+        };
+        eventually("the upload names the cause", attempt).await;
+    }
+
+    brokers[0].topics.delete(&CONTEXT, TOPIC.to_string()).await.unwrap();
+    let catalog = brokers[0].catalog();
+    assert!(catalog.catch_up().await);
+    assert!(!catalog.read(|catalog| catalog.deleted_topics().restorable()[&TOPIC].is_uploaded));
+
+    futures::future::join_all(nodes.into_iter().map(Node::shutdown)).await;
 }
 
 /// The founder leads the catalog, so the wrong bucket has the cluster's heartbeats.

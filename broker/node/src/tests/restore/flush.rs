@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_broker::{
     config::{ByteSize, Config, Millis},
-    partition::{PublishResult, Replica},
+    partition::{PublishResult, Replica, remote::RemoteJob},
     service::Broker,
 };
 use busbar_env::bucket::MemoryBuckets;
@@ -244,6 +244,36 @@ async fn a_requested_upload_stores_records_offsets_log_starts_and_the_catalog() 
     let without_time = first.node.broker().uploads.upload_all(&CONTEXT, Duration::ZERO).await.unwrap_err();
     assert_eq!(without_time.reason, Reason::InvalidArgument);
     join_all([first.node, second.node].map(Node::shutdown)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_requested_upload_has_a_damaged_manifest_replaced() {
+    let buckets = Arc::default();
+    let first = one_node(&buckets).await;
+    upload_all(first.node.broker()).await;
+    for (path, object) in buckets.bucket(FIRST).objects.lock().iter_mut() {
+        if path.contains("/manifests/") {
+            object.truncate(20);
+        }
+    }
+
+    upload_all(first.node.broker()).await;
+
+    let second = restored_site(&buckets).await;
+    assert_eq!(count_records(&second, "orders").await, 3);
+    join_all([first.node, second.node].map(Node::shutdown)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_requested_upload_ignores_an_outdated_doubt_about_the_shared_bucket() {
+    let site = one_node(&Arc::default()).await;
+    let replica = site.replicas("orders").await.remove(0);
+    replica.set().remote().status.lock().failures.insert(RemoteJob::SharedBucket, "a node was slow".to_owned());
+
+    upload_all(site.node.broker()).await;
+
+    assert_eq!(replica.read_state(|state| state.upload_start()).get(), 3);
+    site.node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
