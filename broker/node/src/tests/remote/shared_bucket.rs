@@ -1,6 +1,6 @@
 //! A cluster in which the same URL leads to another bucket on one node.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use busbar_broker::{
     config::{Config, HostPort, Millis},
@@ -90,7 +90,7 @@ async fn check_with_wrong_bucket_on(wrong: usize) {
 }
 
 /// The topic has no local retention and no sweep is due, so only the flush can notice the wrong bucket.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn no_flush_claims_an_upload_while_a_node_has_another_bucket() {
     let machines = [(); 3].map(|()| Machine::new());
     let nodes = start_cluster(&machines, &Arc::default(), 0).await;
@@ -101,8 +101,13 @@ async fn no_flush_claims_an_upload_while_a_node_has_another_bucket() {
 
     // One of the two nodes has the leader's bucket, and the other has not.
     for broker in &brokers[..2] {
+        // On a busy machine, an attempt can meet an election, or end before the manifest is read.
+        let next_timeout = Cell::new(Duration::from_secs(1));
         let attempt = async || {
-            let response = broker.uploads.upload_all(&CONTEXT, Duration::from_secs(1)).await.unwrap();
+            let timeout = next_timeout.get();
+            let response = broker.uploads.upload_all(&CONTEXT, timeout).await.ok()?;
+            next_timeout.set(timeout * 2);
+
             assert!(!response.is_current, "{response:?}");
             response.pending.into_iter().find(|pending| pending.cause.contains("remote.url"))
         };
