@@ -38,6 +38,8 @@ pub(crate) struct View {
     /// The serving learners that respond and have caught up. An empty voter could cost the catalog its quorum.
     pub(crate) spare: BTreeSet<NodeId>,
     pub(crate) up: BTreeSet<NodeId>,
+    /// The nodes that are not working. A full or stalled node counts as up, but gets a vote only to fill a vacancy.
+    pub(crate) faulty: BTreeSet<NodeId>,
     /// Those that have been down for longer than a restart takes.
     pub(crate) dead: BTreeSet<NodeId>,
     pub(crate) racks: Racks,
@@ -72,7 +74,8 @@ impl View {
     /// The voters grow only while all are up, and straight to an odd number. Any other growth would raise the quorum,
     /// and survive no more failures.
     fn size_max(&self, staying: &BTreeSet<NodeId>) -> usize {
-        let available = staying.len() + self.spare.intersection(&self.up).count();
+        let working = self.spare.intersection(&self.up).filter(|node| !self.faulty.contains(node));
+        let available = staying.len() + working.count();
         let grown = COUNTS.into_iter().find(|count| *count <= available && staying.is_subset(&self.up));
         grown.unwrap_or(0).max(self.voters.len()).max(3)
     }
@@ -84,18 +87,19 @@ impl View {
 
     fn least_crowded(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
         let free = self.spare.difference(wanted).filter(|node| self.up.contains(node));
-        free.copied().min_by_key(|node| self.racks.count_in_rack_of(*node, wanted))
+        free.copied().min_by_key(|node| (self.faulty.contains(node), self.racks.count_in_rack_of(*node, wanted)))
     }
 
     /// Never the leader, which would have to hand over first.
     fn most_crowded(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
         let others = wanted.iter().copied().filter(|node| *node != self.leader);
-        others.max_by_key(|node| self.racks.count_in_rack_of(*node, wanted))
+        others.max_by_key(|node| (self.racks.count_in_rack_of(*node, wanted), self.faulty.contains(node)))
     }
 
     /// Replaces one voter, if that spreads them over more racks.
     fn spread(&self, wanted: &mut BTreeSet<NodeId>) {
-        let Some((leaving, joining)) = self.most_crowded(wanted).zip(self.least_crowded(wanted)) else { return };
+        let joining = self.least_crowded(wanted).filter(|node| !self.faulty.contains(node));
+        let Some((leaving, joining)) = self.most_crowded(wanted).zip(joining) else { return };
         if self.racks.count_in_rack_of(joining, &*wanted) + 2 <= self.racks.count_in_rack_of(leaving, &*wanted) {
             wanted.remove(&leaving);
             wanted.insert(joining);
@@ -109,16 +113,18 @@ mod tests {
 
     /// One letter for each node, from 1 on. A voter is up (`V`), down (`D`), dead (`X`) or draining (`L`). In lower case
     /// it is a learner, and `b` is one that is behind. The leader is node 1. `racks` has a letter for each node, or none.
+    /// A node with a full disk is `F` or `f`.
     fn view(states: &str, racks: &str) -> View {
         let ids = || (1..).map(NodeId::new);
         let with =
             |letters: &str| ids().zip(states.chars()).filter(|it| letters.contains(it.1)).map(|it| it.0).collect();
         View {
             leader: NodeId::new(1),
-            voters: with("VDXL"),
-            serving: with("VDXvdxb"),
-            spare: with("v"),
-            up: with("VLvlb"),
+            voters: with("VDXLF"),
+            serving: with("VDXFvdxbf"),
+            spare: with("vf"),
+            up: with("VLFvlbf"),
+            faulty: with("Ff"),
             dead: with("Xx"),
             racks: Racks::new(ids().zip(racks.split_inclusive(|_| true))),
         }
@@ -163,6 +169,21 @@ mod tests {
         ];
         for (states, voters, why) in cases {
             assert_eq!(wanted(states, ""), voters, "{states}: {why}");
+        }
+    }
+
+    #[test]
+    fn a_full_disk_gets_a_vote_only_to_fill_a_vacancy() {
+        let cases = [
+            ("VVVff", "", "123", "five voters would survive fewer failures"),
+            ("VVVfvv", "", "12356", "enough other nodes have space"),
+            ("VVLfv", "", "125", "a node with space replaces the drained node"),
+            ("VFVVL", "", "134", "the full node loses its vote first"),
+            ("VVVf", "aabc", "123", "another rack is not worth a full disk"),
+            ("VVXf", "", "124", "a full node is better than a dead node"),
+        ];
+        for (states, racks, voters, why) in cases {
+            assert_eq!(wanted(states, racks), voters, "{states}: {why}");
         }
     }
 

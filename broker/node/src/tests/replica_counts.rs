@@ -134,6 +134,33 @@ async fn a_file_reports_and_raises_what_a_move_has_left_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_warns_of_fewer_replicas_until_they_are_added() {
+    let source = InitialCluster::start(FeatureLevel::LATEST).await;
+    apply(source.first(), "topics: {t: {replicas: 2, remote: true}}", "").await.unwrap();
+
+    let new_disk = || TestDisk { buckets: source.buckets.clone(), ..TestDisk::new(Arc::new(MemoryState::default())) };
+    let target = start(&new_disk(), ANY_PORTS, None).await;
+    let broker = target.broker();
+    wait_until_formed(broker).await;
+
+    let mut request = busbar_proto::ops::RestoreRequest::default();
+    request.url = "file:///bucket".to_owned();
+    request.topics = vec!["t".to_owned()];
+    let restore = async || broker.restores.start(&CONTEXT, request.clone()).await.ok();
+    let report = eventually("the bucket has the topic", &restore).await;
+    assert!(report.warnings.concat().contains("only 1 of the source's 2 replicas"), "{report:?}");
+
+    let joined = start(&new_disk(), ANY_PORTS, Some(&target)).await;
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.restores().running().is_empty()).await);
+    move_first_partition(broker, "t", 2).await;
+
+    let report = eventually("the restore is repeated", &restore).await;
+    assert_eq!(report.topics[0].replicas, 2);
+    assert!(!report.warnings.concat().contains("replicas"), "{report:?}");
+    tokio::join!(joined.shutdown(), target.shutdown(), source.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_late_initial_node_does_not_lower_the_default() {
     let mut cluster = InitialCluster::new(FeatureLevel::LATEST);
     cluster.start_up_to(2).await;

@@ -82,6 +82,25 @@ async fn a_drain_replaces_a_target_that_has_filled_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_leader_hands_over_during_a_move() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let leader = cluster.preferred();
+    let full = cluster.broker(leader).node().id();
+    fill(&cluster, full.get()).await;
+
+    // A move to the full node alone would halt publishing, so the move stays in progress.
+    cluster.broker(0).cluster_admin.move_partition(&CONTEXT, TOPIC.to_string(), PARTITION, vec![full]).await.unwrap();
+
+    let leads = |node| cluster.replica(node).is_some_and(|replica| replica.require_leading().is_ok());
+    until("a node with space leads", || (0..3).any(|node| node != leader && leads(node))).await;
+    assert_eq!(placed(&cluster).moving_to, Some(vec![full]));
+
+    cluster.disks[leader].files.set_capacity(None);
+    until("the move ends", || placed(&cluster).replicas == [full]).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_waits_until_a_full_peer_has_space() {
     let cluster =
         TestCluster::start_with(TopicConfig::default(), |config| config.node.stop_wait_ms = Millis::new(600_000)).await;

@@ -10,7 +10,7 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::NodeId;
 
 use crate::{
-    cluster::{LocalNode, healing, voters::View},
+    cluster::{LocalNode, healing, usability::Usability, voters::View},
     controller::placement::lag::can_lead,
     raft::{GroupError, network::link::Lane},
 };
@@ -119,6 +119,7 @@ impl CatalogVoters {
         let lags = node.catalog.group().lags();
         let caught_up = lags.iter().filter(|lag| can_lead(lag) && learners.contains(&lag.node)).map(|lag| lag.node);
         let given_up = BTreeSet::from_iter(healing::dead_nodes(node));
+        let faulty = BTreeSet::from_iter(Usability::of(node).not_working());
         node.catalog.read(|catalog| {
             let nodes = catalog.nodes();
             let mut serving: BTreeSet<NodeId> = nodes.iter().filter(|it| !it.draining).map(|it| it.id).collect();
@@ -130,7 +131,7 @@ impl CatalogVoters {
             if left.intersection(&up).count() >= VOTERS_MIN && !planted(Bug::HealingKeepsDeadVoters) {
                 serving = left;
             }
-            View { leader: node.id(), voters, serving, spare, up, dead: dead.collect(), racks: nodes.racks() }
+            View { leader: node.id(), voters, serving, spare, up, faulty, dead: dead.collect(), racks: nodes.racks() }
         })
     }
 

@@ -186,11 +186,9 @@ impl DiskPressure {
             let state = self.state.lock();
             leaving.retain(|(replica, _)| !state.last_transfer.contains_key(&replica.group_id()));
         }
-        // The move controller decides who leads a moving partition.
-        let stays = |group| {
-            self.node.catalog.read(|catalog| catalog.placement().set(group).is_some_and(|p| p.moving_to.is_none()))
-        };
-        leaving.retain(|(replica, _)| stays(replica.group_id()));
+        // A move can copy for hours, and the next leader continues the move. Only a change of voters delays a transfer,
+        // because the new leader may be about to lose its vote.
+        leaving.retain(|(replica, _)| !replica.group().is_joint_consensus());
         leaving.sort_by_key(|(replica, _)| replica.group().is_asleep());
         leaving.truncate(TRANSFERS_PER_SCAN);
         for (replica, new_leader) in leaving {

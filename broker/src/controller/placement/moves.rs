@@ -33,6 +33,7 @@ use crate::{
     },
     controller::replicas::stale_replica::prepare_learner,
     raft::{GroupError, GroupHandle},
+    telemetry::LogRateLimiter,
 };
 
 const TICK: Duration = Duration::from_millis(300);
@@ -75,12 +76,13 @@ pub(crate) struct MoveController {
     balancer: LeaderBalancer,
     /// Groups for which a task is running a step of the move.
     in_progress: Mutex<BTreeSet<GroupId>>,
+    waiting_log: LogRateLimiter,
 }
 
 impl MoveController {
     pub(crate) fn new(node: Arc<LocalNode>, disk_pressure: Arc<DiskPressure>) -> Self {
         let balancer = LeaderBalancer::new(node.clone(), disk_pressure.clone());
-        Self { node, disk_pressure, balancer, in_progress: Mutex::default() }
+        Self { node, disk_pressure, balancer, in_progress: Mutex::default(), waiting_log: LogRateLimiter::default() }
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
@@ -200,6 +202,7 @@ impl MoveController {
                 is_safe_change(&joining, &target, &responding) && keeps_accepting(&step.voters, &target, is_working)
             };
             if !(is_safe() && self.is_still_wanted(&step).await && is_safe()) {
+                self.warn_of_faulty_targets(&step);
                 return Ok(());
             }
             group.set_voters(next).await?;
@@ -207,6 +210,17 @@ impl MoveController {
         match self.next_leader(&step) {
             Some(new_leader) if !target.contains(&self.node.id()) => group.transfer_leader(new_leader).await,
             _ => Ok(()),
+        }
+    }
+
+    /// A move whose targets an operator has chosen waits until the operator acts, so the log must give the reason.
+    fn warn_of_faulty_targets(&self, step: &Move) {
+        let usability = Usability::of(&self.node);
+        let has_faulty_target = step.to.iter().any(|node| !usability.is_working(*node));
+        if has_faulty_target && self.waiting_log.note(self.node.clock.now()).is_some() {
+            let name = self.node.display_name(step.group().id());
+            let faults = usability.describe_faults();
+            tracing::warn!(faults, "{name}: a move is waiting for its targets: repair them, or choose other nodes");
         }
     }
 

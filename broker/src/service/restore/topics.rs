@@ -125,11 +125,13 @@ pub(super) async fn plan(
     let mut plans: Vec<Plan> = source.topics.iter().map(|topic| plan_topic(node, source, target, topic)).collect();
     pin_records(source, target, request, &mut plans, report).await.map_err(|outage| refusal(&outage))?;
     let mut planned = Vec::new();
+    let mut replica_warnings = Vec::new();
     for (topic, plan) in source.topics.iter().zip(plans) {
         let name = &topic.description.name;
         match plan {
             Ok(plan) => {
                 warn_of_gaps(target, topic, &plan, report);
+                warn_of_fewer_replicas(topic, &plan, &mut replica_warnings);
                 planned.push(plan);
             }
             Err(reason) if topic.is_named => {
@@ -160,7 +162,23 @@ pub(super) async fn plan(
         }
     }
     Comparison { source, ends: &ends, target, request }.judge(&mut planned, report);
+
+    // A report has a limited number of warnings, and missing records come first.
+    report.warnings.append(&mut replica_warnings);
     Ok(planned)
+}
+
+/// A topic keeps its number of replicas when more nodes join. No record is missing, so the restore is still complete.
+fn warn_of_fewer_replicas(topic: &SourceTopic, plan: &PlannedTopic, warnings: &mut Vec<String>) {
+    let name = &topic.description.name;
+    let before = topic.description.config.replicas;
+    let after = plan.report.replicas;
+    if after < before {
+        warnings.push(format!(
+            "topic {name} has only {after} of the source's {before} replicas: once the cluster has enough nodes, set \
+             `replicas: {before}` with `busbar apply`"
+        ));
+    }
 }
 
 fn warn_of_gaps(target: &Catalog, topic: &SourceTopic, plan: &PlannedTopic, report: &mut Report) {
@@ -233,7 +251,7 @@ fn plan_known(target: &Catalog, known: &Topic, origin: &Origin) -> Plan {
         return Err(format!("it is being restored from {}; delete it to restore it from here", begun.url));
     }
     let status = if is_restoring { Status::Continued } else { Status::AlreadyRestored };
-    Ok(PlannedTopic::new(known.name.as_str(), known.id, &known.config, status))
+    Ok(PlannedTopic::new(known.name.as_str(), known.id, &target.config_of(known), status))
 }
 
 /// Pins the Raft groups of the topics that get records. Only an outage is an error.
