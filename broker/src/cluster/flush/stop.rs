@@ -53,8 +53,14 @@ pub async fn upload(node: &Arc<LocalNode>) -> Option<Closure> {
     let mut gaps = Flush::everything(node, Some(&closure), Limits::while_closed(node, limit)).await.gaps;
 
     let backups = node.catalog.read(groups_with_backups);
+    let any_cause = gaps.values().next().map(|gap| gap.cause().to_owned());
     gaps.retain(|group, _| closure.contains(*group) || backups.contains(group));
-    log_gaps(node, gaps);
+
+    // A gap in a group that keeps its quorum also ends the flush before the manifests are read back.
+    match any_cause.filter(|_| gaps.is_empty()) {
+        Some(cause) => tracing::warn!(cause, "this node can't confirm its last upload"),
+        None => log_gaps(node, gaps),
+    }
     Some(closure)
 }
 
