@@ -5,6 +5,7 @@ mod access;
 pub(crate) mod dead_letters;
 mod journal_topic;
 pub(crate) mod outbox;
+mod positions;
 pub(crate) mod request;
 mod resumable;
 mod scan;

@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, str::FromStr, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    ProducerId, Reason,
+    ProducerId, Reason, TopicId,
     batch::{BatchBuilder, BatchOptions, Compression, HEADER_BYTES},
     limits, partition_of_key,
 };
@@ -109,6 +109,10 @@ impl ResumableProducer {
 
     pub(crate) fn topic(&self) -> &str {
         self.producer.topic()
+    }
+
+    pub(crate) fn topic_id(&self) -> TopicId {
+        self.producer.topic_id()
     }
 
     /// Whether the topic is compacted, so that the last stored record may disappear at any time.

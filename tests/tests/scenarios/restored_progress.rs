@@ -106,6 +106,42 @@ async fn chosen_dead_letter_topics_are_restored_and_not_replayed_again() -> anyh
     clusters.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_is_pending_again_if_the_restore_has_lost_its_replayed_record() -> anyhow::Result<()> {
+    let clusters = Clusters::start().await?;
+    let source = &clusters.source;
+    run(source, "topic create jobs --replicas 1").await?;
+    for topic in ["retries", "jobs.dlq"] {
+        run(source, &format!("topic create {topic} --replicas 1 --remote")).await?;
+    }
+    run(source, "pub jobs a b").await?;
+
+    let client = source.client().await?;
+    let mut member = client.group("g").topics(["jobs"]).build().await?;
+    for _ in 0..2 {
+        member.next().await?.ok_or_else(|| anyhow::anyhow!("the member is closed"))?.reject("bad")?;
+    }
+    run(source, "sub jobs.dlq --from earliest -n 2").await?;
+
+    // The target is restored between the two replays, and the journal after both.
+    let letters = client.dead_letters("jobs.dlq");
+    let target = || Some("retries".to_owned());
+    letters.replay(DeadLetterFilter::pending().at_offset(0), target()).await?;
+    clusters.uploaded("retries").await?;
+    clusters.restore("retries").await?;
+
+    letters.replay(DeadLetterFilter::pending(), target()).await?;
+    clusters.uploaded("jobs.dlq").await?;
+    clusters.uploaded("jobs.dlq.replays").await?;
+    clusters.restore("jobs.dlq").await?;
+
+    let restored = clusters.target.client().await?;
+    let letters = restored.dead_letters("jobs.dlq");
+    assert_eq!(letters.replay(DeadLetterFilter::pending(), target()).await?.replayed(), 1);
+    assert_eq!(letters.replay(DeadLetterFilter::pending(), target()).await?.replayed(), 0);
+    clusters.finish().await
+}
+
 /// Restores `first` before the follower copies record `c`, and `second` afterwards. Returns the final copies.
 async fn copies_after_restoring(first: &str, second: &str) -> anyhow::Result<String> {
     const FOLLOW: &str = "shadow visits copies --until end";

@@ -18,7 +18,9 @@
 //! the same name. The header `busbar-dlq-partitions` holds the partition count of the target topic that the entry is
 //! published with. The first release neither writes nor reads it.
 //!
-//! After a restore, an entry with an earlier id applies to the dead letters that the restore has brought back.
+//! After a restore, an entry with an earlier id applies to the dead letters that the restore has brought back. The
+//! journal may have reached the bucket before the replayed records did. So the record that closes an entry has the
+//! header `busbar-dlq-stored`, and an entry whose records the restore has lost counts as `gone`.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -32,6 +34,9 @@ const SUFFIX: &str = ".replays";
 
 /// The header that holds [`Batch::partitions`].
 pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
+
+/// The header with the offsets in the target topic at which the previous entry's records end.
+pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
 
 /// The journal's name.
 pub(super) fn name_of(topic: &str) -> String {

@@ -16,6 +16,7 @@ mod originals;
 mod reader;
 mod record;
 mod replay;
+mod restored_targets;
 mod routing;
 
 use std::sync::Arc;

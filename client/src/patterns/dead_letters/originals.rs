@@ -131,7 +131,7 @@ impl Cursor {
     }
 }
 
-fn is_denied(error: &ClientError) -> bool {
+pub(super) fn is_denied(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.error_code() == Some(ErrorCode::PermissionDenied))
 }
 

@@ -11,6 +11,7 @@ use super::{
     error::DeadLetterError,
     journal::{self, Entry, History},
     record::DeadLetterRecord,
+    restored_targets::RestoredTargets,
 };
 use crate::{
     TopicLineage,
@@ -254,6 +255,7 @@ pub(super) async fn history(
     // Entries go to partition 0, even if the journal has been given more.
     let mut scan = Scan::new(cluster, journal, spans.into_iter().filter(|span| span.partition == 0));
     let mut history = History::default();
+    let mut targets = RestoredTargets::new(cluster);
     while let Some(record) = scan.next().await? {
         let wrong =
             |fault: String| DeadLetterError::Journal { journal: journal.to_owned(), offset: record.offset(), fault };
@@ -261,6 +263,13 @@ pub(super) async fn history(
         let mut entry = text.parse::<Entry>().map_err(|error| wrong(error.to_string()))?;
         if let Entry::Replay(batch) = &mut entry {
             batch.partitions = number_in(&record, journal::PARTITIONS_HEADER);
+        }
+
+        let from_before_restore = history.unfinished().filter(|(_, batch)| batch.of != topic.id());
+        if let Some((_, batch)) = from_before_restore
+            && targets.has_lost_records(&batch.to, &record).await?
+        {
+            history.add(topic, record.offset(), Entry::Gone);
         }
         history.add(topic, record.offset(), entry);
     }

@@ -31,6 +31,7 @@ use crate::{
     patterns::{
         access,
         journal_topic::{self, UnknownTopicGrace},
+        positions::Positions,
         resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
         scan::{Span, bounds, id_of},
     },
@@ -130,6 +131,8 @@ struct Replay<'a> {
     lineage: TopicLineage,
     journal: ResumableProducer,
     history: History,
+    /// Where the records end that this replay has published under the open entry.
+    stored: Option<Positions>,
     producers: BTreeMap<String, ResumableProducer>,
     /// Set if the cluster enforces ACLs.
     originals: Option<Originals>,
@@ -179,6 +182,7 @@ impl<'a> Replay<'a> {
             lineage,
             journal,
             history,
+            stored: None,
             producers: BTreeMap::new(),
             originals,
             report: ReplayReport::default(),
@@ -333,35 +337,47 @@ impl<'a> Replay<'a> {
             return Ok(());
         }
         let producer = self.producer(to).await?;
-        let records: Vec<Record> = letters
-            .iter()
-            .map(|letter| replay_record(letter, entry).partition(partition_of(letter, to, partitions)))
-            .collect();
-        if let Err((index, error)) = producer.deliver(&records).await {
+        let mut stored = Positions::start(producer.topic_id());
+        let targets: Vec<u32> = letters.iter().map(|letter| partition_of(letter, to, partitions)).collect();
+        let routed = letters.iter().zip(&targets);
+        let records: Vec<Record> =
+            routed.map(|(letter, target)| replay_record(letter, entry).partition(*target)).collect();
+
+        let delivered = producer.deliver(&records).await;
+        let offsets = delivered.map_err(|(index, error)| {
             if error.is_fenced() {
-                return Err(DeadLetterError::Fenced { topic: self.dead.topic.clone() });
+                return DeadLetterError::Fenced { topic: self.dead.topic.clone() };
             }
             let letter = letters[index].location();
             let to = to.to_owned();
-            return Err(match error {
+            match error {
                 Undelivered::Refused(source) => DeadLetterError::Refused { letter, to, source },
                 Undelivered::Failed(source) => DeadLetterError::Undelivered { letter, to, source },
-            });
+            }
+        })?;
+
+        for (partition, offset) in targets.into_iter().zip(offsets) {
+            stored.advance(partition, offset.saturating_add(1));
         }
+        self.stored = Some(stored);
         *self.report.to.entry(to.to_owned()).or_default() += letters.len() as u64;
         Ok(())
     }
 
-    async fn end(&self) -> Result<(), DeadLetterError> {
+    async fn end(&mut self) -> Result<(), DeadLetterError> {
         self.write(&Entry::End).await.map(drop)
     }
 
     /// Writes an entry and returns its offset.
-    async fn write(&self, entry: &Entry) -> Result<u64, DeadLetterError> {
+    async fn write(&mut self, entry: &Entry) -> Result<u64, DeadLetterError> {
         let mut record = Record::new(entry.to_string()).partition(0);
         if let Entry::Replay(Batch { partitions: Some(partitions), .. }) = entry {
             record = record.header(journal::PARTITIONS_HEADER, partitions.to_string());
         }
+        if let Some(stored) = self.stored.take() {
+            record = record.header(journal::STORED_HEADER, stored.to_string());
+        }
+
         let journal = &self.journal;
         let to = self.journal.topic().to_owned();
         let fenced = || DeadLetterError::Fenced { topic: self.dead.topic.clone() };

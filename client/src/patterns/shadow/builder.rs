@@ -6,11 +6,7 @@ use busbar_proto::{Reason, TopicId, limits, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use twox_hash::XxHash64;
 
-use super::{
-    ShadowError, ShadowFollower, ShadowStats,
-    checkpoint::{Checkpoint, Positions},
-    copy,
-};
+use super::{ShadowError, ShadowFollower, ShadowStats, checkpoint::Checkpoint, copy};
 use crate::{
     TopicLineage,
     admin::{Admin, Cleanup},
@@ -20,6 +16,7 @@ use crate::{
     error::ClientError,
     patterns::{
         journal_topic::{self, UnknownTopicGrace},
+        positions::Positions,
         resumable::ResumableProducer,
         scan::{Scan, Span, bounds, id_of, stable_bounds},
     },
