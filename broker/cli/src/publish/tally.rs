@@ -179,7 +179,10 @@ impl Tally {
     /// How far the run got in the input `name`, and how to continue.
     pub(super) fn progress_text(&self, name: &str) -> String {
         if self.is_topic_deleted {
-            return format!("no line of {name} is stored any more; a new topic needs the whole input");
+            return format!(
+                "no line of {name} is stored any more; a new topic needs the whole input, unless \
+                 `busbar restore --deleted` brings the records back from remote storage"
+            );
         }
         let last = self.last_line;
         let mut text = match last {

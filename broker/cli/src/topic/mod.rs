@@ -40,7 +40,7 @@ enum Command {
     List(CommonArgs),
     /// Show a topic's partitions: leader, replicas, offsets, Raft group, uploads
     Describe(NameArgs),
-    /// Permanently delete a topic and all its records
+    /// Delete a topic and all its records; only with remote storage can `restore --deleted` undo that
     Delete(NameArgs),
 }
 

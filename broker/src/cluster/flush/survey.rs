@@ -41,7 +41,10 @@ impl Survey {
             if !response.has_followed_order {
                 survey.outdated_node = Some(peer);
             }
-            for report in response.groups {
+            for mut report in response.groups {
+                if !report.obstacle.is_empty() {
+                    report.obstacle += &format!(" (on node {peer})");
+                }
                 survey.replicas.entry(GroupId::new(report.group)).or_default().insert(peer, report);
             }
             for FinalMark { group, mark } in response.final_marks {

@@ -33,7 +33,7 @@ enum Answer {
 enum Doubt {
     #[error(
         "the replicas keep their records, because node {node} can't read what the leader has stored in the bucket: \
-         {cause}. Check that remote.url leads to the same place on all nodes"
+         {cause}. Either node may be wrong: check that remote.url leads to the same place on all nodes"
     )]
     Unreadable { node: NodeId, cause: String },
     #[error(
