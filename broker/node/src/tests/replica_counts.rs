@@ -241,10 +241,13 @@ fn pick<T: Copy>(random: &mut StdRng, values: &[T]) -> T {
 }
 
 fn random_keys(random: &mut StdRng, choices: Choices) -> String {
-    let entries = choices
-        .iter()
-        .filter_map(|(key, values)| random.random_bool(0.3).then(|| format!("{key}: {}, ", pick(random, values))));
-    entries.collect()
+    let mut entries = String::new();
+    for (key, values) in choices {
+        if random.random_bool(0.3) {
+            entries += &format!("{key}: {}, ", pick(random, values));
+        }
+    }
+    entries
 }
 
 /// Applies random files for a topic and a queue named `name`, until the cluster accepts one.
