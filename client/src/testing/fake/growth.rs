@@ -1,9 +1,10 @@
-//! The history of topics that have grown. Only the client's own tests grow them.
+//! The history and the relations of topics. Only the client's own tests grow a topic.
 
 use busbar_proto::{
     Reason, Refusal,
     ops::{
-        GetPartitionCountsRequest, GetPartitionCountsResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
+        AddCompanionTopicRequest, AddCompanionTopicResponse, GetPartitionCountsRequest, GetPartitionCountsResponse,
+        ListPartitionSetsRequest, ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse,
         PartitionSet, topics_server::Topics,
     },
 };
@@ -36,5 +37,21 @@ impl Topics for Service {
         let mut response = GetPartitionCountsResponse::default();
         response.counts = topic.earlier_counts.iter().copied().chain([topic.partitions.len() as u32]).collect();
         Ok(Response::new(response))
+    }
+
+    /// The fake restores nothing, so no topic has an earlier id.
+    async fn list_topic_ancestors(
+        &self,
+        _: Request<ListTopicAncestorsRequest>,
+    ) -> Result<Response<ListTopicAncestorsResponse>, Status> {
+        Ok(Response::new(ListTopicAncestorsResponse::default()))
+    }
+
+    /// Only backups read the relation, and the fake makes none.
+    async fn add_companion_topic(
+        &self,
+        _: Request<AddCompanionTopicRequest>,
+    ) -> Result<Response<AddCompanionTopicResponse>, Status> {
+        Ok(Response::new(AddCompanionTopicResponse::default()))
     }
 }
