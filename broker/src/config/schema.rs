@@ -338,8 +338,8 @@ schema! {
         /// CAs to trust for `remote.source_endpoint`. Defaults to those of the system.
         source_ca_file: Option<PathBuf> = None;
         /// Time within which records, groups' offsets and changes of the catalog are in the bucket. While uploads
-        /// keep up, a restore loses at most this much. Each active Raft group makes three requests in this time. A topic
-        /// can set its own.
+        /// keep up, a restore loses at most this much. Each active Raft group makes three or four requests in this
+        /// time. A topic can set its own.
         upload_within_ms: Millis = Millis::new(60_000), min Millis::new(100);
         /// How long a stopping node may upload, if its stop leaves Raft groups without a quorum. 0 uploads nothing.
         stop_upload_ms: Millis = Millis::new(10_000);

@@ -19,6 +19,7 @@ use crate::env::{
 
 /// The directories of a Raft group.
 pub const MANIFESTS: &str = "manifests";
+pub const SPARES: &str = "spares";
 pub const OBJECTS: &str = "objects";
 pub const DIVERGED: &str = "diverged";
 

@@ -18,7 +18,7 @@ use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Offset, PartitionId};
 use futures::future::{BoxFuture, try_join_all};
 
-use super::{MANIFESTS, Tree, store::Reservation, tree::object_name, without_deleted};
+use super::{Tree, store::Reservation, tree::object_name, without_deleted};
 use crate::env::{BucketError, Tasks};
 
 /// How many roots are joined.
@@ -293,9 +293,9 @@ impl Draft {
         id
     }
 
-    /// Stores the sealed manifest.
-    pub(crate) async fn store(&self) -> Result<(), BucketError> {
+    /// Stores the sealed manifest in `subdir`, which is [`super::MANIFESTS`] or [`super::SPARES`].
+    pub(crate) async fn store(&self, subdir: &str) -> Result<(), BucketError> {
         let manifest = &self.tree.manifest;
-        self.tree.dir.join(MANIFESTS).put(&manifest.id.to_string(), vec![manifest.encode()]).await
+        self.tree.dir.join(subdir).put(&manifest.id.to_string(), vec![manifest.encode()]).await
     }
 }

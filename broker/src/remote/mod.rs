@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   URL/CLUSTER_ID/topics/TOPIC_ID/FIRST_PARTITION/manifests/EPOCH-NUMBER
+//!                                                  spares/EPOCH-NUMBER      second copies of manifests
 //!                                                  objects/EPOCH-NUMBER
 //!                                                  diverged/EPOCH-NUMBER    manifests that were set aside
 //!                  catalog/GENERATION-TERM-INDEX-VERSION                     backups
@@ -25,7 +26,7 @@ mod thinning;
 mod tree;
 
 pub use backups::{BackupName, Newest};
-pub use dir::{DIVERGED, Dir, MANIFESTS, OBJECTS};
+pub use dir::{DIVERGED, Dir, MANIFESTS, OBJECTS, SPARES};
 pub(crate) use draft::{Draft, Roots};
 pub use losses::Loss;
 pub(crate) use losses::{Inventory, examine_suspects, find_losses, lost_ranges, ranges_text, see_copies};

@@ -10,18 +10,26 @@ use std::collections::BTreeSet;
 use busbar_machine::remote::{ObjectId, PartKind};
 use busbar_planted::{Bug, planted};
 
-use super::{DIVERGED, Inventory, MANIFESTS, OBJECTS, Tree};
+use super::{DIVERGED, Inventory, MANIFESTS, OBJECTS, SPARES, Tree};
 use crate::env::BucketError;
 
 /// Sweeps around a manifest that was committed. It deletes only what the caller has listed. Cancel safe.
-pub(crate) async fn sweep(committed: &Tree, manifests: &[ObjectId], objects: &Inventory) -> Result<(), BucketError> {
+pub(crate) async fn sweep(
+    committed: &Tree,
+    manifests: &[ObjectId],
+    spares: &[ObjectId],
+    objects: &Inventory,
+) -> Result<(), BucketError> {
     let dir = committed.dir();
     let id = committed.manifest().id;
     // A lost manifest may come back, after a restore of the bucket. The ones before it may be all that does.
     let lost = committed.manifest().placeholder().map(|part| part.place.object);
-    let old: Vec<_> = manifests.iter().copied().filter(|other| *other < id && Some(*other) > lost).collect();
     // Manifests go first, so that none is left without its objects.
-    dir.join(MANIFESTS).delete(&old).await?;
+    for (subdir, listed) in [(SPARES, spares), (MANIFESTS, manifests)] {
+        let old: Vec<_> = listed.iter().copied().filter(|other| *other < id && Some(*other) > lost).collect();
+        dir.join(subdir).delete(&old).await?;
+    }
+
     let mut needed = Needed::default();
     needed.add(committed).await?;
     for id in dir.join(DIVERGED).names::<ObjectId>().await? {

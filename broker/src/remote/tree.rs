@@ -63,15 +63,17 @@ impl Tree {
         Self { dir, manifest: Arc::new(manifest) }
     }
 
-    /// The tree of one manifest in `subdir`, which is [`MANIFESTS`] or [`super::DIVERGED`].
+    /// The tree of one manifest in `subdir`, which is [`MANIFESTS`], [`super::SPARES`] or [`super::DIVERGED`].
     pub async fn open(dir: &Dir, subdir: &str, id: ObjectId) -> Result<Self, BucketError> {
         Ok(Self { dir: dir.clone(), manifest: load_manifest(dir.join(subdir), id).await? })
     }
 
     /// Like [`Self::open`], through the cache.
-    pub(crate) async fn open_cached(dir: &Dir, id: ObjectId) -> Result<Self, BucketError> {
-        let load = || load_manifest(dir.join(MANIFESTS), id).boxed();
-        let manifest = dir.store().manifests.get((id, 0, 0, dir.source().clone()), MANIFEST_CACHE_BYTES, load).await?;
+    pub(crate) async fn open_cached(dir: &Dir, subdir: &str, id: ObjectId) -> Result<Self, BucketError> {
+        let subdir = dir.join(subdir);
+        let key = (id, 0, 0, subdir.source().clone());
+        let load = || load_manifest(subdir.clone(), id).boxed();
+        let manifest = dir.store().manifests.get(key, MANIFEST_CACHE_BYTES, load).await?;
         Ok(Self { dir: dir.clone(), manifest })
     }
 

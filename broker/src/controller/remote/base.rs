@@ -1,7 +1,8 @@
 //! Chooses the manifest that a new writer continues from.
 //!
-//! That is the committed one, unless the bucket has lost it or another history has swept it. Any other must be known to
-//! have this history's records: serving those of another at the same offsets would be worse than losing them.
+//! That is the committed one or its spare, unless the bucket has lost both or another history has swept them. Any other
+//! must be known to have this history's records: serving those of another at the same offsets would be worse than
+//! losing them.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::{
     cluster::LocalNode,
     env::BucketError,
     partition::{PartitionSet, Replica},
-    remote::{DIVERGED, MANIFESTS, Tree, find_losses},
+    remote::{DIVERGED, MANIFESTS, SPARES, Tree, find_losses},
 };
 
 /// How many of the newest manifests in a directory are tried.
@@ -36,6 +37,9 @@ pub(super) async fn choose(node: &LocalNode, set: &Arc<PartitionSet>) -> Result<
     }
 
     let mut found = stored.ok();
+    if found.is_none() {
+        found = if_intact(Tree::open(set.remote().dir(), SPARES, id).await)?;
+    }
     // The bucket's copy of a compacted log is right only together with the log's tombstone horizon.
     if !set.config().cleanup.compacts() && (found.is_none() || has_diverged(set).await?) {
         found = substitute(set, found).await?;

@@ -33,6 +33,7 @@ pub(crate) mod restore;
 mod retention;
 mod rewriter;
 pub(crate) mod shared_bucket;
+mod spare;
 mod sweeper;
 mod uploader;
 mod writer;

@@ -13,13 +13,13 @@ use super::{
     base::if_intact,
     claimed_epoch, committed_id, delete_delay,
     history::{self, History, Owner},
-    longest_wait, repair, report_result, shared_bucket,
+    longest_wait, repair, report_result, shared_bucket, spare,
 };
 use crate::{
     cluster::LocalNode,
     env::BucketError,
     partition::{PartitionSet, remote::RemoteJob},
-    remote::{self, DIVERGED, Inventory, Loss, MANIFESTS, Tree},
+    remote::{self, DIVERGED, Inventory, Loss, MANIFESTS, SPARES, Tree},
 };
 
 /// A sweep lists all objects, so the next one waits this long for each thousand.
@@ -59,7 +59,7 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
     }
 }
 
-/// Waits for at least `pause`, and meanwhile looks for losses whenever a flush doubts the manifest.
+/// Waits for at least `pause`, and meanwhile looks for losses whenever a flush or a read doubts the manifest.
 async fn check_doubts_for(node: &LocalNode, set: &Arc<PartitionSet>, pause: Duration) {
     let mut pause_ends = std::pin::pin!(tokio::time::sleep(pause));
     loop {
@@ -85,6 +85,7 @@ async fn sweep(
 ) -> Result<usize, RemoteError> {
     history::require_not_stopped(node)?;
     let dir = set.remote().dir();
+    let needs_spare = spare::is_needed(node, set);
     // It is read before the listing, which therefore has all of its objects that are not lost.
     let current_id = committed_id(set).unwrap_or(around);
     let current = if_intact(set.remote().tree(current_id).await)?;
@@ -107,6 +108,9 @@ async fn sweep(
         None => false,
     };
 
+    let lacks_spare = needs_spare && !spare::is_intact(node, set, current_id).await?;
+    let spares = dir.join(SPARES).names::<ObjectId>().await?;
+
     // The look for another history comes after the long listing, just before the deletions.
     let history = History::new(node, Owner::Set(set));
     let manifests = history.dir.names::<ObjectId>().await?;
@@ -122,7 +126,7 @@ async fn sweep(
     }
     keep_earlier_copies(node, set, &losses, &manifests).await?;
     let is_manifest_lost = stored.is_err() && !planted(Bug::OverlookLostManifest);
-    set.remote().status.lock().needs_manifest |= is_manifest_lost || is_manifest_back;
+    set.remote().status.lock().needs_manifest |= is_manifest_lost || is_manifest_back || lacks_spare;
     record(node, set, &known, losses);
 
     // Without the current manifest, nothing is known to be garbage. The uploader writes a new one.
@@ -130,7 +134,7 @@ async fn sweep(
         && !is_manifest_lost
         && let Ok(tree) = delayed
     {
-        remote::sweep(&tree, &manifests, &objects).await?;
+        remote::sweep(&tree, &manifests, &spares, &objects).await?;
     }
     Ok(objects.ids().len())
 }

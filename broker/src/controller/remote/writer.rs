@@ -14,7 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::{
     RemoteError, base, claimed_epoch, committed_id,
     history::{self, Claim, History, Owner},
-    repair, shared_bucket, wait_for_sync,
+    repair, shared_bucket, spare, wait_for_sync,
 };
 use crate::{
     cluster::LocalNode,
@@ -23,7 +23,7 @@ use crate::{
         PartitionSet,
         remote::{UploadSource, latest_time_ms},
     },
-    remote::{DIVERGED, Draft, Roots, Tree, see_copies},
+    remote::{DIVERGED, Draft, MANIFESTS, Roots, SPARES, Tree, see_copies},
 };
 
 /// The most objects between two commits, and how many of them are in flight.
@@ -120,16 +120,23 @@ impl<'a> Writer<'a> {
     async fn propose_commit(&self, manifest: ObjectId, local_starts: &Offsets) -> Result<(), RemoteError> {
         let tree = self.draft.tree();
         let mut changes = Vec::new();
+        let mut needs_spare = spare::is_needed(self.node, self.set);
         for replica in self.set.replicas() {
             let partition = replica.partition();
             let OffsetRange { start, end } = tree.manifest().offsets_of(partition);
             let wanted = local_starts.get(&partition).copied().unwrap_or_default();
             let (local_start, latest_time_ms) = leaving(tree, partition, replica.remote_only().end, wanted).await?;
+            needs_spare |= local_start > start && spare::is_enabled(self.node);
             let upload = Upload { manifest, start, end, local_start, latest_time_ms };
             changes.push(match self.last_append_ms.get(&partition).filter(|_| self.claim.is_some()) {
                 Some(&last_append_ms) => RemoteChange::CommitBatches { upload, last_append_ms },
                 None => RemoteChange::Commit(upload),
             });
+        }
+
+        // The spare comes before the commit, which lets the replicas delete records and the sweep delete older spares.
+        if needs_spare {
+            self.draft.store(SPARES).await?;
         }
         history::propose(self.set, changes).await?;
         self.set.remote().remember(tree);
@@ -148,7 +155,7 @@ impl<'a> Writer<'a> {
         if !planted(Bug::UploadBeforeSync) {
             wait_for_sync(self.node, self.set).await;
         }
-        self.draft.store().await?;
+        self.draft.store(MANIFESTS).await?;
         if self.claim.is_some() {
             self.require_only_history(id).await?;
         }

@@ -31,7 +31,7 @@ pub(crate) use self::{
 use super::{PartitionSet, Replica};
 use crate::{
     env::BucketError,
-    remote::{Dir, Loss, Tree, lost_ranges},
+    remote::{Dir, Loss, MANIFESTS, SPARES, Tree, lost_ranges},
 };
 
 /// How long a client should wait after the bucket has failed.
@@ -113,7 +113,7 @@ pub struct RemoteLog {
     pub status: Mutex<RemoteStatus>,
     /// Wakes the uploader after another task has changed the status.
     pub(crate) changed: Notify,
-    /// Has the sweeper look for losses at once, because a flush could not read the manifest.
+    /// Has the sweeper look for losses at once, because a flush or a reader could not read the manifest.
     pub(crate) doubted: Notify,
 }
 
@@ -170,7 +170,25 @@ impl RemoteLog {
         if let Some(known) = self.known.lock().clone().filter(|known| known.manifest().id == id) {
             return Ok(known);
         }
-        Tree::open_cached(&self.dir, id).await.inspect(|tree| self.remember(tree))
+
+        let tree = match Tree::open_cached(&self.dir, MANIFESTS, id).await {
+            Err(loss @ (BucketError::Missing(_) | BucketError::Damaged(_))) => self.spare_tree(id, loss).await?,
+            opened => opened?,
+        };
+        self.remember(&tree);
+        Ok(tree)
+    }
+
+    /// Reads the spare of a lost manifest. If the spare is lost too, the error is the manifest's `loss`.
+    async fn spare_tree(&self, id: ObjectId, loss: BucketError) -> Result<Tree, BucketError> {
+        let tree = match Tree::open_cached(&self.dir, SPARES, id).await {
+            Err(BucketError::Missing(_) | BucketError::Damaged(_)) => return Err(loss),
+            opened => opened?,
+        };
+
+        // Only one copy is left, so a leader must not wait for the next sweep to report and replace the manifest.
+        self.doubted.notify_one();
+        Ok(tree)
     }
 }
 

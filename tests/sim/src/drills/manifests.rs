@@ -7,8 +7,8 @@ use busbar_proto::TopicId;
 
 use super::{rehearsal::Rehearsal, shop::ORDERS, site::Site};
 
-/// Cuts or changes the newest manifest of one of a topic's Raft groups. Returns the path and the intact content.
-pub(super) fn damage_newest(it: &mut Rehearsal, topic: TopicId) -> anyhow::Result<(String, bytes::Bytes)> {
+/// Cuts or changes the newest manifest of one of a topic's Raft groups. Returns the path.
+pub(super) fn damage_newest(it: &mut Rehearsal, topic: TopicId) -> anyhow::Result<String> {
     let mut objects = it.bucket.objects();
     let of_topic = objects.keys().filter(|path| path.contains(&topic.to_string()));
     let newest_by_group: BTreeMap<_, _> =
@@ -17,8 +17,7 @@ pub(super) fn damage_newest(it: &mut Rehearsal, topic: TopicId) -> anyhow::Resul
     ensure!(!candidates.is_empty(), "the topic has no manifest");
 
     let path = it.rng.pick(&candidates).clone();
-    let intact = objects[&path].clone();
-    let mut content = intact.to_vec();
+    let mut content = objects[&path].to_vec();
     let position = it.rng.within(0..content.len() as u64) as usize;
     if it.rng.percent(50) {
         it.timeline.note(format!("{path} is cut to {position} bytes"));
@@ -28,40 +27,40 @@ pub(super) fn damage_newest(it: &mut Rehearsal, topic: TopicId) -> anyhow::Resul
         content[position] ^= 1;
     }
     objects.insert(path.clone(), content.into());
-    Ok((path, intact))
+    Ok(path)
 }
 
-/// Damages a manifest of a running cluster, which must replace it and lose no record.
+/// Damages a manifest of a running cluster, which must replace it and lose no record, whichever node leads.
 pub(super) fn damage_until_replaced(it: &mut Rehearsal, name: &str) -> anyhow::Result<()> {
-    it.until("the leaders know their manifests", |it| informed_terms(&it.sites[name]).is_some())?;
-    let terms = informed_terms(&it.sites[name]);
+    it.until("the leaders have uploaded records", |it| has_uploaded(&it.sites[name]))?;
     let (topic, _) = it.sites[name].topic(ORDERS).context("there are no orders")?;
-    let (path, intact) = damage_newest(it, topic)?;
-
-    let is_replaced = |it: &Rehearsal| !it.bucket.objects().contains_key(&path);
-    // A new leader may have no copy in memory. It must then name the loss, and the operator puts the manifest back.
-    let needs_operator = |it: &Rehearsal| !it.sites[name].lost(ORDERS).is_empty();
-    it.until("the damaged manifest is replaced and swept", |it| is_replaced(it) || needs_operator(it))?;
-    if !needs_operator(it) {
-        it.bucket.audit().count("manifests-replaced");
-        return Ok(());
-    }
-
-    ensure!(informed_terms(&it.sites[name]) != terms, "records are lost, although the leader knew the manifest");
-    it.timeline.note(format!("{path} is put back"));
-    it.bucket.audit().count("manifests-put-back");
-    it.bucket.objects().insert(path.clone(), intact);
-    it.until("the records are back", |it| is_replaced(it) && !needs_operator(it))
+    let path = damage_newest(it, topic)?;
+    wait_until_replaced(it, name, &path)
 }
 
-/// The terms of the orders' leaders, by partition; `None` until each leader has loaded a manifest with records.
-fn informed_terms(site: &Site) -> Option<BTreeMap<u32, u64>> {
-    let mut terms = BTreeMap::new();
-    for (_, replica) in site.leaders(ORDERS)? {
-        if replica.set().remote().status.lock().bytes == 0 {
-            return None;
-        }
-        terms.insert(replica.partition().get(), replica.group().leadership().term.get());
-    }
-    Some(terms)
+/// Damages a manifest while all nodes are down, so that no node has a copy in memory.
+pub(super) fn damage_during_restart(it: &mut Rehearsal, name: &'static str) -> anyhow::Result<()> {
+    let (topic, _) = it.sites[name].topic(ORDERS).context("there are no orders")?;
+    it.timeline.note("all nodes restart, and forget the manifests");
+    it.site(name).cut_power();
+    let path = damage_newest(it, topic)?;
+
+    it.site(name).start();
+    wait_until_replaced(it, name, &path)
+}
+
+fn wait_until_replaced(it: &mut Rehearsal, name: &str, path: &str) -> anyhow::Result<()> {
+    let is_replaced = |it: &Rehearsal| !it.bucket.objects().contains_key(path);
+    let has_losses = |it: &Rehearsal| !it.sites[name].lost(ORDERS).is_empty();
+    it.until("the damaged manifest is replaced and swept", |it| is_replaced(it) || has_losses(it))?;
+    ensure!(!has_losses(it), "records are lost, although only a manifest was damaged");
+
+    it.bucket.audit().count("manifests-replaced");
+    Ok(())
+}
+
+/// Whether each of the orders' leaders has loaded a manifest with records.
+fn has_uploaded(site: &Site) -> bool {
+    let Some(leaders) = site.leaders(ORDERS) else { return false };
+    leaders.into_iter().all(|(_, replica)| replica.set().remote().status.lock().bytes > 0)
 }

@@ -174,9 +174,7 @@ fn damaged_manifest(it: &mut Rehearsal) -> anyhow::Result<()> {
     it.settle(FIRST)?;
     manifests::damage_until_replaced(it, FIRST)?;
 
-    it.timeline.note("all nodes restart, and forget the manifests");
-    it.site(FIRST).cut_power();
-    it.site(FIRST).start();
+    manifests::damage_during_restart(it, FIRST)?;
     if it.rng.percent(60) {
         return settle_and_restore(it, FIRST);
     }

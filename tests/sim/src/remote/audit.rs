@@ -13,7 +13,7 @@ use std::{
 use anyhow::ensure;
 use busbar_broker::{
     partition::Replica,
-    remote::{DIVERGED, MANIFESTS, OBJECTS},
+    remote::{DIVERGED, MANIFESTS, OBJECTS, SPARES},
 };
 use busbar_checker::{Kind, Op};
 use busbar_machine::remote::{ObjectId, OffsetRange, PartKind};
@@ -149,6 +149,7 @@ impl Audit {
         let mut directory = self.directories.remove(&number).unwrap_or_default();
         let checked = match kind {
             OBJECTS => directory.write_object(id, bytes),
+            SPARES => directory.write_spare(id, bytes),
             MANIFESTS => directory.write_manifest(id, bytes).and_then(|before| match before {
                 Some(before) => self.check_manifest(of, &before, &directory.restored),
                 None => Ok(()),

@@ -1,7 +1,10 @@
 //! One Raft group's directory in the bucket, and what a restore would find there. It shares only the decoders with the
 //! brokers. Objects never change, so each part is verified once.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use anyhow::{Context as _, ensure};
 use busbar_machine::remote::{Manifest, ObjectId, Part, PartKind, Place, decode_list, logged_batches};
@@ -41,6 +44,7 @@ pub(super) struct Restored {
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) manifests: BTreeMap<ObjectId, Bytes>,
+    pub(super) spares: BTreeSet<ObjectId>,
     pub(super) objects: BTreeMap<ObjectId, Object>,
     /// Of the newest manifest.
     pub(super) restored: Restored,
@@ -68,6 +72,23 @@ impl Directory {
         };
         let stored = self.objects.entry(id).or_insert_with(|| Object { bytes: bytes.clone(), parts: BTreeMap::new() });
         ensure!(stored.bytes == bytes, "it is overwritten with other content");
+        Ok(())
+    }
+
+    /// Stores or deletes a manifest's spare.
+    pub(super) fn write_spare(&mut self, id: ObjectId, bytes: Option<Bytes>) -> anyhow::Result<()> {
+        let Some(bytes) = bytes else {
+            self.spares.remove(&id);
+            ensure!(id != self.restored.manifest.id, "the spare of the newest manifest is deleted");
+            return Ok(());
+        };
+
+        // A late upload may arrive after the manifest is swept.
+        ensure!(
+            self.manifests.get(&id).is_none_or(|manifest| *manifest == bytes),
+            "the spare differs from its manifest"
+        );
+        self.spares.insert(id);
         Ok(())
     }
 

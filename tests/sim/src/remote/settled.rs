@@ -78,6 +78,7 @@ fn check_swept(directory: &Directory) -> anyhow::Result<()> {
     let newest = directory.restored.manifest.id;
     ensure!(!restored.has_deleted, "manifest {newest} has deleted records");
     ensure!(directory.manifests.len() == 1, "the manifests {:?} are left", directory.manifests.keys());
+    ensure!(directory.spares.iter().all(|id| *id == newest), "the spares {:?} are left", directory.spares);
     let orphan = directory.objects.keys().find(|id| !restored.objects.contains_key(id));
     orphan.map_or(Ok(()), |id| anyhow::bail!("object {id} is an orphan beside manifest {newest}"))
 }

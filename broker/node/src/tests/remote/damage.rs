@@ -1,12 +1,18 @@
 //! Manifests, objects and backups that keep their names, but not their content.
 
-use busbar_broker::partition::{reader::Isolation, remote::RemoteJob};
+use busbar_broker::{
+    config::Millis,
+    partition::{reader::Isolation, remote::RemoteJob},
+};
 use busbar_env::bucket::MemoryBucket;
-use busbar_machine::{catalog::TopicConfig, remote::Backup};
+use busbar_machine::{
+    catalog::{FeatureLevel, TopicConfig},
+    remote::Backup,
+};
 use busbar_proto::{Offset, Reason};
 use bytes::Bytes;
 
-use super::{BACKED_UP, TIERED, World, assert_has, read};
+use super::{BACKED_UP, TIERED, World, assert_has, read, value};
 use crate::tests::until;
 
 fn cut(object: &mut Bytes) {
@@ -64,9 +70,77 @@ async fn a_sweep_reports_and_replaces_a_damaged_manifest() {
 }
 
 #[tokio::test]
-async fn a_manifest_that_no_node_remembers_is_named_until_it_is_put_back() {
+async fn a_manifest_that_no_node_remembers_is_replaced_from_its_spare() {
+    for damage in [Some(cut as fn(&mut Bytes)), Some(flip), None] {
+        let mut world = offloaded().await;
+        let lost = world.paths("/manifests/").pop();
+        // No periodic sweep comes in time.
+        world.config.retention.erase_within_ms = Millis::new(86_400_000);
+        let lose_manifest = |bucket: &MemoryBucket| match damage {
+            Some(damage) => drop(damage_newest(bucket, "/manifests/", damage)),
+            None => bucket.objects.lock().retain(|path, _| !path.contains("/manifests/")),
+        };
+        let world = world.restart(lose_manifest).await;
+
+        assert_has(&world.replicas()[0], 0..5).await;
+        until("a new manifest is stored", || world.paths("/manifests/").pop() > lost).await;
+        assert!(lost.unwrap().ends_with(&world.status().last_lost_manifest.unwrap().to_string()));
+
+        world.publish(5..6).await;
+        world.wait_until_only_remote().await;
+        let world = world.restart(|bucket| bucket.objects.lock().retain(|path, _| !path.contains("/spares/"))).await;
+        assert_has(&world.replicas()[0], 0..6).await;
+        world.node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_spare_does_not_bring_deleted_records_back() {
+    let world = offloaded().await;
+    let before_erasure = world.bucket.objects.lock().clone();
+    world.replicas()[0].trim(Offset::new(2)).await.unwrap();
+    until("the records are erased", || !world.bucket_has(&value(1))).await;
+
+    let leave_only_spares = |bucket: &MemoryBucket| {
+        bucket.objects.lock().extend(before_erasure.into_iter().filter(|(path, _)| path.contains("/topics/")));
+        bucket.objects.lock().retain(|path, _| !path.contains("/manifests/"));
+    };
+    let world = world.restart(leave_only_spares).await;
+
+    until("the leftovers are swept", || !world.bucket_has(&value(1)) && world.paths("/spares/").len() == 1).await;
+    assert_eq!(world.replicas()[0].bounds().0, Offset::new(2));
+    assert_has(&world.replicas()[0], 2..5).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_idle_group_gets_a_spare_at_level_12_and_replaces_a_damaged_one() {
+    let topic = TopicConfig { remote: TIERED, ..TopicConfig::default() };
+    let mut world = World::start_at(FeatureLevel::V11, 1, topic, 1 << 10).await;
+    world.publish(0..5).await;
+    world.wait_until_only_remote().await;
+    assert!(world.paths("/spares/").is_empty());
+
+    world.config.cluster.feature_level_max = None;
+    let world = world.restart(|_| {}).await;
+    until("a spare is stored", || !world.paths("/spares/").is_empty()).await;
+
+    let (path, _) = damage_newest(&world.bucket, "/spares/", flip);
+    until("the spare is replaced", || world.paths(&path).is_empty()).await;
+
+    let world = world.restart(|bucket| drop(damage_newest(bucket, "/manifests/", cut))).await;
+    assert_has(&world.replicas()[0], 0..5).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_manifest_that_is_lost_with_its_spare_is_named_until_it_is_put_back() {
     let mut intact = None;
-    let world = offloaded().await.restart(|bucket| intact = Some(damage_newest(bucket, "/manifests/", cut))).await;
+    let damage_both = |bucket: &MemoryBucket| {
+        intact = Some(damage_newest(bucket, "/manifests/", cut));
+        damage_newest(bucket, "/spares/", cut);
+    };
+    let world = offloaded().await.restart(damage_both).await;
     until("the loss is named", || world.status().failures.contains_key(&RemoteJob::Repair)).await;
     assert!(world.status().last_lost_manifest.is_some());
 
