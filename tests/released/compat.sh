@@ -8,13 +8,17 @@ here="$PWD/tests/released"
 new="$CARGO_TARGET_DIR/quick"
 work="$CARGO_TARGET_DIR/released"
 
-# Every release gets the features that 0.3.0's `busbar-features` names. So a dependency is compiled once for all of
-# them, and not at all if the checkout's `dev` build has it already.
+# extract_features COMMIT: gives the release's dependencies the features that `busbar-features` names, so that cargo
+# reuses the checkout's `dev` build. A release from before that package takes 0.3.0's, which pins the same openraft.
 extract_features() {
+    features_commit=$1
+    git cat-file -e "$1:tests/features" 2>/dev/null || features_commit=3b50ba1
+
     rm -rf "$work/features"
     mkdir -p "$work/features"
-    git archive 3b50ba1 Cargo.toml Cargo.lock tests/features | tar -C "$work/features" -x
+    git archive "$features_commit" Cargo.toml Cargo.lock tests/features | tar -C "$work/features" -x
     sed -i -e 's/^name = .*/name = "common-features"/' -e 's/^\[dev-/[/' -e '/^tikv-jemallocator/d' -e '/^busbar-/d' \
+        -e '/^criterion/d' -e '/^libfuzzer-sys/d' -e '/^rusqlite/d' -e '/^shuttle/d' -e '/^tokio-postgres/d' \
         "$work/features/tests/features/Cargo.toml"
 }
 
@@ -41,7 +45,7 @@ build() {
     # The first two releases have one version number, so cargo takes their crates for the same, and looks for changes
     # in the sources that it compiled last. With the present as their time of modification, it compiles them again.
     find "$work"/[0-9]*/src -name '*.rs' -exec touch {} +
-    extract_features
+    extract_features "$1"
     adapt "$2/src"
     # The checkout's `dev` profile, whatever the release's manifest says. Only the hot loops are optimised.
     cat >"$work/profile.toml" <<END
