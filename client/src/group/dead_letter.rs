@@ -44,14 +44,14 @@ pub enum Expired {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterPolicy {
-    /// They go to the topic `<topic>.dlq`. If it is missing, it is created with the source topic's partition count,
-    /// replica count and durability. It has remote storage if the source has.
+    /// Dead letters go to the topic `<topic>.dlq`. A missing topic is created with the source topic's partition count,
+    /// replica count and durability, and with remote storage if the source has remote storage.
     #[default]
     Default,
-    /// They go to this topic, which must exist. The topic is restored with the source. It gets remote storage with the
-    /// source if the member may alter it; otherwise the member logs a warning.
+    /// Dead letters go to the named topic, which must exist. That topic is restored with the source. If the member may
+    /// alter the topic, the topic gets remote storage with the source; otherwise the member logs a warning.
     Topic(String),
-    /// They are dropped and counted.
+    /// Dead letters are dropped and counted.
     Off,
 }
 
