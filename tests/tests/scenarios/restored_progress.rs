@@ -14,6 +14,7 @@ use busbar_tests::{
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(60);
+const FOLLOW: &str = "shadow visits copies --until end";
 
 /// A cluster with a bucket, and an empty cluster to restore into.
 struct Clusters {
@@ -142,17 +143,23 @@ async fn a_dead_letter_is_pending_again_if_the_restore_has_lost_its_replayed_rec
     clusters.finish().await
 }
 
-/// Restores `first` before the follower copies record `c`, and `second` afterwards. Returns the final copies.
-async fn copies_after_restoring(first: &str, second: &str) -> anyhow::Result<String> {
-    const FOLLOW: &str = "shadow visits copies --until end";
+/// Runs the commands in `history`. Then restores `first` before the follower copies record `c`, and `second` afterwards.
+/// Returns the final copies.
+async fn copies_after_restoring(history: &[&str], first: &str, second: &str) -> anyhow::Result<String> {
     const JOURNAL: &str = "copies.from.visits";
 
     let clusters = Clusters::start().await?;
     for topic in ["visits", "copies"] {
         run(&clusters.source, &format!("topic create {topic} --replicas 1 --remote")).await?;
     }
-    for (values, restored) in [("a b", first), ("c", second)] {
-        run(&clusters.source, &format!("pub visits {values}")).await?;
+    for command in history {
+        run(&clusters.source, command).await?;
+    }
+
+    for (publish, restored) in [(None, first), (Some("pub visits c"), second)] {
+        if let Some(command) = publish {
+            run(&clusters.source, command).await?;
+        }
         run(&clusters.source, FOLLOW).await?;
         for topic in ["visits", "copies", JOURNAL] {
             clusters.uploaded(topic).await?;
@@ -173,13 +180,28 @@ async fn copies_after_restoring(first: &str, second: &str) -> anyhow::Result<Str
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shadow_follower_copies_the_new_record_at_a_lost_offset() -> anyhow::Result<()> {
-    assert_eq!(copies_after_restoring("visits", "copies").await?, "a\nb\nc\nd\n");
+    assert_eq!(copies_after_restoring(&["pub visits a b"], "visits", "copies").await?, "a\nb\nc\nd\n");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shadow_follower_repeats_only_the_lost_copies() -> anyhow::Result<()> {
-    assert_eq!(copies_after_restoring("copies", "visits").await?, "a\nb\nc\nd\n");
+    assert_eq!(copies_after_restoring(&["pub visits a b"], "copies", "visits").await?, "a\nb\nc\nd\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shadow_follower_with_lost_copies_still_leaves_out_what_preceded_its_start() -> anyhow::Result<()> {
+    let history = ["pub visits old", "pub copies other", "shadow visits copies --from latest --until end"];
+    assert_eq!(copies_after_restoring(&history, "copies", "visits").await?, "other\nc\nd\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shadow_follower_with_lost_copies_ignores_the_copies_of_an_earlier_source() -> anyhow::Result<()> {
+    let recreate = "topic create visits --replicas 1 --remote";
+    let history = ["pub visits x y z", FOLLOW, "topic delete visits", recreate, "pub visits a"];
+    assert_eq!(copies_after_restoring(&history, "copies", "visits").await?, "x\ny\nz\na\nc\nd\n");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use busbar_proto::{Reason, TopicId, limits, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use twox_hash::XxHash64;
 
-use super::{ShadowError, ShadowFollower, ShadowStats, checkpoint::Checkpoint, copy};
+use super::{ShadowError, ShadowFollower, ShadowStats, baselines::Baselines, checkpoint::Checkpoint, copy};
 use crate::{
     TopicLineage,
     admin::{Admin, Cleanup},
@@ -125,26 +125,31 @@ impl ShadowBuilder {
         let cluster = &self.cluster;
         let journal = self.open(&self.journal()).await?;
         let copies = self.open(&self.target).await?;
-        let saved = self.last_checkpoint(&journal).await?;
+        let last = self.last_checkpoint(&journal).await?;
         let (written, target_id) = self.fence(&copies).await?;
         let (stored, described) = stable_bounds(cluster, &self.source).await?;
         let source_id = id_of(&described)?;
         let source_lineage = TopicLineage::fetch(cluster, source_id).await?;
         let target_lineage = TopicLineage::fetch(cluster, target_id).await?;
-        let source = match saved.clone().filter(|saved| target_lineage.includes(saved.target.topic)) {
-            Some(mut saved) if source_lineage.includes(saved.source.topic) => {
-                // The checkpoint counts copies that a restore has lost, so only the target can tell what is copied.
-                if saved.target.exceed(&target_lineage) {
-                    saved.source = Positions::start(saved.source.topic);
-                    saved.target = Positions::start(target_id);
-                }
-                self.add_later_copies(saved, &written).await?.carried_to(&source_lineage)
+
+        let saved = last.as_ref().map(|(saved, _)| saved.clone());
+        let (source, baselines) = match last.filter(|(saved, _)| target_lineage.includes(saved.target.topic)) {
+            Some((saved, mut baselines)) if source_lineage.includes(saved.source.topic) => {
+                let has_lost_copies = saved.target.exceed(&target_lineage);
+                let intact = if has_lost_copies { baselines.rewind(&target_lineage) } else { saved };
+                let copied = self.add_later_copies(intact, &written).await?;
+                (copied.carried_to(&source_lineage), Some(baselines))
             }
-            None if self.starts_at_end => ends(source_id, &stored),
-            _ => Positions::start(source_id),
+            None if self.starts_at_end => (ends(source_id, &stored), None),
+            _ => (Positions::start(source_id), None),
         };
+
+        let progress = Checkpoint { source, target: ends(target_id, &written) };
+        let mut baselines = baselines.unwrap_or_else(|| Baselines::new(progress.clone()));
+        baselines.note_start(&progress);
+
         let mut consumer = ConsumerBuilder::new(cluster.clone(), self.source.clone());
-        for (partition, offset) in source.started() {
+        for (partition, offset) in progress.source.started() {
             consumer = consumer.from_in(partition, StartAt::Offset(offset));
         }
         let consumer = consumer.build().await?;
@@ -155,8 +160,9 @@ impl ShadowBuilder {
             journal,
             percent: self.percent,
             until: self.stops_at_end.then_some(stored),
-            progress: Checkpoint { source, target: ends(target_id, &written) },
+            progress,
             saved,
+            baselines,
             stats: ShadowStats::default(),
         };
         // No copy may precede the first checkpoint, or the next follower would not look for it.
@@ -178,12 +184,18 @@ impl ShadowBuilder {
         Ok(((0..).zip(last).map(span).collect(), id_of(&described)?))
     }
 
-    async fn last_checkpoint(&self, journal: &ResumableProducer) -> Result<Option<Checkpoint>, ShadowError> {
+    async fn last_checkpoint(
+        &self,
+        journal: &ResumableProducer,
+    ) -> Result<Option<(Checkpoint, Baselines)>, ShadowError> {
         let (spans, _) = self.fence(journal).await?;
         let last = spans.first().map(|span| Span { from: span.from.max(span.to.saturating_sub(1)), ..*span });
         let mut scan = Scan::<ShadowError>::new(&self.cluster, journal.topic(), last);
         let Some(record) = scan.next().await? else { return Ok(None) };
-        Checkpoint::parse(record.value()).map(Some).ok_or_else(|| ShadowError::Journal(self.journal()))
+
+        let saved = Checkpoint::parse(record.value()).ok_or_else(|| ShadowError::Journal(self.journal()))?;
+        let baselines = Baselines::read(&record, &saved);
+        Ok(Some((saved, baselines)))
     }
 
     /// The positions in the source, counting the copies that were stored after the checkpoint.

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use busbar_proto::policy::Percent;
 use futures::future::BoxFuture;
 
-use super::{ShadowError, checkpoint::Checkpoint, copy};
+use super::{ShadowError, baselines::Baselines, checkpoint::Checkpoint, copy};
 use crate::{
     cluster::Cluster,
     consumer::{ConsumedRecord, Consumer},
@@ -39,6 +39,7 @@ pub struct ShadowFollower {
     pub(super) progress: Checkpoint,
     /// The journal's last checkpoint.
     pub(super) saved: Option<Checkpoint>,
+    pub(super) baselines: Baselines,
     pub(super) stats: ShadowStats,
 }
 
@@ -134,6 +135,7 @@ impl ShadowFollower {
         Box::pin(async move {
             if self.saved.as_ref() != Some(&self.progress) {
                 let record = Record::new(self.progress.to_string()).key("checkpoint").partition(0);
+                let record = self.baselines.add_to(record);
                 let stored = self.journal.deliver_one(&record).await;
                 stored.map_err(|error| ShadowError::undelivered("a checkpoint".to_owned(), error))?;
                 self.saved = Some(self.progress.clone());

@@ -11,10 +11,12 @@
 //! | `follower` | the loop |
 //! | `copy` | which records are copied, and how (pure) |
 //! | `checkpoint` | the journal's records (pure) |
+//! | `baselines` | where to go back to if a restore has lost copies (pure) |
 //!
 //! Invariants: the copies of a source partition are stored in order and without gaps, so the newest identifies the
 //! others. Every copy that a checkpoint does not cover lies behind its positions in the target.
 
+mod baselines;
 mod builder;
 mod checkpoint;
 mod copy;
