@@ -164,6 +164,10 @@ pub struct RemoteStore {
     pub(crate) lost_objects: AtomicU64,
     /// How many restores that this node has started leave something out.
     pub(crate) incomplete_restores: AtomicU64,
+    /// How often a queue has put off jobs because the bucket did not deliver their records.
+    pub(crate) deferred_queue_reads: AtomicU64,
+    /// How often a batch in or for the bucket had to keep its deleted records.
+    pub(crate) thinning_failures: AtomicU64,
     /// Since when each backup that is due has waited, in milliseconds since the Unix epoch.
     pending_backups: Mutex<Vec<i64>>,
     pub(crate) flushes: FlushState,
@@ -198,6 +202,8 @@ impl RemoteStore {
             damaged: AtomicU64::new(0),
             lost_objects: AtomicU64::new(0),
             incomplete_restores: AtomicU64::new(0),
+            deferred_queue_reads: AtomicU64::new(0),
+            thinning_failures: AtomicU64::new(0),
             pending_backups: Mutex::default(),
             flushes: FlushState::default(),
         })

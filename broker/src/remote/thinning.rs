@@ -1,5 +1,7 @@
 //! Keeps deleted records out of the bucket when a log start lies inside a batch.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use busbar_machine::{
     partition::{
         compaction::growth_max,
@@ -10,11 +12,17 @@ use busbar_machine::{
 use busbar_proto::Offset;
 use bytes::Bytes;
 
+use super::RemoteStore;
 use crate::env::Tasks;
 
 /// The batch without the records below `log_start`; `None` if no record is left. A batch that can't be thinned is
 /// returned whole, with a warning, because the retained records must still reach the bucket. Cancel safe.
-pub(crate) async fn without_deleted(tasks: &Tasks, logged: LoggedBatch, log_start: Offset) -> Option<LoggedBatch> {
+pub(crate) async fn without_deleted(
+    store: &RemoteStore,
+    tasks: &Tasks,
+    logged: LoggedBatch,
+    log_start: Offset,
+) -> Option<LoggedBatch> {
     let summary = logged.summary;
     if !may_have_deleted(&summary, log_start) {
         return Some(logged);
@@ -34,5 +42,6 @@ pub(crate) async fn without_deleted(tasks: &Tasks, logged: LoggedBatch, log_star
     };
 
     tracing::warn!(%log_start, error, "some deleted records stay in the bucket until their whole batch is deleted");
+    store.thinning_failures.fetch_add(1, Relaxed);
     Some(logged)
 }

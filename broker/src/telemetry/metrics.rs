@@ -40,6 +40,8 @@ pub struct Metrics {
     pub(crate) expired_groups: AtomicU64,
     /// The transactions that were aborted so that retention could free a full disk.
     pub(crate) retention_aborts: AtomicU64,
+    /// The erasure runs that left deleted records on the disk.
+    pub(crate) incomplete_erasures: AtomicU64,
     /// The bytes that Kafka clients got straight from the page cache.
     pub sendfile_bytes: AtomicU64,
     /// The faults that were injected for Kafka clients and in queues, by policy and kind.
@@ -113,6 +115,7 @@ impl Metrics {
             sendfile_bytes: AtomicU64::new(0),
             expired_groups: AtomicU64::new(0),
             retention_aborts: AtomicU64::new(0),
+            incomplete_erasures: AtomicU64::new(0),
             injected_faults: Mutex::default(),
             clock,
         })

@@ -145,6 +145,8 @@ pub(super) struct PartitionEvents {
     pub(super) duplicates: u64,
     /// Records dropped because they expired.
     pub(super) expired: u64,
+    /// Rescans of delayed records that were put off.
+    pub(super) deferred_rescans: u64,
 }
 
 /// A commit that is due for a partition.

@@ -369,13 +369,24 @@ impl Member {
 
     /// Updates the counters and wakes the tasks that the events concern.
     pub(super) fn handle_events(&self, events: PartitionEvents) {
-        let PartitionEvents { dirty, urgent, pending_dlq, leases, filtered, malformed, duplicates, expired } = events;
+        let PartitionEvents {
+            dirty,
+            urgent,
+            pending_dlq,
+            leases,
+            filtered,
+            malformed,
+            duplicates,
+            expired,
+            deferred_rescans,
+        } = events;
         let counters = &self.counters;
         for (counter, count) in [
             (&counters.filtered, filtered),
             (&counters.malformed, malformed),
             (&counters.duplicates, duplicates),
             (&counters.expired_records, expired),
+            (&counters.deferred_rescans, deferred_rescans),
         ] {
             if count > 0 {
                 counter.add(count);

@@ -129,6 +129,8 @@ pub(super) struct PartitionReader {
     filtered: u64,
     /// Time headers that could not be parsed, since the last call of `take_events`.
     malformed: u64,
+    /// Rescans that were deferred since the last call of `take_events`.
+    deferred_rescans: u64,
 }
 
 impl PartitionReader {
@@ -153,6 +155,7 @@ impl PartitionReader {
             undecodable_at: None,
             filtered: 0,
             malformed: 0,
+            deferred_rescans: 0,
         }
     }
 
@@ -183,6 +186,7 @@ impl PartitionReader {
             leases,
             filtered: std::mem::take(&mut self.filtered),
             malformed: std::mem::take(&mut self.malformed),
+            deferred_rescans: std::mem::take(&mut self.deferred_rescans),
             duplicates,
             expired,
         }
@@ -305,6 +309,7 @@ impl PartitionReader {
 
     fn defer_rescan(&mut self, owned: &AssignedPartition, offset: Offset, clock: &Clock) {
         self.window.defer_rescan(clock);
+        self.deferred_rescans += 1;
 
         self.deferrals = self.deferrals.saturating_add(1);
         if self.deferrals >= DEFERRALS_LOGGED_MIN && self.deferrals.is_power_of_two() {

@@ -49,6 +49,9 @@ pub struct GroupStats {
     pub expired_records: u64,
     /// `busbar-deliver-at` and `busbar-expires-at` headers that could not be parsed and were ignored.
     pub malformed: u64,
+    /// How often reading the delayed records that are due was put off, because the broker was overloaded or waited for
+    /// its bucket. The records are late, and none is skipped.
+    pub deferred_rescans: u64,
     /// Records that retention removed before they were read; see
     /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
     pub skipped: u64,
@@ -122,6 +125,7 @@ counters!(
     duplicates,
     expired_records,
     malformed,
+    deferred_rescans,
     skipped,
     stale,
     assigned,

@@ -5,7 +5,7 @@ use busbar_machine::catalog::TopicConfig;
 
 use super::{CONTEXT, TestCluster, until};
 
-fn exports(broker: &Broker, line: &str) -> bool {
+pub(super) fn exports(broker: &Broker, line: &str) -> bool {
     let mut metrics = Exposition::default();
     broker.monitoring.export(&mut metrics);
     metrics.into_text().unwrap().lines().any(|found| found == line)

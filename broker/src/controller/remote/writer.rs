@@ -250,7 +250,7 @@ async fn put_some(draft: &Draft, sources: &mut [UploadSource]) -> (Vec<Part>, Re
         }
         let (mut object, reservation) = draft.begin_object().await;
         for source in sources.iter_mut() {
-            source.fill(&mut object, draft.object_bytes()).await?;
+            source.fill(draft.tree().dir().store(), &mut object, draft.object_bytes()).await?;
         }
         let Some(object) = object.finish(0) else { return Ok(None) };
         let put = async move { Ok(draft.put(object, reservation).await?) };

@@ -9,7 +9,12 @@
 //! A group whose records have waited for their topic's maximum compaction lag gets an extra run, which leaves the
 //! saved torn tails alone.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::LogIndex;
@@ -67,6 +72,7 @@ impl ErasureController {
                 && let Err(error) = self.erase(sets, is_full).await
             {
                 tracing::warn!(%error, "some deleted records stay on the disk until the next erasure");
+                self.node.metrics.incomplete_erasures.fetch_add(1, Relaxed);
             }
             if is_full {
                 full_run_at = began + interval;

@@ -16,7 +16,7 @@ use crate::{
         Replica,
         log::{Cursor, Listing, Outcomes, Selection},
     },
-    remote::without_deleted,
+    remote::{RemoteStore, without_deleted},
 };
 
 /// The most bytes of one read.
@@ -46,7 +46,12 @@ impl UploadSource {
 
     /// Adds batches to `object` until it has `object_bytes`. It leaves out the records that are deleted meanwhile, so
     /// the manifest must take the log start afterwards.
-    pub(crate) async fn fill(&mut self, object: &mut ObjectWriter, object_bytes: u64) -> Result<(), Refusal> {
+    pub(crate) async fn fill(
+        &mut self,
+        store: &RemoteStore,
+        object: &mut ObjectWriter,
+        object_bytes: u64,
+    ) -> Result<(), Refusal> {
         while !self.is_done() && object.bytes() < object_bytes {
             let from = self.cursor.offset();
             let read = self.read((object_bytes - object.bytes()).min(READ_BYTES) as usize).await;
@@ -58,7 +63,7 @@ impl UploadSource {
             let (batches, next) = read?;
             object.seek(self.replica.partition(), from);
             for batch in batches {
-                if let Some(retained) = without_deleted(self.replica.set().tasks(), batch, log_start).await {
+                if let Some(retained) = without_deleted(store, self.replica.set().tasks(), batch, log_start).await {
                     object.push(&retained);
                 }
             }

@@ -97,6 +97,8 @@ fn export_storage(node: &LocalNode, out: &mut Exposition) {
     out.counter("busbar_journal_stalls_total", "Times that the journal waited for a free file.", stats.stalls);
     out.counter("busbar_journal_short_batches_total", "Writes that ended early for light groups.", stats.short_batches);
     out.gauge("busbar_tail_cache_bytes", "Bytes of recent entries in memory.", stats.cache_bytes);
+    let help = "Erasure runs that left deleted records on the disk.";
+    out.counter("busbar_incomplete_erasures_total", help, node.metrics.incomplete_erasures.load(Relaxed));
     let sent = node.metrics.sendfile_bytes.load(Relaxed);
     out.counter(
         "busbar_sendfile_bytes_total",

@@ -50,6 +50,10 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.counter("busbar_remote_incomplete_restores_total", help, node.remote.incomplete_restores.load(Relaxed));
     let help = "Deletions of topics and requested uploads for which this node could not confirm the last upload.";
     out.counter("busbar_remote_incomplete_flushes_total", help, node.remote.flushes.incomplete.load(Relaxed));
+    let help = "Times that a queue has put off jobs, because the bucket did not deliver their records.";
+    out.counter("busbar_remote_deferred_queue_reads_total", help, node.remote.deferred_queue_reads.load(Relaxed));
+    let help = "Times that deleted records stayed in the bucket, because their batch could not be thinned.";
+    out.counter("busbar_remote_thinning_failures_total", help, node.remote.thinning_failures.load(Relaxed));
 }
 
 fn export_groups(node: &LocalNode, out: &mut Exposition) {

@@ -4,7 +4,10 @@
 //! A partition with unfinished records is open whether or not it has workers, so its timers and counts don't depend on
 //! them. After an election, the coordinator's next request for its status opens it again.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use busbar_machine::{
     catalog::Topic,
@@ -295,6 +298,8 @@ impl Leader {
     }
 
     fn report_bucket_failure(&self, refusal: &Refusal) {
+        self.shared.node.remote.deferred_queue_reads.fetch_add(1, Relaxed);
+
         if self.shared.bucket_log.note(self.shared.node.clock.now()).is_some() {
             let partition = self.handle.key.partition;
             tracing::warn!(group = %self.queue.name, topic = %self.topic, %partition, %refusal, "a queue's older jobs wait for the bucket");

@@ -8,10 +8,11 @@ use busbar_machine::{
 };
 use busbar_proto::{
     Offset,
-    batch::{BatchBuilder, BatchOptions, Compression, NO_HEADERS},
+    batch::{self, BatchBuilder, BatchOptions, Compression, NO_HEADERS, ProducerState},
 };
 
-use super::{BACKED_UP, TIERED, World, assert_has, send_batch, until, value};
+use super::{BACKED_UP, TIERED, World, assert_has, send_batch, send_bytes, until, value};
+use crate::tests::healing::exports;
 
 const RECORDS: u64 = 4;
 
@@ -111,5 +112,32 @@ async fn deleted_records_that_an_older_release_left_in_a_batch_leave_the_bucket(
 
     until("the record leaves the bucket", || !world.bucket_has(&value(1))).await;
     assert_has(&world.replicas()[0], 2..RECORDS).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_cannot_be_thinned_shows_in_the_metrics() {
+    let world = World::start(1, TopicConfig { remote: BACKED_UP, ..TopicConfig::default() }, 1 << 20).await;
+    let is_zero = |metric: &str| exports(world.node.broker(), &format!("{metric} 0"));
+    let metrics = ["busbar_incomplete_erasures_total", "busbar_remote_thinning_failures_total"];
+    assert_eq!(metrics.map(is_zero), [true; 2]);
+
+    let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Zstd, max_bytes: 1 << 20 });
+    for _ in 0..RECORDS {
+        builder.push(1, None, Some(&[7; 500]), NO_HEADERS).unwrap();
+    }
+    let mut undecodable = builder.build(ProducerState::NONE).to_vec();
+    undecodable[batch::HEADER_BYTES..].fill(0xff);
+
+    // Setting the flag renews the checksum, so the broker accepts the batch.
+    let is_transactional = false;
+    batch::set_transactional(&mut undecodable, is_transactional);
+    send_bytes(&world.replicas()[0], undecodable.into()).await.await.unwrap().unwrap();
+    world.wait_until_uploaded().await;
+
+    delete_below(&world, 1).await;
+    for metric in metrics {
+        until(metric, || !is_zero(metric)).await;
+    }
     world.node.shutdown().await;
 }

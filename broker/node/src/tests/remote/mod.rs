@@ -193,9 +193,13 @@ pub(super) async fn send(
 }
 
 async fn send_batch(replica: &Replica, builder: BatchBuilder) -> oneshot::Receiver<PublishResult> {
+    send_bytes(replica, builder.build(ProducerState::NONE)).await
+}
+
+async fn send_bytes(replica: &Replica, batch: Bytes) -> oneshot::Receiver<PublishResult> {
     let (respond, response) = oneshot::channel();
     let request = PublishBatch {
-        batch: builder.build(ProducerState::NONE).into(),
+        batch: batch.into(),
         digest: Bytes::new(),
         keys: Bytes::new(),
         scan: None,
