@@ -1,8 +1,12 @@
 //! A topic's remote storage and its state in the bucket, as the command, HTTP, Kafka and the metrics show them.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use busbar_client::Record;
 use busbar_kafka::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use busbar_tests::{
@@ -10,11 +14,13 @@ use busbar_tests::{
     http::{HTTP_PORT, Scrape, get},
     kafka::KafkaClient,
     process::ProcessCluster,
-    wait::eventually,
+    wait::{eventually, within},
 };
 use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(60);
+/// More delayed records than a group's member keeps in memory.
+const DELAYED: usize = 600;
 
 /// Waits until the state of the only partition of `t` in the bucket satisfies `holds`.
 async fn wait_for(busbar: &Busbar, what: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
@@ -83,59 +89,98 @@ async fn an_existing_topic_gets_remote_storage_and_shows_an_outage() -> anyhow::
     cluster.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn delayed_records_in_an_unavailable_bucket_hold_up_no_local_record() -> anyhow::Result<()> {
-    // More than a group's member keeps in memory.
-    const DELAYED: usize = 600;
-    // Long enough that both readers pass the delayed records first.
-    const DELAY: Duration = Duration::from_secs(15);
+/// Reads `count` records of `t` as a member of group `g`, and as a worker of queue `q`.
+async fn read_with_both(busbar: &Busbar, count: usize) -> anyhow::Result<[String; 2]> {
+    let count = count.to_string();
+    let member = ["sub", "t", "--group=g", "-n", &count];
+    let worker = ["sub", "t", "--group=q", "--queue", "-n", &count];
+    tokio::try_join!(busbar.text(&member), busbar.text(&worker)).map(<[String; 2]>::from)
+}
 
-    let dir = tempfile::tempdir()?;
-    let bucket = dir.path().join("bucket");
-    let away = dir.path().join("away");
+/// Has both readers pass records with this delay, moves the records to `dir/bucket`, takes the bucket away, and waits
+/// until the records are due. Returns `None` if the machine was so slow that they were due before the outage.
+async fn delay_into_outage(dir: &Path, delay: Duration) -> anyhow::Result<Option<ProcessCluster>> {
+    let bucket = dir.join("bucket");
     fs::create_dir(&bucket)?;
     let url = format!("file://{}", bucket.display());
-    let cluster =
-        ProcessCluster::start_with(1, &[("remote.url", &url), ("retention.check_interval_ms", "100")]).await?;
+    let settings = [HTTP_PORT, ("remote.url", &url), ("retention.check_interval_ms", "100")];
+    let cluster = ProcessCluster::start_with(1, &settings).await?;
     let busbar = Busbar::new(cluster.servers());
-    let read_with_both = async |count: usize| {
-        let count = count.to_string();
-        let member = ["sub", "t", "--group=g", "-n", &count];
-        let worker = ["sub", "t", "--group=q", "--queue", "-n", &count];
-        tokio::try_join!(busbar.text(&member), busbar.text(&worker)).map(<[String; 2]>::from)
-    };
 
     // The groups are created before the delay begins.
     busbar.text(&["topic", "create", "t", "--replicas=1"]).await?;
     busbar.text(&["pub", "t", "first"]).await?;
-    assert_eq!(read_with_both(1).await?, ["first\n"; 2]);
+    assert_eq!(read_with_both(&busbar, 1).await?, ["first\n"; 2]);
 
     let client = cluster.client().await?;
     let producer = client.producer("t").build().await?;
+    let due_at = SystemTime::now() + delay;
     for _ in 0..DELAYED {
-        drop(producer.send(Record::new("delayed").deliver_after(DELAY)).await?);
+        drop(producer.send(Record::new("delayed").deliver_at(due_at)).await?);
     }
     producer.send(Record::new("second")).await?.await?;
-    let all_due = tokio::time::sleep(DELAY);
-    assert_eq!(read_with_both(1).await?, ["second\n"; 2]);
+    let received = read_with_both(&busbar, 1).await?;
 
     busbar.text(&["topic", "set", "t", "--remote", "--local-retention=1ms", "--upload-within=100ms"]).await?;
     wait_for(&busbar, "the records leave the node", |it| it["local_start"] == DELAYED + 2).await?;
-    fs::rename(&bucket, &away)?;
+    fs::rename(&bucket, dir.join("away"))?;
     fs::write(&bucket, "")?;
-    all_due.await;
 
-    // The pause lets both readers get to the delayed records before there is a new one.
+    let Ok(remaining) = due_at.duration_since(SystemTime::now()) else {
+        cluster.finish().await?;
+        return Ok(None);
+    };
+    assert_eq!(received, ["second\n"; 2]);
+    tokio::time::sleep(remaining).await;
+    Ok(Some(cluster))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_records_in_an_unavailable_bucket_hold_up_no_local_record() -> anyhow::Result<()> {
+    // No fixed delay is long enough on every machine. Only the set-up is repeated, never a failed check.
+    let mut delay = Duration::from_secs(4);
+    let (dir, cluster) = loop {
+        let dir = tempfile::tempdir()?;
+        if let Some(cluster) = delay_into_outage(dir.path(), delay).await? {
+            break (dir, cluster);
+        }
+        delay *= 3;
+    };
+    let busbar = Busbar::new(cluster.servers());
+
+    // Both readers must get to the delayed records before there is a new one.
+    let client = cluster.client().await?;
+    let mut member = client.group("g").topics(["t"]).build().await?;
+    within(LIMIT, "the member defers a rescan", async {
+        while member.stats().deferred_rescans == 0 {
+            let polled = tokio::time::timeout(Duration::from_millis(100), member.next()).await;
+            ensure!(polled.is_err(), "the member did not wait: {polled:?}");
+        }
+        Ok(())
+    })
+    .await?;
+
     let publish_later = async {
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        eventually(LIMIT, "the queue defers a read", || async {
+            let metrics = Scrape::of(&cluster.http_addresses()).await?;
+            ensure!(metrics.sum("busbar_remote_deferred_queue_reads_total") > 0.0, "no read is counted");
+            Ok(())
+        })
+        .await?;
         busbar.text(&["pub", "t", "local"]).await
     };
-    let (received, _) = tokio::try_join!(read_with_both(1), publish_later)?;
-    assert_eq!(received, ["local\n"; 2]);
+    let (job, _) = tokio::try_join!(busbar.text(&["sub", "t", "--group=q", "--queue", "-n1"]), publish_later)?;
+    assert_eq!(job, "local\n");
 
+    let record = within(LIMIT, "a record", async { member.next().await?.context("the member is closed") }).await?;
+    assert_eq!(record.value(), "local");
+    record.ack()?;
+    member.close().await?;
+
+    let bucket = dir.path().join("bucket");
     fs::remove_file(&bucket)?;
-    fs::rename(&away, &bucket)?;
-    for received in read_with_both(DELAYED).await? {
+    fs::rename(dir.path().join("away"), &bucket)?;
+    for received in read_with_both(&busbar, DELAYED).await? {
         assert_eq!(received, "delayed\n".repeat(DELAYED));
     }
     cluster.finish().await
