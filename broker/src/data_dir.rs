@@ -53,6 +53,10 @@ pub struct Origin {
     pub founders: Vec<Founder>,
     /// The nodes that were registered at its peer address when it joined.
     pub replaces: Vec<NodeId>,
+    /// The feature level that a cluster which was founded with `cluster.keep_feature_level` may first rise to.
+    /// Releases up to 0.4.0 ignore this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub founding_level: Option<u32>,
 }
 
 /// A data directory that was empty when the seeds founded their cluster.
@@ -274,7 +278,9 @@ mod tests {
         assert_eq!(dir.identity().unwrap(), None);
         let identity = DirIdentity::new("c".into(), String::new(), NodeId::new(3));
         let founders = vec![Founder { ticket: u64::MAX, peer_address: "a:1".into() }];
-        for identity in [identity.clone(), identity.with_origin(Origin { founders, replaces: vec![NodeId::new(2)] })] {
+        let origin = Origin { founders, replaces: vec![NodeId::new(2)], founding_level: Some(12) };
+        assert!(serde_json::to_string(&origin).unwrap().ends_with(r#""replaces":[2],"founding_level":12}"#));
+        for identity in [identity.clone(), identity.with_origin(origin)] {
             dir.claim(&identity).unwrap();
             assert_eq!(dir.identity().unwrap(), Some(identity));
         }

@@ -61,7 +61,7 @@ pub(super) async fn find_membership(
         check_data_dir(config, &known)?;
         return Ok((Membership::stored(config, known.node, known.incarnation, known.origin), port));
     }
-    let membership;
+    let mut membership;
     if !cluster.seeds.is_empty() {
         (membership, port) = Search { config, advertised, rpc, ticket: dir.ticket()? }.run(port, services).await;
     } else if !cluster.join.is_empty() {
@@ -70,6 +70,13 @@ pub(super) async fn find_membership(
         let node = NodeId::new(config.node.id.unwrap_or(1));
         membership = Membership::stored(config, node, String::new(), Origin::default());
     }
+
+    // Only a founder has no cluster id yet.
+    if cluster.keep_feature_level && membership.incarnation.is_empty() {
+        let level = FeatureLevel::shared_with(cluster.feature_level_max.unwrap_or(u32::MAX));
+        membership.origin.founding_level = Some(level.into());
+    }
+
     let identity = DirIdentity::new(cluster.name.clone(), membership.incarnation.clone(), membership.node);
     dir.claim(&identity.with_origin(membership.origin.clone()))?;
     Ok((membership, port))
@@ -136,7 +143,11 @@ fn joined(config: &Config, peer_address: &str, response: JoinResponse) -> Member
     let node = NodeId::new(response.node);
     let peers: Vec<_> = response.nodes.into_iter().map(|peer| (NodeId::new(peer.node), peer.peer_address)).collect();
     let predecessors = peers.iter().filter(|(peer, address)| *peer != node && address == peer_address);
-    let mut origin = Origin { founders: Vec::new(), replaces: predecessors.map(|(peer, _)| *peer).collect() };
+    let mut origin = Origin {
+        founders: Vec::new(),
+        replaces: predecessors.map(|(peer, _)| *peer).collect(),
+        founding_level: response.founding_level,
+    };
     if !config.cluster.replace_dead_node {
         for dead in origin.replaces.drain(..) {
             let steps = format!("`busbar cluster drain {dead} --wait` and `busbar cluster remove {dead}`");

@@ -118,7 +118,7 @@ impl Search<'_> {
     /// `None` if this node is not among those of `seeds` that found the cluster. It joins afterwards.
     fn found(&self, mut seeds: Vec<Founder>) -> Option<Membership> {
         seeds.truncate(CATALOG_VOTERS_MAX);
-        let origin = Origin { founders: seeds, replaces: Vec::new() };
+        let origin = Origin { founders: seeds, ..Origin::default() };
         let (node, _) = origin.founders().find(|(_, founder)| founder.ticket == self.ticket)?;
         tracing::info!(%node, "founding a new cluster, because all seeds are empty");
         Some(Membership::stored(self.config, node, String::new(), origin))

@@ -123,10 +123,19 @@ impl LocalNode {
             return limit;
         }
 
-        // A new cluster starts at level 1 and rises in one step. Stored replicas mark an existing cluster at that level.
+        // A new cluster starts at level 1 and rises in one step.
         let current = self.catalog.read(|catalog| catalog.feature_level());
-        let is_new_cluster = current == FeatureLevel::V1 && !self.started_with_replicas;
-        if is_new_cluster { limit } else { limit.min(current) }
+        if current > FeatureLevel::V1 {
+            return limit.min(current);
+        }
+
+        match self.origin.founding_level {
+            // Never above the founding level: an upgraded node also sees level 1 while replaying the catalog.
+            Some(level) => limit.min(FeatureLevel::shared_with(level)),
+            // Stored replicas mark an existing cluster.
+            None if self.started_with_replicas => current,
+            None => limit,
+        }
     }
 
     /// This node's replica of a partition.

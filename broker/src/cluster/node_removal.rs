@@ -26,7 +26,7 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
     }
 
     let submitted = catalog.submit(Command::DrainNode { node, unreachable }).await;
-    match submitted.map_err(|refusal| with_faults(refusal, &usability))? {
+    match submitted.map_err(|refusal| usability.explain(refusal))? {
         Outcome::DrainStarted { moves } => {
             let staying =
                 catalog.read(|it| it.nodes().iter().filter(|other| !other.draining && other.id != node).count());
@@ -37,16 +37,6 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
         }
         other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
     }
-}
-
-/// The catalog calls every node that it must avoid unreachable, which would mislead the owner of a full disk.
-fn with_faults(mut refusal: Refusal, usability: &Usability) -> Refusal {
-    if refusal.reason == Reason::FailedPrecondition
-        && let Some(faults) = usability.describe_faults()
-    {
-        refusal.message += &format!(" ({faults})");
-    }
-    refusal
 }
 
 /// Only a registered node can be drained and removed, so an initial node that has never started is registered first.

@@ -14,6 +14,9 @@ use super::{
 /// How long a placement waits for the racks of nodes that have just started.
 const RACKS_WAIT: Duration = Duration::from_secs(5);
 const RACKS_POLL: Duration = Duration::from_millis(20);
+/// How long new partitions wait for disks: a slow sync ends, and a deletion frees its space with a delay.
+const DISKS_WAIT: Duration = Duration::from_secs(10);
+const DISKS_POLL: Duration = Duration::from_millis(100);
 
 /// The nodes that get no replicas from a rebalance, apart from draining ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,11 +47,34 @@ impl Excluded {
 
 /// The nodes that get no new partitions of a topic with this many `replicas` (0 = the default).
 pub(crate) fn avoided_nodes(local: &LocalNode, replicas: u32) -> Vec<NodeId> {
-    let wanted = match replicas {
-        0 => local.catalog.read(|catalog| catalog.nodes().default_replicas(&[])),
-        stated => stated,
-    };
-    Usability::of(local).avoided_by_new_partitions(wanted as usize)
+    avoided_with_assignments(local, replicas, &[])
+}
+
+/// Like [`avoided_nodes`], for a request that may assign the replicas itself.
+pub(crate) fn avoided_with_assignments(local: &LocalNode, replicas: u32, assignments: &[Vec<NodeId>]) -> Vec<NodeId> {
+    let wanted = size_of_partition(local, replicas);
+    Usability::of(local).avoided_by_assignments(wanted, assignments)
+}
+
+/// The nodes that get no new group shards.
+pub(crate) fn avoided_by_shards(local: &LocalNode) -> Vec<NodeId> {
+    Usability::of(local).avoided_by_new_shards(size_of_partition(local, 0))
+}
+
+fn size_of_partition(local: &LocalNode, replicas: u32) -> usize {
+    match replicas {
+        0 => local.catalog.read(|catalog| catalog.nodes().default_replicas(&[])) as usize,
+        stated => stated as usize,
+    }
+}
+
+/// Waits briefly while full or stalled disks would get a partition with this many `replicas` (0 = the default) refused.
+pub(crate) async fn wait_for_disks(local: &LocalNode, replicas: u32) {
+    let wanted = size_of_partition(local, replicas);
+    let deadline = local.clock.now() + DISKS_WAIT;
+    while Usability::of(local).is_blocked_by_disks(wanted) && local.clock.now() < deadline {
+        tokio::time::sleep(DISKS_POLL).await;
+    }
 }
 
 /// What a rebalance evens out.

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::NodeId;
+use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::LocalNode;
 
@@ -86,19 +86,63 @@ impl Usability {
     /// The nodes that get no replica of a new partition with this many `replicas`.
     ///
     /// If too few nodes are usable, the nodes with the mildest faults make up the number, because a passing fault must
-    /// not cost a partition a replica for good. Silent nodes get at most a minority, or no leader could be elected.
+    /// not cost a partition a replica for good. Faulty nodes get at most a minority, or no publish could succeed.
     pub(crate) fn avoided_by_new_partitions(&self, replicas: usize) -> Vec<NodeId> {
+        self.avoided_with_minority_from(Fault::DiskFull, replicas)
+    }
+
+    /// The nodes that get no replica of a new group shard. Only silent nodes are limited to a minority, because
+    /// consumers must be able to start while all disks are full.
+    pub(crate) fn avoided_by_new_shards(&self, replicas: usize) -> Vec<NodeId> {
+        self.avoided_with_minority_from(Fault::Silent, replicas)
+    }
+
+    /// Leaves `replicas` nodes, of which at most a minority has the `limited` fault or a worse one.
+    fn avoided_with_minority_from(&self, limited: Fault, replicas: usize) -> Vec<NodeId> {
         let mut needed: Vec<NodeId> = self.in_service.iter().copied().collect();
         needed.sort_by_key(|node| self.fault(*node));
         needed.truncate(replicas);
 
-        let is_silent = |node: &NodeId| self.fault(*node) == Some(Fault::Silent);
-        let silent = needed.iter().copied().filter(is_silent).count();
-        if needed.len() < replicas || silent * 2 >= replicas {
-            needed.retain(|node| !is_silent(node));
+        let is_limited = |node: &NodeId| self.fault(*node) >= Some(limited);
+        let limited_count = needed.iter().copied().filter(is_limited).count();
+        if needed.len() < replicas || limited_count * 2 >= replicas {
+            needed.retain(|node| !is_limited(node));
         }
 
         self.faults.keys().copied().filter(|node| !needed.contains(node)).collect()
+    }
+
+    /// Like [`Self::avoided_by_new_partitions`], but a client's `assignments` may give a minority of each partition to
+    /// full or stalled nodes even if other nodes are usable.
+    pub(crate) fn avoided_by_assignments(&self, replicas: usize, assignments: &[Vec<NodeId>]) -> Vec<NodeId> {
+        let has_majority =
+            |nodes: &Vec<NodeId>| nodes.iter().filter(|node| self.is_working(**node)).count() * 2 > nodes.len();
+
+        let mut avoided = self.avoided_by_new_partitions(replicas);
+        if !assignments.is_empty() && assignments.iter().all(has_majority) {
+            avoided.retain(|node| self.fault(*node) == Some(Fault::Silent));
+        }
+        avoided
+    }
+
+    /// Whether a majority of this many `replicas` lacks usable nodes only because of full or stalled disks.
+    pub(crate) fn is_blocked_by_disks(&self, replicas: usize) -> bool {
+        let count = |fault| self.in_service.iter().filter(|node| self.fault(**node) == fault).count();
+        let usable = count(None);
+        let majority = replicas / 2 + 1;
+        let running = usable + count(Some(Fault::DiskFull)) + count(Some(Fault::Stalled));
+        usable < majority && running >= majority
+    }
+
+    /// Adds the faults to a refusal. The catalog calls every node that it must avoid unreachable, which would mislead
+    /// the owner of a full disk.
+    pub(crate) fn explain(&self, mut refusal: Refusal) -> Refusal {
+        if refusal.reason == Reason::FailedPrecondition
+            && let Some(faults) = self.describe_faults()
+        {
+            refusal.message += &format!(" ({faults})");
+        }
+        refusal
     }
 
     /// Names each fault for people, as in `node 2 is down, node 5 has a nearly full disk`. `None` if all nodes work.
@@ -143,6 +187,25 @@ mod tests {
     }
 
     #[test]
+    fn an_assignment_may_give_a_minority_to_full_nodes() {
+        let avoided = |ids: [u64; 3]| nodes("uuuffx").avoided_by_assignments(3, &[ids.map(NodeId::new).to_vec()]);
+        assert_eq!(avoided([1, 2, 4]), [NodeId::new(6)]);
+        assert_eq!(avoided([1, 4, 5]), [4, 5, 6].map(NodeId::new));
+    }
+
+    #[test]
+    fn group_shards_can_be_created_on_full_disks() {
+        assert!(nodes("fff").avoided_by_new_shards(3).is_empty());
+    }
+
+    #[test]
+    fn a_creation_waits_only_for_disks_that_cost_the_majority() {
+        for (letters, is_blocked) in [("s", true), ("usf", true), ("uus", false), ("fff", true), ("uxx", false)] {
+            assert_eq!(nodes(letters).is_blocked_by_disks(letters.len()), is_blocked, "{letters}");
+        }
+    }
+
+    #[test]
     fn new_partitions_use_as_few_faulty_nodes_as_possible() {
         for (letters, replicas, avoided) in [
             ("fsxuuu", 3, vec![1, 2, 3]),
@@ -151,7 +214,11 @@ mod tests {
             ("uux", 3, vec![]),
             ("uudff", 3, vec![5]),
             ("xsfuu", 3, vec![1, 2]),
-            ("ufff", 3, vec![4]),
+            ("ufff", 3, vec![2, 3, 4]),
+            ("ufs", 3, vec![2, 3]),
+            ("ufx", 3, vec![2, 3]),
+            ("uuufs", 5, vec![]),
+            ("f", 1, vec![1]),
             ("uxx", 3, vec![2, 3]),
             ("ux", 2, vec![2]),
         ] {

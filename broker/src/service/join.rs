@@ -62,6 +62,7 @@ pub(super) async fn join(local: &LocalNode, request: JoinRequest) -> Result<Join
             })
             .collect(),
         catalog_voters: voters.into_iter().map(NodeId::get).collect(),
+        founding_level: local.origin.founding_level.filter(|_| catalog.feature_level() == FeatureLevel::V1),
     }))
 }
 

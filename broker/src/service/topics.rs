@@ -22,9 +22,10 @@ use crate::cluster::{
     LocalNode,
     flush::deletion::upload_and_delete,
     local_node::unknown_topic_id,
-    placement::{avoided_nodes, reaches_level, wait_for_racks},
+    placement::{avoided_with_assignments, reaches_level, wait_for_disks, wait_for_racks},
     replica_counts::{self, origin_replicas, wait_for_default_replicas},
     sharing::{Choice, Sharing},
+    usability::Usability,
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -74,6 +75,10 @@ impl TopicHandler {
         self.authorize_creation(context, &name, &wanted).await?;
         let wanted = self.with_replicas(&name, wanted).await?;
         wait_for_racks(&self.node).await;
+        if self.node.catalog.read(|catalog| catalog.topics().by_name(name.as_str()).is_none()) {
+            wait_for_disks(&self.node, wanted.config.replicas).await;
+        }
+
         let id = TopicId::from_bytes(rand::random());
         let wanted = NewTopic { config: self.with_last_record(context, wanted.config).await, ..wanted };
         let choice = self.choose_groups(&wanted).await;
@@ -83,13 +88,14 @@ impl TopicHandler {
             id,
             partitions,
             config,
-            unreachable: avoided_nodes(&self.node, config.replicas),
+            unreachable: avoided_with_assignments(&self.node, config.replicas, &assignments),
             node_replicas_max: Some(self.node.config.limits.replicas_max),
             properties,
             assignments,
             raft_groups: choice.raft_groups,
         };
-        let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
+        let created = self.submit(context, "topic.create", name.as_str(), command).await;
+        let _: Outcome = created.map_err(|refusal| Usability::of(&self.node).explain(refusal))?;
         if !self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await {
             let message = format!("topic {name} was created, but this node does not have it: ask another node");
             return Err(Refusal::new(Reason::OutcomeUnknown, message));
@@ -114,7 +120,7 @@ impl TopicHandler {
         let raft_groups = self.choose_groups(&wanted).await.raft_groups;
         let wanted = &NewTopic { raft_groups, ..wanted };
         let id = TopicId::from_bytes(rand::random());
-        let unreachable = avoided_nodes(&self.node, wanted.config.replicas);
+        let unreachable = avoided_with_assignments(&self.node, wanted.config.replicas, &wanted.assignments);
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
@@ -239,7 +245,7 @@ impl TopicHandler {
     /// Checks that the cluster can place new partitions with the settings of `topic`, which need not be stored yet.
     pub(super) async fn check_new_partitions(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
-        let unreachable = avoided_nodes(&self.node, topic.config.replicas);
+        let unreachable = avoided_with_assignments(&self.node, topic.config.replicas, &growth.assignments);
         let max = self.node.config.limits.replicas_max;
         self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
     }
@@ -258,6 +264,7 @@ impl TopicHandler {
         self.confirm_catalog().await?;
         let known = self.node.catalog.read(|catalog| Some(catalog.resolved(catalog.topics().by_name(&name)?)));
         if let Some(topic) = known.as_ref().filter(|topic| growth.partitions > topic.partition_count()) {
+            wait_for_disks(&self.node, topic.config.replicas).await;
             self.prepare_growth(context, topic).await?;
         }
         let raft_groups = match &known {
@@ -265,16 +272,18 @@ impl TopicHandler {
             None => growth.raft_groups,
         };
         let Growth { partitions, assignments, .. } = growth;
+        let replicas = known.as_ref().map_or(0, |topic| topic.config.replicas);
         let command = Command::GrowTopic {
             id: known.as_ref().map(|topic| topic.id),
             name: name.clone(),
             partitions,
-            unreachable: avoided_nodes(&self.node, known.as_ref().map_or(0, |topic| topic.config.replicas)),
+            unreachable: avoided_with_assignments(&self.node, replicas, &assignments),
             node_replicas_max: self.node.config.limits.replicas_max,
             assignments,
             raft_groups,
         };
-        let id = match self.submit(context, "topic.grow", &name, command).await? {
+        let grown = self.submit(context, "topic.grow", &name, command).await;
+        let id = match grown.map_err(|refusal| Usability::of(&self.node).explain(refusal))? {
             Outcome::TopicGrown { id } => id,
             other => return Err(unexpected(&other)),
         };

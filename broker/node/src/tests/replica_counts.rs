@@ -161,6 +161,30 @@ async fn a_restore_warns_of_fewer_replicas_until_they_are_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undeleted_topic_keeps_the_replicas_from_a_move_at_level_11() {
+    let cluster = InitialCluster::start(FeatureLevel::V11).await;
+    let broker = cluster.first().broker();
+
+    for (name, partitions) in [("even", 1), ("uneven", 2)] {
+        let file = format!("topics: {{{name}: {{replicas: 1, partitions: {partitions}, remote: true}}}}");
+        apply(cluster.first(), &file, "").await.unwrap();
+        move_first_partition(broker, name, 3).await;
+        let is_settled = || broker.catalog().read(|all| all.placement().sets().all(|set| set.moving_to.is_none()));
+        until("the move ends", is_settled).await;
+        broker.topics.delete(&CONTEXT, name.to_owned()).await.unwrap();
+
+        let mut request = busbar_proto::ops::RestoreRequest::default();
+        request.deleted = true;
+        request.topics = vec![name.to_owned()];
+        broker.restores.start(&CONTEXT, request).await.unwrap();
+
+        assert!(broker.catalog().catch_up().await);
+        assert_eq!(cluster.sizes(name), vec![3; partitions], "{name}");
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_late_initial_node_does_not_lower_the_default() {
     let mut cluster = InitialCluster::new(FeatureLevel::LATEST);
     cluster.start_up_to(2).await;

@@ -56,6 +56,23 @@ async fn a_new_topic_uses_a_full_disk_only_to_make_up_its_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disks_get_no_majority_of_a_new_partition() {
+    let cluster = TestCluster::start().await;
+    fill(&cluster, 2).await;
+    fill(&cluster, 3).await;
+
+    let topics = &cluster.broker(0).topics;
+    let refusal = topics.create(&CONTEXT, "refused".parse().unwrap(), 1, TopicConfig::default()).await.unwrap_err();
+    assert!(refusal.message.contains("node 2 has a nearly full disk"), "{refusal}");
+    assert_eq!(create(&cluster, "one", 1).await, [3, 0, 0]);
+
+    // The creation begins before node 2 has reported its free space.
+    cluster.disks[1].files.set_capacity(None);
+    assert_eq!(create(&cluster, "default", 0).await, [3, 3, 3]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_that_needs_a_full_disk_is_refused_with_the_reason() {
     let cluster = TestCluster::start().await;
     move_to(&cluster, &[1, 3]).await;

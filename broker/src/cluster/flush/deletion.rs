@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{BucketCommand, Catalog, Command, FeatureLevel, PartitionSet, Topic};
+use busbar_machine::catalog::{BucketCommand, Catalog, Command, FeatureLevel, PartitionSet, ReplicaChange, Topic};
 use busbar_macros::boxed;
 use busbar_peer::FlushOrder;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, backoff::Backoff};
@@ -46,6 +46,10 @@ pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Opt
 
     // A move may have ended during the flush.
     let sets = placement_of(node, &topic);
+    if let Err(refusal) = store_replica_count(node, topic.id).await {
+        tracing::warn!(topic = %topic.name, %refusal, "a restore of this topic will lack the replicas that moves added");
+    }
+
     if let Err(refusal) = node.catalog.submit(command).await {
         // A deletion with an unknown outcome may yet be applied, so the lease runs out instead.
         if refusal.reason != Reason::OutcomeUnknown {
@@ -59,6 +63,32 @@ pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Opt
         tracing::warn!(topic = %topic.name, cause, "a topic is deleted with records that may not be in the bucket");
     }
     Ok(())
+}
+
+/// Below feature level 12, the catalog remembers a deleted topic's stored setting, so that setting must first include
+/// the replicas that moves have added. Smaller partitions start to move, so call this right before the deletion.
+async fn store_replica_count(node: &LocalNode, id: TopicId) -> Result<(), Refusal> {
+    let level = node.catalog.read(Catalog::feature_level);
+    if level >= FeatureLevel::V12 {
+        return Ok(());
+    }
+
+    let change = node.catalog.read(|catalog| {
+        let topic = catalog.topics().by_id(id)?;
+        Some(ReplicaChange {
+            name: topic.name.to_string(),
+            id,
+            number: rand::random(),
+            from: topic.config.replicas,
+            to: catalog.replicas_of(topic),
+            unreachable: Vec::new(),
+            node_replicas_max: u32::MAX,
+        })
+    });
+    let Some(change) = change.filter(|change| change.from != change.to) else { return Ok(()) };
+
+    level.require(FeatureLevel::V11)?;
+    node.catalog.submit(Command::ChangeReplicas(change)).await.map(drop)
 }
 
 /// Remembers where a stopped replica's log ends, if the topic is deleted. Call this before the log is removed.

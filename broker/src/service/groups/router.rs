@@ -40,7 +40,7 @@ impl ShardRouter {
         let command = CatalogCommand::CreateGroupShards {
             id: TopicId::from_bytes(rand::random()),
             shards: self.node.config.groups.shards,
-            unreachable: crate::cluster::placement::avoided_nodes(&self.node, 0),
+            unreachable: crate::cluster::placement::avoided_by_shards(&self.node),
         };
         let _: busbar_machine::catalog::Outcome = self.node.catalog.submit(command).await?;
         self.node.catalog.wait_until(CALL_TIMEOUT, |catalog| catalog.topics().groups_topic().is_some()).await;

@@ -37,7 +37,10 @@ use tokio::sync::{Mutex, oneshot};
 use self::{relations::Relations, settings::Settings, source::Source, topics::PlannedTopic};
 use super::{RequestContext, authorization::Authorizer, groups::router::ShardRouter};
 use crate::{
-    cluster::{COMMAND_BYTES_MAX, LocalNode, placement::wait_for_racks},
+    cluster::{
+        COMMAND_BYTES_MAX, LocalNode,
+        placement::{wait_for_disks, wait_for_racks},
+    },
     controller::remote::restore::source_dir,
 };
 
@@ -142,6 +145,7 @@ impl RestoreHandler {
         let node = &self.node;
         node.catalog.require_level(FeatureLevel::V8).await?;
         wait_for_racks(node).await;
+        wait_for_disks(node, 0).await;
         self.authorizer.catch_up().await?;
         let target = node.catalog.read(Catalog::clone);
         let mut report = Report::default();

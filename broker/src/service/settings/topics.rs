@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cluster::{
-        placement::{Excluded, avoided_nodes, wait_for_racks},
+        placement::{Excluded, avoided_nodes, wait_for_disks, wait_for_racks},
         replica_counts::{origin_replicas, wait_for_default_replicas},
     },
     config::Config,
@@ -208,6 +208,7 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpe
 }
 
 /// Waits for late initial nodes, if the size of the cluster decides the replicas of one of the file's new topics.
+/// New topics also wait for full or stalled disks.
 pub(super) async fn wait_for_nodes(broker: &Broker, file: &SettingsFile) -> Result<(), Refusal> {
     let has_default = file.defaults.as_ref().is_some_and(|defaults| defaults.replicas.is_some());
     let has_unstated = broker.catalog().read(|catalog| {
@@ -217,6 +218,13 @@ pub(super) async fn wait_for_nodes(broker: &Broker, file: &SettingsFile) -> Resu
 
     if has_unstated && !has_default {
         wait_for_default_replicas(broker.node()).await?;
+    }
+
+    let has_new = broker
+        .catalog()
+        .read(|catalog| file.topics.iter().flatten().any(|(name, _)| catalog.topics().by_name(name).is_none()));
+    if has_new {
+        wait_for_disks(broker.node(), 0).await;
     }
     Ok(())
 }
