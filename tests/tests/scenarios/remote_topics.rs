@@ -21,6 +21,8 @@ use serde_json::{Value, json};
 const LIMIT: Duration = Duration::from_secs(60);
 /// More delayed records than a group's member keeps in memory.
 const DELAYED: usize = 600;
+/// Longer than a queue's leader caches a batch. Until then, the queue needs no bucket for the delayed records.
+const QUEUE_CACHE_EXPIRY: Duration = Duration::from_secs(16);
 
 /// Waits until the state of the only partition of `t` in the bucket satisfies `holds`.
 async fn wait_for(busbar: &Busbar, what: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
@@ -131,14 +133,14 @@ async fn delay_into_outage(dir: &Path, delay: Duration) -> anyhow::Result<Option
         return Ok(None);
     };
     assert_eq!(received, ["second\n"; 2]);
-    tokio::time::sleep(remaining).await;
+    tokio::time::sleep(remaining.max(QUEUE_CACHE_EXPIRY)).await;
     Ok(Some(cluster))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_records_in_an_unavailable_bucket_hold_up_no_local_record() -> anyhow::Result<()> {
     // No fixed delay is long enough on every machine. Only the set-up is repeated, never a failed check.
-    let mut delay = Duration::from_secs(4);
+    let mut delay = QUEUE_CACHE_EXPIRY;
     let (dir, cluster) = loop {
         let dir = tempfile::tempdir()?;
         if let Some(cluster) = delay_into_outage(dir.path(), delay).await? {
