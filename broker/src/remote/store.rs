@@ -391,7 +391,10 @@ impl RemoteStore {
                     "the link to the bucket is slow; allowing more time"
                 );
             }
-            if u64::from(round) >= shared_bytes / self.object_bytes {
+
+            // A download of unknown size counts as `LARGE_BYTES`, which must not amount to many small objects.
+            let shared_objects = shared_bytes / self.object_bytes.max(LARGE_BYTES);
+            if u64::from(round) >= shared_objects {
                 return AttemptError::TooSlow;
             }
         }

@@ -4,7 +4,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -32,6 +32,7 @@ struct BadLink {
     /// Every such upload fails; 0 = none.
     fails_every: u32,
     uploads: Arc<AtomicU32>,
+    next_download_hangs: Arc<AtomicBool>,
     /// Uploads take turns, a KiB at a time.
     wire: Arc<tokio::sync::Mutex<()>>,
 }
@@ -58,6 +59,9 @@ impl Bucket for BadLink {
     }
 
     fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
+        if self.next_download_hangs.swap(false, Relaxed) {
+            return std::future::pending().boxed();
+        }
         self.bucket.get(path, bytes_max)
     }
 
@@ -108,6 +112,22 @@ async fn a_slow_transfer_gets_more_time_while_the_bucket_responds() {
     assert_eq!(put().await, Ok(()));
     // One in the outage, and then those of 30, 60 and 120 s.
     assert_eq!(store.counts(Operation::Put).failures.load(Relaxed), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_that_hangs_alone_is_repeated_after_one_timeout() {
+    let link = BadLink::default();
+    let mut config = Config::default();
+    config.remote.object_bytes = ByteSize::new(1 << 10);
+    let store = RemoteStore::new(Arc::new(link.clone()), &config, Arc::new(SystemClock), Tasks::new());
+    let dir = store.root(URL);
+    dir.put("object", vec!["content".into()]).await.unwrap();
+
+    link.next_download_hangs.store(true, Relaxed);
+    let limit = config.remote.request_timeout_ms.duration() + Duration::from_secs(1);
+    let downloaded = tokio::time::timeout(limit, dir.get("object", 100)).await.unwrap();
+
+    assert_eq!(downloaded.unwrap(), "content");
 }
 
 /// Uploads `count` objects at once, over a link that carries a full object in two thirds of the timeout. Returns the
