@@ -337,6 +337,25 @@ impl LogEngine {
         self.owner.drive(true);
     }
 
+    /// With [`Threading::Manual`], fixes the journal's next batch, and returns whether the batch needs a sync. A
+    /// simulation lets time pass before [`LogEngine::finish_batch`], so later appends wait as behind a real sync.
+    pub fn begin_batch(&self) -> bool {
+        let mut workers = self.owner.workers.lock();
+        let Workers::Manual(both) = &mut *workers else { return false };
+        let (writer, _) = &mut **both;
+        writer.begin_batch()
+    }
+
+    /// Writes and acknowledges the batch that [`LogEngine::begin_batch`] has fixed.
+    pub fn finish_batch(&self) {
+        let mut workers = self.owner.workers.lock();
+        let Workers::Manual(both) = &mut *workers else { return };
+        let (writer, _) = &mut **both;
+        if let Err(error) = writer.write_taken(false) {
+            writer.fail(&error);
+        }
+    }
+
     /// Makes everything queued durable, stops the threads and unlocks the directory. Later calls fail. Idempotent.
     pub fn close(&self) {
         self.owner.close();

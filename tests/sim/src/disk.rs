@@ -22,6 +22,8 @@ const JOURNAL_FILES_MAX: usize = 4;
 const SEGMENT_BYTES: u64 = 64 << 10;
 /// For nodes on which journal files can be promoted to segments.
 const LONG_SEGMENT_BYTES: u64 = JOURNAL_FILE_BYTES;
+/// For disks that must take batches of a megabyte at full speed.
+const LARGE_FILE_BYTES: u64 = 4 << 20;
 /// The cache is small, so that older entries are read from the disk, where they may be damaged.
 pub(crate) const TAIL_CACHE_BYTES: usize = 128 << 10;
 /// Publishes are rejected below this much free space.
@@ -44,6 +46,11 @@ struct State {
     trace: Trace,
     /// The range of the sync latency, in milliseconds.
     sync_ms: (u64, u64),
+    /// How long each journal sync delays its own batch. `sync_ms` only delays the next one.
+    sync_time: Duration,
+    /// A batch waits for its sync, which ends at `busy_until`.
+    is_syncing: bool,
+    has_large_files: bool,
     /// The free space that is restored after all work of the log engine.
     kept_free: Option<u64>,
     busy_until: Duration,
@@ -78,6 +85,9 @@ impl NodeDisk {
             rng,
             trace,
             sync_ms: (0, 2),
+            sync_time: Duration::ZERO,
+            is_syncing: false,
+            has_large_files: false,
             kept_free: None,
             busy_until: Duration::ZERO,
             worked_at: Duration::ZERO,
@@ -97,6 +107,16 @@ impl NodeDisk {
     /// Sets the sync latency to a half-open range of milliseconds.
     pub fn set_sync_ms(&self, sync_ms: (u64, u64)) {
         self.0.lock().sync_ms = sync_ms;
+    }
+
+    /// Makes each journal sync take exactly this long. An append that arrives meanwhile waits for the next sync.
+    pub fn set_sync_time(&self, sync_time: Duration) {
+        self.0.lock().sync_time = sync_time;
+    }
+
+    /// Gives the log large files and its default cache, from the node's next start.
+    pub fn use_large_files(&self) {
+        self.0.lock().has_large_files = true;
     }
 
     /// Limits the free space to `bytes`. `None` removes the limit.
@@ -134,6 +154,9 @@ impl NodeDisk {
             state.engine.clone()
         };
         let Some(engine) = engine else { return };
+        if self.advance_timed_sync(&engine) {
+            return;
+        }
         engine.drive_due();
         let kept_free = self.0.lock().kept_free;
         if kept_free.is_some() {
@@ -154,6 +177,24 @@ impl NodeDisk {
         }
     }
 
+    /// Ends the running sync, if syncs take time. Returns whether another has begun.
+    fn advance_timed_sync(&self, engine: &LogEngine) -> bool {
+        let was_syncing = std::mem::take(&mut self.0.lock().is_syncing);
+        if was_syncing {
+            engine.finish_batch();
+        }
+
+        let sync_time = self.0.lock().sync_time;
+        if sync_time.is_zero() || !engine.begin_batch() {
+            return false;
+        }
+
+        let state = &mut *self.0.lock();
+        state.is_syncing = true;
+        state.busy_until = os::elapsed() + sync_time;
+        true
+    }
+
     /// When [`NodeDisk::work`] is due next. `None` if no engine is open.
     pub fn next_work(&self) -> Option<Duration> {
         self.0.lock().next_work()
@@ -169,6 +210,7 @@ impl NodeDisk {
         let changes = state.rng.within(before as u64..state.files.trace_len() as u64 + 1) as usize;
         state.files = recorded(state.files.crashed_at(changes, loss));
         state.engine = None;
+        state.is_syncing = false;
         state.busy_until = Duration::ZERO;
         state.settle_from = SETTLE_EVERY;
     }
@@ -233,9 +275,25 @@ impl NodeDisk {
 }
 
 impl State {
+    fn with_sizes(&self, options: LogOptions) -> LogOptions {
+        if self.has_large_files {
+            return LogOptions { file_bytes: LARGE_FILE_BYTES, segment_bytes: LARGE_FILE_BYTES, ..options };
+        }
+        LogOptions {
+            file_bytes: JOURNAL_FILE_BYTES,
+            files_min: 2,
+            files_max: JOURNAL_FILES_MAX,
+            segment_bytes: self.segment_bytes,
+            tail_cache_bytes: TAIL_CACHE_BYTES,
+            // Simulated batches are small, and must be sent from their files too.
+            file_range_bytes_min: 1,
+            ..options
+        }
+    }
+
     fn next_work(&self) -> Option<Duration> {
         let engine = self.engine.as_ref()?;
-        if engine.queue_bytes() > 0 {
+        if self.is_syncing || engine.queue_bytes() > 0 {
             return Some(self.busy_until);
         }
         let maintenance_delay = if self.maintenance_delay > MAINTENANCE_INTERVAL && engine.has_jobs() {
@@ -258,18 +316,8 @@ impl Disk for NodeDisk {
     }
 
     fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
-        let options = LogOptions {
-            file_bytes: JOURNAL_FILE_BYTES,
-            files_min: 2,
-            files_max: JOURNAL_FILES_MAX,
-            segment_bytes: self.0.lock().segment_bytes,
-            tail_cache_bytes: TAIL_CACHE_BYTES,
-            // Simulated batches are small, and must be sent from their files too.
-            file_range_bytes_min: 1,
-            reserve_disk_bytes: RESERVE_BYTES,
-            threading: Threading::Manual,
-            ..options
-        };
+        let options = LogOptions { reserve_disk_bytes: RESERVE_BYTES, threading: Threading::Manual, ..options };
+        let options = self.0.lock().with_sizes(options);
         let (engine, report) = LogEngine::open(self.files(), dir, options)?;
         let state = &mut *self.0.lock();
         state.engine = Some(engine.clone());

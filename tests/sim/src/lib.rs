@@ -29,6 +29,7 @@ pub mod rng;
 pub mod rounds;
 pub mod run;
 pub mod scale;
+pub mod speed;
 pub mod summary;
 pub mod tasks;
 pub mod timeline;

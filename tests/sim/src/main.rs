@@ -20,7 +20,7 @@ use busbar_sim::{
     rng::SimRng,
     rounds::Length,
     run::{Options, run},
-    scale,
+    scale, speed,
     summary::Summary,
     workload::{Load, QueueLoad},
 };
@@ -103,6 +103,10 @@ struct Args {
     /// Raft groups that each node leads, with --scale
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100))]
     groups_per_node: u32,
+    /// Instead, compare speeds with their budgets: `latency`, `recovery` or one check; only --seed and --planted apply
+    #[arg(long, value_name = "CHECK", num_args = 0..=1, default_missing_value = "all")]
+    #[arg(conflicts_with_all = ["seeds", "minutes", "nodes", "scale", "drill"])]
+    speed: Option<String>,
     /// List the bugs that can be planted
     #[arg(long)]
     list_planted: bool,
@@ -337,6 +341,9 @@ fn main() -> anyhow::Result<ExitCode> {
         eprintln!("this build has no planted bugs: build it with `--features planted`");
         return Ok(ExitCode::from(2));
     }
+    if let Some(name) = &args.speed {
+        return check_speed(&args, name);
+    }
     let exit_code = match args.seed {
         Some(seed) => one(&args, seed)?,
         None if !args.scale.is_empty() => print_scale(&args).map(|()| 0)?,
@@ -384,6 +391,34 @@ fn print_scale(args: &Args) -> anyhow::Result<()> {
     println!("{}", scale::TABLE_HEAD);
     rows.iter().for_each(|row| println!("{row}"));
     Ok(())
+}
+
+/// Several checks run in a process each, so that a check gives the same figures as it does alone.
+fn check_speed(args: &Args, name: &str) -> anyhow::Result<ExitCode> {
+    let seed = args.seed.unwrap_or(1);
+    let checks = match speed::select(name) {
+        Ok(checks) => checks,
+        Err(error) => {
+            eprintln!("{error}");
+            return Ok(ExitCode::from(2));
+        }
+    };
+
+    let mut has_passed = true;
+    if let [check] = &checks[..] {
+        for figure in check.run(seed).with_context(|| format!("{name} measured nothing"))? {
+            println!("{name:24} {figure}");
+            has_passed &= figure.is_within_budget();
+        }
+    } else {
+        for check in checks {
+            let mut command = Command::new(std::env::current_exe()?);
+            command.args([format!("--speed={}", check.name), format!("--seed={seed}")]);
+            command.args(args.run.planted.map(|bug| format!("--planted={}", bug.name())));
+            has_passed &= command.status().context("a check can't be started")?.success();
+        }
+    }
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn one(args: &Args, seed: u64) -> anyhow::Result<u8> {

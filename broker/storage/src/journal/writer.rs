@@ -168,7 +168,18 @@ impl Writer {
         if self.taken.urgent.is_empty() && self.taken.normal.is_empty() {
             return self.idle(is_closed, wait && empty);
         }
+        self.write_taken(wait)
+    }
 
+    /// The first half of a step: takes the queued operations, and returns whether writing them needs a sync.
+    pub(crate) fn begin_batch(&mut self) -> bool {
+        self.core.queue.take(&mut self.taken, false, None);
+        let is_due = self.out.deadline.is_some_and(|at| Instant::now() >= at);
+        is_due || self.taken.urgent.iter().chain(&self.taken.normal).any(|pending| pending.sync)
+    }
+
+    /// The second half of a step: writes a batch of the operations that were taken.
+    pub(crate) fn write_taken(&mut self, wait: bool) -> io::Result<Step> {
         if self.core.ring.should_roll_early() {
             self.roll(false, 0)?;
         }

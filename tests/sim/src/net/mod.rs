@@ -84,6 +84,16 @@ struct State {
     /// Events held at a cut link, in order.
     held: Vec<Event>,
     peer_traffic: Traffic,
+    round_trips: RoundTrips,
+}
+
+/// What distance adds to a round trip, whatever the link's conditions are.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RoundTrips {
+    /// Between a client and a node.
+    pub client: Duration,
+    /// Between two nodes.
+    pub peer: Duration,
 }
 
 /// What has been sent.
@@ -127,6 +137,7 @@ impl Network {
             arrivals: arrivals.clone(),
             held: Vec::new(),
             peer_traffic: Traffic::default(),
+            round_trips: RoundTrips::default(),
         };
         Self(Arc::new(Mutex::new(state)), arrivals)
     }
@@ -141,6 +152,11 @@ impl Network {
         let mut state = self.0.lock();
         state.conditions.insert((from, to), conditions);
         state.release();
+    }
+
+    /// Moves all machines apart.
+    pub fn set_round_trips(&self, round_trips: RoundTrips) {
+        self.0.lock().round_trips = round_trips;
     }
 
     /// Whether the link from one machine to another is cut.
@@ -250,6 +266,10 @@ impl State {
         self.conditions(from, to).is_cut || is_offline(&from) || is_offline(&to)
     }
 
+    fn round_trip(&self, from: MachineId, to: MachineId) -> Duration {
+        if from.host() == CLIENTS || to.host() == CLIENTS { self.round_trips.client } else { self.round_trips.peer }
+    }
+
     fn next_due(&mut self, machine_id: MachineId, now: Duration) -> Option<Event> {
         let in_flight = &mut self.in_flight[usize::from(machine_id.0)];
         in_flight.peek().filter(|Reverse(event)| event.due <= now)?;
@@ -278,7 +298,7 @@ impl State {
             self.peer_traffic.writes += 1;
             self.peer_traffic.bytes += packet.bytes() as u64;
         }
-        let delay = self.conditions(from, to).delay(&mut self.rng, packet.bytes());
+        let delay = self.conditions(from, to).delay(&mut self.rng, packet.bytes()) + self.round_trip(from, to) / 2;
         let due = (os::elapsed() + delay.max(LATENCY_MIN)).max(last_due);
         if let Some(wire) = self.wires.get_mut(&id) {
             wire.last_due = due;
@@ -365,7 +385,8 @@ impl Interface {
                 let mut state = network.0.lock();
                 let to = state.owners.get(&address).copied().unwrap_or(machine_id);
                 let conditions = state.conditions(machine_id, to);
-                conditions.delay(&mut state.rng, 0)
+                // TCP's handshake takes a whole round trip.
+                conditions.delay(&mut state.rng, 0) + state.round_trip(machine_id, to)
             };
             tokio::time::sleep(there).await;
             let connected = network.0.lock().connect(&network, machine_id, &address);

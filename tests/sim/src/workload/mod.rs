@@ -61,7 +61,7 @@ use crate::{
 pub const REPLICAS: usize = 3;
 
 /// The parameters of the workload.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Load {
     /// Partitions of the topic.
     pub partitions: u32,
@@ -227,11 +227,11 @@ impl Workload {
     }
 
     /// Connects a new client on the shared machine, retrying until it succeeds.
-    async fn client(&self) -> Client {
+    pub(crate) async fn client(&self) -> Client {
         self.client_at(CLIENTS).await
     }
 
-    async fn client_at(&self, machine_id: MachineId) -> Client {
+    pub(crate) async fn client_at(&self, machine_id: MachineId) -> Client {
         let mut rng = self.rng();
         loop {
             let entropy = Arc::new(SeededEntropy::new(rng.draw()));
