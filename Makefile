@@ -11,7 +11,7 @@ PYTHON_SERVICES := tests/push broker/cli/examples
 PYTHON_SOURCES := $(PYTHON_SERVICES) .ci/site tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
-GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
+GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false' ./...
 SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb broker/cli/dist/notices.sh docker/image.sh tests/released/compat.sh
 SHELL_SOURCES += broker/cli/dist/optimise.sh broker/cli/dist/train.sh tests/released/level-11-cluster.sh
 LINTERS := python node go shellcheck actionlint

@@ -18,6 +18,12 @@ from processes import Process, eventually, running
 NODES = range(3)
 # With these, Kafka's nodes don't take a suspension for the others' failure. No node fails in a comparison.
 KAFKA_TIMEOUTS = ("broker.session.timeout.ms", "controller.quorum.fetch.timeout.ms")
+# Kafka fixes these buffers at 64 to 100 KiB, which is then all that a connection carries in a round trip.
+KAFKA_SOCKET_BUFFERS = (
+    "socket.send.buffer.bytes",
+    "socket.receive.buffer.bytes",
+    "replica.socket.receive.buffer.bytes",
+)
 SUSPENSION_MS_MAX = 3_600_000
 DELETION_SECONDS_MAX = 15
 
@@ -55,12 +61,21 @@ class Brokers:
 
 
 @contextlib.contextmanager
-def kafka(port: int, logs: Path) -> Iterator[Cluster]:
+def kafka(port: int, logs: Path, *, has_latency: bool = False) -> Iterator[Cluster]:
     properties = dict.fromkeys(KAFKA_TIMEOUTS, SUSPENSION_MS_MAX)
     # By default, no deleted topic's files are removed in the first 30 s.
     properties["log.initial.task.delay.ms"] = 1000
     # The workers of a share group get their partitions with a heartbeat. This lets a group ask for more of those.
     properties["group.share.min.heartbeat.interval.ms"] = 1000
+    # A leader sleeps this long whenever the coordinator is busy with the same transactional id. With the default of
+    # 20 ms, a producer's consecutive transactions would measure mostly these sleeps.
+    properties["add.partitions.to.txn.retry.backoff.ms"] = 1
+    # By default the leader gives up after 100 ms, and the client's much longer backoff follows.
+    properties["add.partitions.to.txn.retry.backoff.max.ms"] = 5000
+    if has_latency:
+        # The kernel then sizes Kafka's buffers, as it does Busbar's.
+        properties |= dict.fromkeys(KAFKA_SOCKET_BUFFERS, -1)
+
     settings = Settings(auto_create_topics=False, measured=True, kafka_properties=tuple(properties.items()))
     launcher = Launcher(busbar=Path(), base_port=port, logs=logs)
     with tempfile.TemporaryDirectory() as directory, launcher.kafka(Path(directory), logs, settings) as pids:

@@ -13,13 +13,16 @@ from pathlib import Path
 import aliases
 import brokers
 import install
+import network
 import programs
 from experiments import EXPERIMENTS, add_options
 from loads import FAILURES
-from plan import DEFAULT_ROWS, ROWS, SYSTEMS
+from plan import DEFAULT_ROWS, HEADLINE_ROWS, ROWS, SYSTEMS
 from processes import output_of
 from results import Results
 from session import SECONDS, Plan, Session
+
+ROUND_TRIP_MS_MAX = 200
 
 
 def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -46,9 +49,11 @@ def parse_arguments() -> argparse.Namespace:
     add("--systems", type=names_of(SYSTEMS), help=f"run these on each row, instead of its own: {', '.join(SYSTEMS)}")
     add("--rounds", "--pairs", type=int, default=3, help="default: %(default)s")
     add("--seconds", type=float, help=f"the measured time of a run (default: {SECONDS}, or the row's own)")
+    add("--headline-seconds", type=float, metavar="SECONDS", help=f"the same, only for {', '.join(HEADLINE_ROWS)}")
     add("--warmup", type=float, default=1.5, help="seconds under load before that (default: %(default)s)")
     add("--jvm-warmup", type=float, default=600, help="the most seconds to warm Kafka up (default: %(default)s)")
     add("--jvm-passes", "--warm-up", type=int, metavar="N", help="the most passes over the rows in that time")
+    add("--round-trip", type=float, metavar="MS", help="emulate this network latency between all clients and nodes")
     add("--linger", "--kafka-linger", type=int, metavar="MS", help="the producers' linger, instead of each row's own")
     add("--shared-client", action="store_true", help="let the Rust client's producers share connections")
     add("--time-limit", type=int, default=0, metavar="SECONDS", help="stop then, and print what has been measured")
@@ -63,7 +68,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--property", action="append", default=[], metavar="KEY=VALUE", help="kafka-tools: a setting of the producer")
     add_options(parser)
     _, script, *words = sys.argv
-    return parser.parse_args(aliases.translate(script, words, EXPERIMENTS))
+    arguments = parser.parse_args(aliases.translate(script, words, EXPERIMENTS))
+
+    if arguments.round_trip is not None and not 0 < arguments.round_trip <= ROUND_TRIP_MS_MAX:
+        parser.error(f"--round-trip must be above 0 and at most {ROUND_TRIP_MS_MAX}")
+    if arguments.round_trip and arguments.kafka:
+        parser.error("--round-trip can't delay a cluster that is already running: leave out --kafka and KAFKA")
+    return arguments
 
 
 def choose_programs(arguments: argparse.Namespace) -> None:
@@ -107,6 +118,10 @@ def describe(used: set[str], arguments: argparse.Namespace) -> list[str]:
             f"- A compared load runs for {arguments.seconds or SECONDS:g} s after {arguments.warmup:g} s of warm-up."
         )
         lines.append("- Its CPU and memory are those of the three brokers together.")
+    if arguments.headline_seconds:
+        lines.append(f"- The rows {', '.join(HEADLINE_ROWS)} run for {arguments.headline_seconds:g} s instead.")
+    if output_of(["stat", "--file-system", "--format=%T", tempfile.gettempdir()]).strip() == "tmpfs":
+        lines.append("- **The data is in memory, so syncs cost nothing.** Set TMPDIR to a directory on a disk.")
     # `make kafka-bench` builds only the broker.
     if shutil.which(programs.BUSBAR_BENCH):
         disk = output_of([programs.BUSBAR_BENCH, "disk", tempfile.gettempdir(), "--new", "--duration=2"])
@@ -128,9 +143,17 @@ def compare(plan: Plan, arguments: argparse.Namespace, results: Results) -> None
     used = {system.broker for system in systems}
     results.setup += describe(used, arguments)
     with contextlib.ExitStack() as stack:
+        if arguments.round_trip:
+            # The emulated network has no route to Maven's repository.
+            if "kafka" in used or any(row in ROWS and ROWS[row].kafka_tools for row in plan):
+                install.apache_kafka()
+            stack.enter_context(network.emulated(arguments.round_trip, results.setup))
+
         kafka = brokers.Cluster(kafka_servers=arguments.kafka or "")
         if "kafka" in used and not arguments.kafka:
-            kafka = stack.enter_context(brokers.kafka(arguments.base_port, logs))
+            kafka = stack.enter_context(
+                brokers.kafka(arguments.base_port, logs, has_latency=bool(arguments.round_trip))
+            )
         session = Session(plan, arguments, brokers.Brokers(kafka, arguments.base_port), results)
         session.warm_kafka()
         session.measure()
@@ -151,7 +174,8 @@ def main() -> int:
     for number in signals:
         signal.signal(number, stop)
     signal.alarm(arguments.time_limit)
-    results, is_complete = Results([]), True
+    results = Results([], emulated_round_trip_ms=arguments.round_trip)
+    is_complete = True
     try:
         compare(plan_of(arguments), arguments, results)
     except KeyboardInterrupt:

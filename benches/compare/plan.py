@@ -162,4 +162,6 @@ ROWS = {
     "16KiB": _own_clients(size=16 << 10),
     "256KiB": _own_clients(size=256 << 10),
 }
+# The rows from which the README quotes figures.
+HEADLINE_ROWS = ("write-read", "lz4", "topics", "transactions")
 DEFAULT_ROWS = [name for name, row in ROWS.items() if not (row.own_clients or row.kafka_tools)]

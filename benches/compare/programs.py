@@ -27,6 +27,14 @@ BROKERS = {
 
 @functools.cache
 def kload() -> Path:
-    program = install.TARGET / "tools" / "kload"
-    output_of(["go", "build", "-C", Path(__file__).with_name("kload"), "-buildvcs=false", "-o", program], seconds=600)
+    return _build(Path(__file__).with_name("kload"))
+
+
+def delay() -> Path:
+    return _build(Path(__file__).with_name("kload") / "delay")
+
+
+def _build(package: Path) -> Path:
+    program = install.TARGET / "tools" / package.name
+    output_of(["go", "build", "-C", package, "-buildvcs=false", "-o", program], seconds=600)
     return program

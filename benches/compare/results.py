@@ -44,6 +44,8 @@ class Results:
     warm_up: list[dict[str, Report]] = field(default_factory=list)
     # The figures that each experiment has recorded, by title.
     figures: dict[str, dict[str, Figure]] = field(default_factory=dict)
+    # The emulated network's round trip. None is plain loopback.
+    emulated_round_trip_ms: float | None = None
 
     def add(self, row: str, system: str, report: Report) -> None:
         self.runs.setdefault(row, {}).setdefault(system, []).append(report)
@@ -65,8 +67,11 @@ class Results:
         for name in systems:
             ours = SYSTEMS[name].compared_with
             columns += [(name, None), (name, ours)] if ours in systems else [(name, None)]
+        # The label is in the table too, because tables get copied without the lines above them.
+        round_trip = self.emulated_round_trip_ms
+        load = f"load, with an emulated round trip of {round_trip:g} ms" if round_trip else "load"
         lines = [
-            ["load", "figure", *("ratio (range)" if ours else SYSTEMS[name].title for name, ours in columns)],
+            [load, "figure", *("ratio (range)" if ours else SYSTEMS[name].title for name, ours in columns)],
             ["---", "---", *["---:"] * len(columns)],
         ]
         for row in self.runs:

@@ -14,7 +14,7 @@ from brokers import Brokers, suspended
 from experiments import EXPERIMENTS
 from experiments.lab import Lab
 from loads import FAILURES, Load, Report, failure
-from plan import ROWS, SYSTEMS, Row
+from plan import HEADLINE_ROWS, ROWS, SYSTEMS, Row
 from results import Results, misses_rate, shown
 
 # The rows to run, and the systems of each.
@@ -69,7 +69,8 @@ class Session:
                     break
                 # A row that is all about the trickle must warm the path of small requests too.
                 row = ROWS[name] if ROWS[name].backfill else dataclasses.replace(ROWS[name], trickle=0)
-                reports[name] = self._run(f"warm-up-{len(passes) + 1}.{name}", row, system)
+                seconds = min(self._seconds(name), SECONDS)
+                reports[name] = self._run(f"warm-up-{len(passes) + 1}.{name}", row, system, seconds)
             else:
                 passes.append(reports)
                 self.results.write(self.arguments.out)
@@ -94,9 +95,13 @@ class Session:
                     if name in EXPERIMENTS:
                         report = self._experiment(label, name, system)
                     else:
-                        report = self._run(label, ROWS[name], system)
+                        report = self._run(label, ROWS[name], system, self._seconds(name))
                     self.results.add(name, system, report)
                     self.results.write(self.arguments.out)
+
+    def _seconds(self, row: str) -> float:
+        headline = self.arguments.headline_seconds if row in HEADLINE_ROWS else None
+        return float(headline or self.arguments.seconds or SECONDS)
 
     def _logs(self, label: str, system: str) -> Path:
         logs: Path = self.arguments.out / "logs" / f"{label}.{system}"
@@ -119,13 +124,12 @@ class Session:
         show_progress(lab.logs.name, None, report)
         return report
 
-    def _run(self, label: str, row: Row, system: str) -> Report:
+    def _run(self, label: str, row: Row, system: str, seconds: float) -> Report:
         arguments = self.arguments
         logs = self._logs(label, system)
         if arguments.linger is not None:
             row = dataclasses.replace(row, linger_ms=arguments.linger)
         warmup = arguments.warmup + row.connect_seconds
-        seconds = arguments.seconds or SECONDS
         load = Load(row, SYSTEMS[system], warmup, seconds, logs / "load.log", arguments.shared_client)
         report: Report = {}
         try:

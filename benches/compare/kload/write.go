@@ -38,6 +38,8 @@ func (l *load) newProducer(id int, values [][]byte, fail context.CancelCauseFunc
 		kgo.MaxBufferedRecords(bufferBytes / l.size)}
 	if l.transaction > 0 {
 		settings = append(settings, kgo.TransactionalID(fmt.Sprintf("%s-%d", l.prefix, id)))
+		// The default is to sleep 20 ms whenever the broker is still completing the previous transaction.
+		settings = append(settings, kgo.ConcurrentTransactionsBackoff(time.Millisecond))
 	}
 	client, err := l.client(settings...)
 	return &producer{load: l, client: client, values: values, fail: fail}, err
