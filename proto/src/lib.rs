@@ -31,6 +31,8 @@ pub mod filter;
 pub mod headers;
 pub mod ids;
 pub mod keys;
+#[doc(hidden)]
+pub mod latency;
 pub mod limits;
 pub mod offset;
 pub mod pattern;

@@ -2,9 +2,12 @@
 //! three nodes whether it holds one batch or twenty. On a lightly loaded node each publish is proposed at once. When
 //! many partitions have entries in flight, publishes are combined into fewer, larger entries.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 /// The most entries in flight per partition. Further publishes accumulate for the next entry.
@@ -17,6 +20,8 @@ const ENTRIES_BESIDE_BACKLOG: usize = 4;
 const BUSY: usize = 64;
 /// From this size on, waiting for the entry before costs more throughput than the Raft work of another entry.
 const LARGE_ENTRY_BYTES: usize = 32 << 10;
+/// A node that proposes more than one entry in this time pipelines no small entries, which bounds their cost in CPU.
+const LIGHT_ENTRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Counts the entries in flight on a node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +50,16 @@ impl InflightLimiter {
         in_flight == 0 || (is_beside_backlog && in_flight < ENTRIES_BESIDE_BACKLOG && self.count() < BUSY)
     }
 
+    /// How long after its newest entry a shared group without capacity may propose anyway, if its entries take
+    /// `round_trip` without queueing. Entries are spread over the round trip, so that a burst can't fill the pipeline.
+    pub(crate) fn pipelining_interval(&self, in_flight: usize, round_trip: Duration) -> Option<Duration> {
+        // By Little's law, the entries in flight are their rate times the latency.
+        let on_node = self.count();
+        let is_light = on_node < BUSY && LIGHT_ENTRY_INTERVAL * (on_node as u32) < round_trip;
+
+        (is_light && in_flight < ENTRIES).then(|| round_trip / ENTRIES as u32)
+    }
+
     /// The entries in flight on the node.
     pub(crate) fn count(&self) -> usize {
         self.0.load(Ordering::Relaxed)
@@ -67,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shared_group_pipelines_small_entries_only_beside_a_backlog() {
+    fn a_shared_group_proposes_small_entries_at_once_only_beside_a_backlog() {
         let inflight = InflightLimiter::default();
         let depth = |bytes: usize, is_beside_backlog: bool| {
             (0..100).take_while(|in_flight| inflight.has_shared_capacity(*in_flight, bytes, is_beside_backlog)).count()
@@ -77,6 +92,19 @@ mod tests {
         assert_eq!(depth(LARGE_ENTRY_BYTES, false), ENTRIES);
         let _others: Vec<_> = (0..BUSY).map(|_| inflight.acquire()).collect();
         assert_eq!(depth(100, true), 1, "the node is busy");
+    }
+
+    #[test]
+    fn only_a_node_with_a_low_rate_of_entries_spreads_them_over_the_round_trip() {
+        let inflight = InflightLimiter::default();
+        let interval = |in_flight, ms| inflight.pipelining_interval(in_flight, Duration::from_millis(ms));
+        let mut others: Vec<_> = (0..3).map(|_| inflight.acquire()).collect();
+        assert_eq!(interval(1, 80), Some(Duration::from_millis(10)));
+        assert_eq!(interval(ENTRIES, 80), None, "the pipeline is full");
+        assert_eq!(interval(1, 5), None, "600 entries a second");
+
+        others.resize_with(BUSY, || inflight.acquire());
+        assert_eq!(interval(1, 1000), None, "the node is busy");
     }
 
     #[test]

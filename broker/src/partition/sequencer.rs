@@ -15,8 +15,8 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_machine::partition::{Applied as PartitionApplied, Sequencer, SetMachine, Slot, SlotMap};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{Offset, Reason, Refusal, Term, batch::BatchHeader, limits};
-use tokio::time::Sleep;
+use busbar_proto::{Offset, Reason, Refusal, Term, batch::BatchHeader, latency::LatencyEstimator, limits};
+use tokio::time::{Instant, Sleep};
 
 use super::{
     Claims,
@@ -25,7 +25,10 @@ use super::{
 };
 use crate::{
     admission::inflight::{InflightLimiter, InflightPermit},
-    env::{Clock, Tasks, clock::deadline_after},
+    env::{
+        Clock, Tasks,
+        clock::{deadline_after, timer_now},
+    },
     raft::{Applied, Group, Leadership, LeadershipWatch, ProposeError, Proposed},
     telemetry::metrics::{PartitionMetrics, ProposedEntry},
     util::{channel::Receiver, when_woken::WhenWoken},
@@ -73,6 +76,7 @@ pub trait Precondition: Send + Sync {
 /// One entry in flight.
 pub(super) struct InFlight {
     proposed: Proposed,
+    proposed_at: Instant,
     pub(super) sections: Vec<ProposedSection>,
     /// The length of its batches.
     bytes: usize,
@@ -94,6 +98,8 @@ struct Speculation {
     mark: u64,
     /// The partitions that have had a publish. The others have nothing in flight.
     sequencers: SlotMap<Slot, Sequencer>,
+    /// The time from proposal to outcome. Only a shared group measures it.
+    latency: LatencyEstimator,
 }
 
 /// The sequencer's state.
@@ -168,9 +174,10 @@ impl SequencerTask {
         loop {
             self.update_role(&mut role, &leadership, &in_flight);
             self.group.log().expect_readers(!matches!(role, Role::Following));
+            let pipeline_at = self.pipeline_at(&role, &in_flight);
             let may_take = match &role {
                 Role::Following => true,
-                Role::Leading(_) => self.has_capacity(&in_flight),
+                Role::Leading(_) => self.has_capacity(&in_flight) || pipeline_at.is_some_and(|at| at <= timer_now()),
                 Role::Preparing | Role::Draining => is_stalled,
             };
             let has_pending_work = !in_flight.is_empty() || matches!(role, Role::Preparing);
@@ -198,6 +205,7 @@ impl SequencerTask {
                     }
                     None => break,
                 },
+                () = sleep_until(pipeline_at), if !may_take => {}
                 () = stall_detector.stalled(), if has_pending_work && !is_stalled => {
                     is_stalled = true;
                     self.fail_waiters(&mut role, &mut in_flight);
@@ -215,6 +223,15 @@ impl SequencerTask {
         }
     }
 
+    /// When a shared group may propose without waiting for its entries in flight, if distance is what delays them.
+    fn pipeline_at(&self, role: &Role, in_flight: &VecDeque<InFlight>) -> Option<Instant> {
+        let Role::Leading(speculation) = role else { return None };
+        let newest = in_flight.back()?;
+        let round_trip = speculation.latency.unloaded_round_trip()?;
+
+        Some(newest.proposed_at + self.inflight.pipelining_interval(in_flight.len(), round_trip)?)
+    }
+
     fn update_role(&self, role: &mut Role, leadership: &LeadershipWatch, in_flight: &VecDeque<InFlight>) {
         let now = leadership.current();
         let term = match role {
@@ -228,7 +245,12 @@ impl SequencerTask {
         // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.machine().applied().at.term == term;
         *role = if ready {
-            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: SlotMap::default() })
+            Role::Leading(Speculation {
+                term,
+                mark: self.group.mark(),
+                sequencers: SlotMap::default(),
+                latency: LatencyEstimator::default(),
+            })
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
@@ -244,7 +266,7 @@ impl SequencerTask {
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
     ) -> Option<Request> {
-        let Role::Leading(Speculation { term, mark, sequencers }) = role else {
+        let Role::Leading(Speculation { term, mark, sequencers, .. }) = role else {
             first.refuse(not_leader(leadership.current()));
             return None;
         };
@@ -293,6 +315,7 @@ impl SequencerTask {
                 }
                 in_flight.push_back(InFlight {
                     proposed,
+                    proposed_at: timer_now(),
                     sections,
                     bytes,
                     sample,
@@ -325,6 +348,14 @@ impl SequencerTask {
             }
         };
         assert!(results.len() == entry.sections.len(), "entry {at} was not applied as it was proposed");
+
+        if self.set_size > 1
+            && let Role::Leading(speculation) = role
+        {
+            let now = timer_now();
+            speculation.latency.record(now - entry.proposed_at, now.into_std());
+        }
+
         let stored = |result: &PartitionApplied| match *result {
             PartitionApplied::Stored { base_offset, next_offset, .. } => Some(next_offset.distance_from(base_offset)),
             _ => None,
@@ -390,6 +421,14 @@ async fn wait_for_burst(publishes: &Receiver<Request>, bytes_each: usize) {
         }
         before = queued;
         tokio::task::yield_now().await;
+    }
+}
+
+/// Never resolves without a deadline. Cancel safe.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }
 

@@ -22,6 +22,7 @@ mod compaction;
 mod isolation;
 mod log;
 mod markers;
+mod pipelining;
 mod records;
 mod shared;
 mod timestamps;

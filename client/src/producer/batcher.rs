@@ -65,6 +65,9 @@ pub(crate) struct PendingBatch {
     pub(crate) effects: BatchEffects,
 }
 
+/// Stands for the number of batches in flight while the open batch waits for the window or a send slot.
+pub(crate) const BLOCKED: usize = usize::MAX;
+
 /// Records whose send deadlines are this close share a batch, which takes the earliest deadline.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
@@ -112,6 +115,8 @@ pub(crate) struct Batcher {
     held_bytes: usize,
     /// A flush is in progress: the open batch does not wait for more records.
     expedite: bool,
+    /// From this time on, the open batch no longer waits for the batches in flight.
+    pipeline_at: Option<Instant>,
     /// The policy that set the delivery timeout.
     timeout_by: Option<PolicyRef>,
     /// When the last batch that was taken had begun, and its size.
@@ -126,6 +131,7 @@ impl Batcher {
             full: VecDeque::new(),
             held_bytes: 0,
             expedite: false,
+            pipeline_at: None,
             timeout_by: None,
             previous: None,
         }
@@ -233,9 +239,12 @@ impl Batcher {
 
     /// Whether a batch is ready for [`Self::take`] while `in_flight` batches are in flight.
     pub(crate) fn is_ready(&self, in_flight: usize, now: impl FnOnce() -> Instant) -> bool {
-        let has_lingered = |open: &PendingBatch| now() >= open.lingers_until;
-        let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
-        self.has_full() || self.expedite || is_eager
+        self.has_full() || self.expedite || self.linger_end(in_flight).is_some_and(|end| now() >= end)
+    }
+
+    /// Sets when the open batch stops waiting for the batches in flight. The time holds until a batch is taken.
+    pub(crate) fn set_pipeline_at(&mut self, at: Option<Instant>) {
+        self.pipeline_at = at;
     }
 
     /// The records and bytes of the open batch.
@@ -253,6 +262,7 @@ impl Batcher {
     /// Removes the oldest batch.
     pub(crate) fn take(&mut self) -> Option<PendingBatch> {
         let next = self.full.pop_front().or_else(|| self.open.take());
+        self.pipeline_at = None;
         self.expedite &= self.open.is_some();
         self.held_bytes -= next.as_ref().map_or(0, |next| next.held_bytes);
         self.previous = next.as_ref().map(|next| (next.begun, next.builder.estimated_bytes()));
@@ -278,8 +288,12 @@ impl Batcher {
 
     /// When the open batch becomes ready, if it only waits for that time.
     pub(crate) fn linger_end(&self, in_flight: usize) -> Option<Instant> {
-        let idle = in_flight < self.options.eager_batches;
-        self.open.as_ref().filter(|_| idle).map(|open| open.lingers_until)
+        let lingers_until = self.open.as_ref()?.lingers_until;
+        if in_flight < self.options.eager_batches {
+            return Some(lingers_until);
+        }
+
+        self.pipeline_at.filter(|_| in_flight != BLOCKED).map(|at| at.max(lingers_until))
     }
 
     /// When the next batch expires.

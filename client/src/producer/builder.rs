@@ -63,7 +63,7 @@ pub struct ProducerBuilder {
     steady: bool,
     compression: Compression,
     in_flight: usize,
-    eager_batches: usize,
+    eager_batches: Option<usize>,
     buffer_bytes: usize,
     parked_bytes: Option<usize>,
     delivery_timeout: Duration,
@@ -85,7 +85,7 @@ impl ProducerBuilder {
             steady: false,
             compression: Compression::None,
             in_flight: IN_FLIGHT_MAX,
-            eager_batches: 1,
+            eager_batches: None,
             buffer_bytes: 32 << 20,
             parked_bytes: None,
             delivery_timeout: DELIVERY_TIMEOUT,
@@ -189,11 +189,14 @@ impl ProducerBuilder {
         self
     }
 
-    /// A batch that is not full is sent while fewer than this many are in flight. Default 1: records accumulate until
+    /// A batch that is not full is sent while fewer than this many are in flight. With 1, records accumulate until
     /// the response arrives. Higher values give lower latency at moderate rates, and smaller batches. In a topic with
     /// more than 32 partitions, such batches also wait for a send slot once a broker has enough in flight to stay busy.
+    ///
+    /// By default the producer adapts. It acts as with 1 under load, and if responses take less than 4 ms. Otherwise it
+    /// spreads up to [`Self::in_flight`] batches over each round trip.
     pub fn eager_batches(mut self, batches: usize) -> Self {
-        self.eager_batches = batches;
+        self.eager_batches = Some(batches);
         self
     }
 
@@ -294,7 +297,7 @@ impl ProducerBuilder {
             compression,
             compresses_to_fit: role.compresses_to_fit(),
             linger,
-            eager_batches,
+            eager_batches: eager_batches.unwrap_or(1),
             delivery_timeout,
             digest,
             compacted,
@@ -308,6 +311,7 @@ impl ProducerBuilder {
         let in_flight_max = in_flight;
         let options = CoreOptions {
             in_flight_max,
+            adapts_pipelining: eager_batches.is_none(),
             buffer_bytes,
             parked_bytes,
             response_timeout,
@@ -338,7 +342,9 @@ impl ProducerBuilder {
             if ok { Ok(()) } else { Err(ClientError::InvalidOption { option, found: found.to_string(), rule }) }
         };
         in_range("in_flight", self.in_flight, "1 to 5 batches", (1..=IN_FLIGHT_MAX).contains(&self.in_flight))?;
-        in_range("eager_batches", self.eager_batches, "at least 1", self.eager_batches >= 1)?;
+        if let Some(batches) = self.eager_batches {
+            in_range("eager_batches", batches, "at least 1", batches >= 1)?;
+        }
         let batch_range = BATCH_BYTES_MIN..=limits::LARGE_BATCH_BYTES_MAX as usize;
         in_range("batch_bytes", self.batch_bytes, "1 KiB to 64 MiB", batch_range.contains(&self.batch_bytes))?;
         let buffer_range = BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX;

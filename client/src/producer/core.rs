@@ -56,11 +56,15 @@ use crate::{
 /// while it stays silent. Its stream is kept until a node names another leader or the response timeout expires.
 pub(super) const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// A producer with more throughput, about 2 MB/s, does not pipeline partial batches: the brokers need them large.
+const PIPELINED_BYTES_PER_MS_MAX: u128 = 2 << 10;
 
 /// The options that the core itself applies.
 #[derive(Clone, Debug)]
 pub(crate) struct CoreOptions {
     pub(crate) in_flight_max: usize,
+    /// The application has not set `eager_batches`, so [`Core::pipeline_at`] applies.
+    pub(crate) adapts_pipelining: bool,
     pub(crate) buffer_bytes: usize,
     pub(crate) parked_bytes: usize,
     pub(crate) response_timeout: Duration,
@@ -376,11 +380,26 @@ impl Core {
     /// Moves due batches into a partition's window while it has capacity. A batch that is not full needs a send slot.
     fn fill_window(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.renew();
+
+        let pipeline_at = self.pipeline_at(queue);
+        queue.batcher.set_pipeline_at(pipeline_at);
+
         while queue.may_fill(|| now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, now)) {
             let delayed_until =
                 queue.settings.faults.as_ref().and_then(|faults| faults.draw_delay(&self.cluster.env, now));
             queue.admit_oldest(delayed_until);
         }
+    }
+
+    /// When a partial batch may follow the batches in flight, or `None` if it waits for their responses. Batches are
+    /// spread over the round trip. Sent at once, they would fill the window, and later records would wait as before.
+    fn pipeline_at(&self, queue: &PartitionQueue) -> Option<Instant> {
+        let sent_at = queue.window.newest_sent_at().filter(|_| self.options.adapts_pipelining)?;
+        let round_trip = queue.latency.unloaded_round_trip()?;
+
+        // By Little's law, the unfinished bytes are the throughput times the latency.
+        let is_light = u128::from(self.buffer.used()) <= round_trip.as_millis() * PIPELINED_BYTES_PER_MS_MAX;
+        is_light.then(|| sent_at + round_trip / self.options.in_flight_max as u32)
     }
 
     /// Updates a node's send slots, then grants the free ones. Call it outside all locks.

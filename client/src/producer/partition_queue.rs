@@ -3,7 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{NodeId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, Sequence, policy::PolicyRef};
+use busbar_proto::{
+    NodeId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, Sequence, latency::LatencyEstimator, policy::PolicyRef,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -11,7 +13,7 @@ use crate::{
     policy_effect::PolicyAction,
     producer::{
         attempt_log::ReportContext,
-        batcher::{Batcher, BatcherOptions},
+        batcher::{BLOCKED, Batcher, BatcherOptions},
         completion::{Completion, Stored},
         failure::Failures,
         identity::LastStored,
@@ -50,6 +52,8 @@ pub(crate) struct PartitionQueue {
     /// When the producer learned that the batch limit was raised, if it ever was.
     limit_raised_at: Option<Instant>,
     pub(crate) window: Window<SealedBatch>,
+    /// The latency of acknowledgements from the current leader.
+    pub(crate) latency: LatencyEstimator,
     pub(crate) slot: SlotState,
     /// The first partition of its Raft group, or itself while that is unknown.
     pub(crate) group: PartitionId,
@@ -119,6 +123,7 @@ impl PartitionQueue {
             batcher,
             limit_raised_at: limit_changed.then_some(now),
             window,
+            latency: LatencyEstimator::default(),
             slot: SlotState::Idle,
             linger_end: None,
             group: partition,
@@ -186,6 +191,7 @@ impl PartitionQueue {
         }
         self.leader = Some(route.leader);
         self.stream = None;
+        self.latency = LatencyEstimator::default();
         let moved = || format!("node {} is the new leader", route.leader);
         self.window.entries_mut().for_each(|entry| entry.batch.attempt_log.no_response_with(moved, now));
         self.window.leader_moved(route, now);
@@ -317,11 +323,11 @@ impl PartitionQueue {
         self.window.may_admit() && self.batcher.is_ready(self.ahead(), now)
     }
 
-    /// The number of batches that the open one waits for; `usize::MAX` while it waits for the window or a send slot.
+    /// The number of batches that the open one waits for; [`BLOCKED`] while it waits for the window or a send slot.
     pub(crate) fn ahead(&self) -> usize {
         let waits = !self.window.may_admit() || matches!(self.slot, SlotState::Waiting(_));
         if waits {
-            return usize::MAX;
+            return BLOCKED;
         }
         let is_large =
             |rate: &Rate| self.batcher.open_size().is_some_and(|(records, bytes)| rate.is_batch_large(records, bytes));
@@ -377,6 +383,11 @@ impl PartitionQueue {
         let report = attempt_log.stored(base.get(), duplicate, ReportContext { effects, ..self.report_context(clock) });
         let partition = self.partition;
         let latency = report.attempts().last().map(|last| last.took);
+        // The response to a duplicate waits for no replica, and would make the path look shorter.
+        if let Some(latency) = latency.filter(|_| !duplicate) {
+            self.latency.record(latency, clock.now.into_std());
+        }
+
         let stored = Stored { partition, base, duplicate, report };
         Some(FinishedBatch { partition, latency, retried, completion, outcome: Ok(stored), held_bytes, records })
     }

@@ -29,6 +29,7 @@ mod named_producers;
 mod outbox;
 mod outbox_restore;
 mod parked;
+mod pipelining;
 mod policies;
 mod producer;
 mod producer_policies;

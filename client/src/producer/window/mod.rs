@@ -419,6 +419,11 @@ impl<B: Sealed> Window<B> {
         self.entries.iter().find_map(|entry| entry.in_flight).map(|in_flight| in_flight.since)
     }
 
+    /// When the newest batch was sent, if that batch is in flight.
+    pub(crate) fn newest_sent_at(&self) -> Option<Instant> {
+        self.entries.back()?.in_flight.map(|in_flight| in_flight.since)
+    }
+
     /// When the window next needs a check, if no response arrives first.
     pub(crate) fn wake_at(&self, response_timeout: Duration) -> Option<Instant> {
         let deadline = self.entries.front().map(|entry| entry.deadlines.delivery);
