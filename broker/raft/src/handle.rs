@@ -257,6 +257,12 @@ impl GroupHandle {
         self.control.transfer.start(to).await.map_err(|fatal| self.failed(&fatal))
     }
 
+    /// Until when writes should wait for the next leader, after this replica has started a transfer. `None` if there is
+    /// no transfer, the next leader is known, or the time has passed.
+    pub fn successor_deadline(&self) -> Option<tokio::time::Instant> {
+        self.control.transfer.successor_deadline()
+    }
+
     /// Allows the log to be purged up to `index`. The newest stored checkpoint at or below `index` becomes the start of
     /// the log. Purging is local: every replica calls this once it has applied the replicated log start.
     pub async fn allow_purge_to(&self, index: LogIndex) -> Result<(), GroupError> {

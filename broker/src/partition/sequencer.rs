@@ -172,10 +172,14 @@ impl SequencerTask {
         let mut stall_detector = StallDetector::new();
         let mut is_stalled = false;
         loop {
+            // During a leader transfer, publishes wait until their refusal can name the next leader. An earlier refusal
+            // would make the client back off for longer than the transfer takes.
+            let successor_deadline = self.group.successor_deadline();
             self.update_role(&mut role, &leadership, &in_flight);
             self.group.log().expect_readers(!matches!(role, Role::Following));
             let pipeline_at = self.pipeline_at(&role, &in_flight);
             let may_take = match &role {
+                _ if successor_deadline.is_some() => false,
                 Role::Following => true,
                 Role::Leading(_) => self.has_capacity(&in_flight) || pipeline_at.is_some_and(|at| at <= timer_now()),
                 Role::Preparing | Role::Draining => is_stalled,
@@ -197,6 +201,7 @@ impl SequencerTask {
                 () = &mut cancelled => break,
                 changed = applied.changed(), if matches!(role, Role::Preparing) => if changed.is_err() { break },
                 request = self.requests.recv(), if may_take => match request {
+                    Some(request) if self.group.successor_deadline().is_some() => overflow = Some(request),
                     Some(request) => {
                         if self.set_size > 1 && request.bytes() <= BURST_BATCH_BYTES_MAX {
                             wait_for_burst(&self.requests, request.bytes()).await;
@@ -205,7 +210,7 @@ impl SequencerTask {
                     }
                     None => break,
                 },
-                () = sleep_until(pipeline_at), if !may_take => {}
+                () = sleep_until(successor_deadline.or(pipeline_at)), if !may_take => {}
                 () = stall_detector.stalled(), if has_pending_work && !is_stalled => {
                     is_stalled = true;
                     self.fail_waiters(&mut role, &mut in_flight);

@@ -7,6 +7,7 @@ mod group_init;
 mod handover;
 mod healing;
 mod in_sync;
+mod leader_transfer;
 mod listeners;
 mod metadata;
 mod network;
@@ -179,27 +180,30 @@ async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
     publish_keyed(brokers, topic, None, Some(value)).await
 }
 
-async fn publish_keyed(brokers: &[&Broker], topic: TopicId, key: Option<&[u8]>, value: Option<&[u8]>) -> Offset {
+/// Makes one attempt to publish a record.
+async fn try_publish(broker: &Broker, topic: TopicId, key: Option<&[u8]>, value: Option<&[u8]>) -> PublishResult {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     builder.push(1_000, key, value, NO_HEADERS).unwrap();
-    let batch = builder.build(ProducerState::NONE);
+    let request = PublishBatch {
+        scan: None,
+        batch: builder.build(ProducerState::NONE).into(),
+        digest: Bytes::new(),
+        keys: Bytes::new(),
+        deadline_unix_ms: None,
+        blocks_other_partitions: false,
+        precondition: None,
+        transaction: None,
+    };
+
+    let (respond, response) = oneshot::channel::<PublishResult>();
+    let respond = Box::new(move |result| drop(respond.send(result)));
+    broker.publish.publish(&CONTEXT, topic, PartitionId::new(0), request, respond).await;
+    response.await.expect("a response")
+}
+
+async fn publish_keyed(brokers: &[&Broker], topic: TopicId, key: Option<&[u8]>, value: Option<&[u8]>) -> Offset {
     for broker in brokers.iter().cycle() {
-        let (respond, response) = oneshot::channel::<PublishResult>();
-        let digest = Bytes::new();
-        let keys = Bytes::new();
-        let request = PublishBatch {
-            scan: None,
-            batch: batch.clone().into(),
-            digest,
-            keys,
-            deadline_unix_ms: None,
-            blocks_other_partitions: false,
-            precondition: None,
-            transaction: None,
-        };
-        let respond = Box::new(move |result| drop(respond.send(result)));
-        broker.publish.publish(&CONTEXT, topic, PartitionId::new(0), request, respond).await;
-        match response.await.expect("a response") {
+        match try_publish(broker, topic, key, value).await {
             Ok(stored) => return stored.base_offset,
             Err(refusal) => {
                 assert!(refusal.reason.is_retryable(), "{refusal}");

@@ -29,7 +29,7 @@ pub struct Links {
     net: Arc<dyn Net>,
     reply_timeout: Duration,
     window_bytes: usize,
-    open: Mutex<BTreeMap<(NodeId, Lane), Link>>,
+    pub(super) open: Mutex<BTreeMap<(NodeId, Lane), Link>>,
     /// Limits the copying of logs to new replicas, on all links together.
     pub copy_throttle: Arc<CopyThrottle>,
 }
@@ -93,6 +93,15 @@ impl Links {
             ticker.tick().await;
             let time = clock.report();
             self.send_heartbeat(wire::Beat { time_ms: time.unix_ms, time_trusted: time.is_trusted, counters: None });
+            self.open_bulk_lanes();
+        }
+    }
+
+    /// Connects the bulk lanes before this node leads. A new leader's first entry would otherwise fail, and publishes
+    /// would wait for the handshake and a backoff.
+    fn open_bulk_lanes(&self) {
+        for peer in self.peers() {
+            self.get(peer, Lane::Bulk);
         }
     }
 
