@@ -26,11 +26,21 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
     fn poll_send_file(&mut self, _cx: &mut Context<'_>, _range: &FileRange) -> Poll<io::Result<usize>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
+
+    /// Makes writes wait while about `_bytes` are buffered and not yet sent, if the stream supports that.
+    fn limit_unsent(&mut self, _bytes: u32) {}
 }
 
 impl ByteStream for DuplexStream {}
 
 impl ByteStream for TcpStream {
+    #[cfg(target_os = "linux")]
+    fn limit_unsent(&mut self, bytes: u32) {
+        if let Err(error) = socket2::SockRef::from(&*self).set_tcp_notsent_lowat(bytes) {
+            tracing::debug!(%error, "can't set TCP_NOTSENT_LOWAT");
+        }
+    }
+
     fn poll_send_file(&mut self, cx: &mut Context<'_>, range: &FileRange) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.poll_write_ready(cx))?;

@@ -83,7 +83,14 @@ impl AsyncRead for EncryptedStream {
 
 forward_writes!(EncryptedStream);
 
-impl ByteStream for EncryptedStream {}
+impl ByteStream for EncryptedStream {
+    fn limit_unsent(&mut self, bytes: u32) {
+        if let TlsStream::Client(stream) = &mut self.stream {
+            stream.get_mut().1.set_buffer_limit(Some(bytes as usize));
+        }
+        self.stream.get_mut().0.stream.limit_unsent(bytes);
+    }
+}
 
 /// Reads ahead of rustls, which would make a system call for every 4 KiB. An idle connection has no buffer.
 pub(super) struct ReadAhead {

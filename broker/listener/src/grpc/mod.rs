@@ -158,5 +158,6 @@ pub fn serve_peers(
 
 fn peer_tracker(tls: &Tls, clock: Arc<dyn Clock>, tasks: &Tasks) -> Arc<ConnectionTracker> {
     let requires_authentication = tls.transports(Port::Peer, None) == Transports::Tls;
-    ConnectionTracker::start(ConnectionLimits { requires_authentication, ..PEER_LIMITS }, clock, tasks)
+    let limits = ConnectionLimits { requires_authentication, allows_slow_messages: true, ..PEER_LIMITS };
+    ConnectionTracker::start(limits, clock, tasks)
 }

@@ -1,9 +1,9 @@
-//! Splits a checkpoint that does not fit into one message, and joins the chunks again. Only shared groups and, from
-//! feature level 5, consumer group shards have such checkpoints, so a node that does not know chunks never gets one.
+//! Splits a large checkpoint, and joins the chunks again. A node that does not know chunks gets one message. Only shared
+//! groups and, from feature level 5, consumer group shards have checkpoints that exceed a message.
 //!
 //! Invariant: the receiver's memory grows only with the bytes that have arrived, up to [`CHECKPOINT_BYTES_MAX`].
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use busbar_peer::{Checkpoint, CheckpointChunk, Done, frame::Body};
 use busbar_proto::{GroupId, limits};
@@ -18,8 +18,10 @@ use super::{
 /// The largest checkpoint that a node accepts. A shared group's state has at most 128 MiB.
 const CHECKPOINT_BYTES_MAX: u64 = 160 << 20;
 const _: () = assert!((limits::LARGE_SHARD_BYTES_MAX as u64) < CHECKPOINT_BYTES_MAX);
-/// Entries of other groups wait behind at most one chunk.
-const CHUNK_BYTES: usize = 1 << 20;
+/// Small, because the replies to chunks are the only sign of progress from a peer up to release 0.4.0.
+const CHUNK_BYTES: usize = 128 << 10;
+/// The chunks in flight. Entries of other groups wait behind at most this many.
+const WINDOW_CHUNKS: usize = 8;
 /// Room for the message around a checkpoint.
 const ENVELOPE_BYTES: usize = 1 << 10;
 
@@ -116,25 +118,37 @@ impl Drop for OpenStream<'_> {
     }
 }
 
-/// Sends a checkpoint for installation, and returns the reply. Each message may take up to `limit`. Cancel safe.
+/// Sends a checkpoint for installation, and returns the reply. The peer has `limit` to reply to each message that has
+/// arrived. Cancel safe.
 pub(super) async fn send(
     link: &Link,
     group: GroupId,
     checkpoint: Checkpoint,
     limit: Duration,
 ) -> Result<Body, LinkError> {
-    if fits_one_message(&checkpoint) {
-        return link.call(group, Body::Checkpoint(checkpoint), limit).await;
+    // Relays and chunks both came with release 0.3.0.
+    let knows_chunks = link.remote().is_some_and(|hello| hello.can_relay);
+    let is_small = checkpoint.data.len() <= WINDOW_CHUNKS * CHUNK_BYTES;
+    if is_small || (!knows_chunks && fits_one_message(&checkpoint)) {
+        return link.send(group, 0, Body::Checkpoint(checkpoint)).await?.receive_after_arrival(limit).await;
     }
+
     let _turn = link.transfer_turn().await;
     // openraft retries often while a peer is down, and splitting copies the checkpoint.
     link.connection().ok_or(LinkError::Down { peer: link.peer() })?;
     let stream = OpenStream { link, group, number: link.next_number() };
     let bytes = checkpoint.data.len();
     let mut reply = Body::Done(Done {});
-    for chunk in split(checkpoint) {
-        reply = link.call_on(group, stream.number, Body::CheckpointChunk(chunk), limit).await?;
+    let mut chunks = split(checkpoint);
+    let mut in_flight = VecDeque::new();
+    loop {
+        for chunk in chunks.by_ref().take(WINDOW_CHUNKS - in_flight.len()) {
+            in_flight.push_back(link.send(group, stream.number, Body::CheckpointChunk(chunk)).await?);
+        }
+        let Some(oldest) = in_flight.pop_front() else { break };
+        reply = oldest.receive_after_arrival(limit).await?;
     }
+
     tracing::info!(%group, peer = %link.peer(), bytes, "sent a checkpoint in chunks");
     Ok(reply)
 }

@@ -1,8 +1,8 @@
 //! Implements openraft's network traits on a link, with one client per group, peer and purpose.
 //!
 //! Appends are pipelined up to a window of bytes and requests, and responses are yielded in request order. A stream
-//! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
-//! never responds does not block retention on this leader.
+//! fails if its oldest request gets no response within the reply timeout after its arrival. openraft then backs off, and
+//! a peer that never responds does not block retention on this leader.
 
 use std::{collections::VecDeque, future::poll_fn, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use busbar_peer::{
 };
 use busbar_proto::{GroupId, NodeId};
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::{Stream, future::OptionFuture, stream};
 use openraft::{
     OptionalSend,
     base::{BoxFuture, BoxStream},
@@ -263,9 +263,8 @@ struct InFlight {
     bytes: usize,
     last: Option<LogId>,
     leader: u64,
-    deadline: Instant,
-    /// [`Link::progress`] when the deadline was set.
-    progress: u64,
+    /// When [`Link::overdue`] starts for this request.
+    check_at: Instant,
 }
 
 /// Sender's half of one append stream.
@@ -286,6 +285,11 @@ struct AppendStream<'a, S> {
     /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
     /// more than all other work on that request here.
     timer: WhenWoken<Sleep>,
+    /// [`Link::overdue`] for the oldest request, once that has started.
+    overdue: Option<BoxFuture<'static, LinkError>>,
+    /// A response took longer than the reply timeout, so the stream ends after the requests in flight. openraft purges
+    /// no entry that an open stream has yet to send, and a slow follower must not fill the leader's disk.
+    is_slow: bool,
     bytes: usize,
     failed: bool,
 }
@@ -329,9 +333,13 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             if self.input_ended && !has_in_flight {
                 return None;
             }
+            if self.is_slow && !has_in_flight {
+                return Some(Err(RPCError::Network(NetworkError::from_string("the peer or its link is slow"))));
+            }
             // One request is always allowed, so a stream waits only for its own responses, never for another group's.
             let has_bytes = !has_in_flight || (self.bytes < WINDOW_BYTES && self.link.has_window());
-            let has_capacity = has_bytes && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
+            let has_capacity =
+                has_bytes && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended && !self.is_slow;
             let is_armed = self.arm_timer();
             let may_defer = self.commit.may_defer();
             let event = poll_fn(|context| self.input.poll_next(context, may_defer));
@@ -339,7 +347,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
                 biased;
                 response = oldest(&mut self.in_flight), if has_in_flight => return Some(self.on_response(response)),
                 event = event, if has_capacity => Ok(self.on_event(event)),
-                () = &mut self.timer, if is_armed => self.on_timer(),
+                () = &mut self.timer, if is_armed => Ok(self.on_timer()),
+                Some(error) = OptionFuture::from(self.overdue.as_mut()) => Err(error),
             };
             let done = match request {
                 Ok(Some(request)) => self.send(request).await,
@@ -354,7 +363,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
 
     /// Makes sure that the timer fires by the next deadline. Returns false if there is no deadline.
     fn arm_timer(&mut self) -> bool {
-        let response = self.in_flight.front().map(|oldest| oldest.deadline);
+        let response = self.in_flight.front().filter(|_| self.overdue.is_none()).map(|oldest| oldest.check_at);
         let Some(due) = response.into_iter().chain(self.commit.due()).min() else { return false };
         if self.timer.get().is_elapsed() || due < self.timer.get().deadline() {
             self.timer.modify().reset(due);
@@ -363,19 +372,12 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     }
 
     /// Returns what to send now. The deadline that the timer was set for may be obsolete.
-    fn on_timer(&mut self) -> Result<Option<Request>, LinkError> {
+    fn on_timer(&mut self) -> Option<Request> {
         let now = timer_now();
-        if let Some(oldest) = self.in_flight.front_mut().filter(|oldest| oldest.deadline <= now) {
-            let progress = self.link.progress();
-            let after = self.link.reply_timeout();
-            if oldest.progress == progress {
-                return Err(LinkError::TimedOut { peer: self.link.peer(), after });
-            }
-            // Sending a large batch again would take as long again.
-            oldest.progress = progress;
-            oldest.deadline = now + after;
+        if self.overdue.is_none() && self.in_flight.front().is_some_and(|oldest| oldest.check_at <= now) {
+            self.overdue = Some(Box::pin(self.link.clone().overdue(self.link.reply_timeout())));
         }
-        Ok(self.commit.take_due(now))
+        self.commit.take_due(now)
     }
 
     /// Returns what to send now.
@@ -409,18 +411,21 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             entries,
             start,
         };
-        let deadline = deadline_after(self.link.reply_timeout());
+        let check_at = deadline_after(self.link.overdue_check_delay());
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
         self.flush_gate.on_sent(sent.map_or(0, |last| last.index()));
         self.bytes += bytes;
         self.link.take_window(bytes);
         let leader = convert::vote_to_log(&request.vote).node;
-        self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline, progress: self.link.progress() });
+        self.in_flight.push_back(InFlight { reply, bytes, last, leader, check_at });
         Ok(())
     }
 
     fn on_response(&mut self, response: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
         let Some(request) = self.in_flight.pop_front() else { return Err(unexpected()) };
+        let now = timer_now();
+        self.overdue = None;
+        self.is_slow |= now > request.check_at + self.link.reply_timeout();
         self.bytes -= request.bytes;
         self.link.release_window(request.bytes);
         let reply = match response {
@@ -428,7 +433,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             Ok(_) => return Err(unexpected()),
             Err(error) => return Err(failure(&error)),
         };
-        self.commit.set_unread(reply.unread, timer_now());
+        self.commit.set_unread(reply.unread, now);
         let status = reply.status();
         self.followers.record(self.group, self.link.peer(), status);
         match reply.result {
@@ -471,7 +476,7 @@ impl NetStreamAppend<TypeConfig> for Network {
         }
         let link = self.link.clone();
         let input = self.copy_throttle.limit(self.group, link.peer(), input);
-        let timer = WhenWoken::new(tokio::time::sleep(link.reply_timeout()));
+        let timer = WhenWoken::new(tokio::time::sleep(link.overdue_check_delay()));
         let append = AppendStream {
             group: self.group,
             number: link.next_number(),
@@ -485,6 +490,8 @@ impl NetStreamAppend<TypeConfig> for Network {
             in_flight: VecDeque::new(),
             commit: CommitDelay::default(),
             timer,
+            overdue: None,
+            is_slow: false,
             bytes: 0,
             failed: false,
         };

@@ -1,7 +1,7 @@
 //! One outgoing link: a task that maintains a connection to one peer and matches replies to requests.
 //!
 //! An idle connection is pinged, and closed if no reply arrives, because a peer can disappear without closing its
-//! socket.
+//! socket. A slow connection stays open, because the peer sends [receipts](super::receipts) while bytes arrive.
 //!
 //! Invariants:
 //! * A link is up only if the node at the peer's address is that peer.
@@ -28,6 +28,7 @@ use busbar_env::{
 };
 use busbar_peer::{Beat, CloseStream, Frame, Hello, frame::Body};
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncWriteExt as _, ReadHalf, WriteHalf},
@@ -108,8 +109,6 @@ struct Inner {
     /// Closed append streams that the peer has not been notified of. Bounded by the streams opened on this connection.
     closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
-    /// Counts the parts of large batches that were sent.
-    progress: AtomicU64,
     /// Bytes of appends without a response, of all groups.
     appended_bytes: AtomicUsize,
     /// Held while a checkpoint is sent in chunks.
@@ -168,7 +167,6 @@ impl Link {
             remote: Mutex::default(),
             closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
-            progress: AtomicU64::new(0),
             appended_bytes: AtomicUsize::new(0),
             transfer: tokio::sync::Mutex::default(),
         }));
@@ -204,9 +202,43 @@ impl Link {
         self.0.options.reply_timeout
     }
 
-    /// A number that rises while a large batch is being sent, which delays all replies.
-    pub(super) fn progress(&self) -> u64 {
-        self.0.progress.load(Ordering::Relaxed)
+    /// How long a request waits for its reply before [`Link::overdue`] starts. A healthy peer replies earlier.
+    pub(super) fn overdue_check_delay(&self) -> Duration {
+        self.reply_timeout() / 4
+    }
+
+    /// Resolves `limit` after the peer has read all requests that are queued now. The time on the wire does not count,
+    /// because sending a request again would take as long again. A link without progress breaks, and fails the requests.
+    pub(super) async fn overdue(self, limit: Duration) -> LinkError {
+        // A ping overtakes no frame, so its echo proves that the earlier frames have arrived. Either side drops a ping
+        // when its queue is full.
+        let mut echoes = FuturesUnordered::new();
+        loop {
+            echoes.extend(self.try_ping().map(|mut echo| async move { drop(echo.receive().await) }));
+            tokio::select! {
+                biased;
+                Some(()) = echoes.next() => break,
+                () = tokio::time::sleep(self.reply_timeout()) => {}
+            }
+        }
+
+        tokio::time::sleep(limit).await;
+        LinkError::TimedOut { peer: self.peer(), after: limit }
+    }
+
+    /// Queues a ping, unless the queue is full.
+    fn try_ping(&self) -> Option<Reply> {
+        let echo = self.expect_reply();
+        let ping = Frame { sequence: echo.sequence, body: Some(Body::Beat(Beat::default())), ..Frame::default() };
+        self.0.queue.try_send(ping).is_ok().then_some(echo)
+    }
+
+    /// Registers a new request.
+    fn expect_reply(&self) -> Reply {
+        let sequence = self.next_number();
+        let (sender, response) = oneshot::channel();
+        self.0.pending.lock().insert(sequence, sender);
+        Reply { link: self.clone(), sequence, response }
     }
 
     /// Whether the appends of all groups leave room in the link's window.
@@ -250,11 +282,8 @@ impl Link {
         if !self.is_up() {
             return Err(LinkError::Down { peer });
         }
-        let sequence = self.next_number();
-        let (tx, response) = oneshot::channel();
-        self.0.pending.lock().insert(sequence, tx);
-        let reply = Reply { link: self.clone(), sequence, response };
-        let frame = Frame { group: group.get(), sequence, stream, body: Some(body) };
+        let reply = self.expect_reply();
+        let frame = Frame { group: group.get(), sequence: reply.sequence, stream, body: Some(body) };
         self.0.queue.send(frame).await.map_err(|_| LinkError::Broken { peer })?;
         // The link may have broken between the check above and the insertion: its drain has then missed this one.
         if !self.is_up() {
@@ -295,19 +324,8 @@ impl Link {
 
     /// Sends a request and waits for its reply, at most `limit`. Cancel safe: the reply is then dropped.
     pub(crate) async fn call(&self, group: GroupId, body: Body, limit: Duration) -> Result<Body, LinkError> {
-        self.call_on(group, 0, body, limit).await
-    }
-
-    /// Like [`Link::call`], for a request of a stream.
-    pub(super) async fn call_on(
-        &self,
-        group: GroupId,
-        stream: u64,
-        body: Body,
-        limit: Duration,
-    ) -> Result<Body, LinkError> {
         let peer = self.peer();
-        let exchange = async { self.send(group, stream, body).await?.receive().await };
+        let exchange = async { self.send(group, 0, body).await?.receive().await };
         tokio::time::timeout(limit, exchange).await.unwrap_or(Err(LinkError::TimedOut { peer, after: limit }))
     }
 
@@ -403,11 +421,8 @@ impl Link {
     async fn exchange_frames(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
         let Connection { mut replies, mut requests } = connection;
         let received = AtomicBool::new(true);
-        // A ping would wait behind a large batch. That the peer takes its bytes shows as much.
-        let on_progress = || {
-            received.store(true, Ordering::Relaxed);
-            self.0.progress.fetch_add(1, Ordering::Relaxed);
-        };
+        // Up to release 0.4.0 a peer sends no receipts. That the socket takes a large batch is then the only sign of life.
+        let on_progress = || received.store(true, Ordering::Relaxed);
         let send = async {
             match write_queued(frames, &mut requests, on_progress).await {
                 Ok(()) => "the node is stopping".to_owned(),
@@ -446,13 +461,8 @@ impl Link {
                 continue;
             }
             idle += PING_AFTER;
-            let sequence = self.next_number();
             // A full queue needs no ping, because many other frames are in flight.
-            drop(self.0.queue.try_send(Frame {
-                sequence,
-                body: Some(Body::Beat(Beat::default())),
-                ..Frame::default()
-            }));
+            drop(self.try_ping());
         }
         idle
     }
@@ -476,6 +486,20 @@ async fn handshake(
 }
 
 impl Reply {
+    /// The reply's body, for which the peer has `limit` after the request has arrived. Cancel safe.
+    pub(super) async fn receive_after_arrival(mut self, limit: Duration) -> Result<Body, LinkError> {
+        let link = self.link.clone();
+        let overdue = async {
+            tokio::time::sleep(link.overdue_check_delay()).await;
+            link.overdue(limit).await
+        };
+        tokio::select! {
+            biased;
+            body = self.receive() => body,
+            error = overdue => Err(error),
+        }
+    }
+
     /// The reply's body. Cancel safe.
     pub(crate) async fn receive(&mut self) -> Result<Body, LinkError> {
         let peer = self.link.peer();

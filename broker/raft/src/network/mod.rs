@@ -10,6 +10,7 @@
 mod address_book;
 pub(crate) mod append_stream;
 mod backoff;
+mod call_progress;
 mod checkpoint_chunks;
 pub mod client;
 mod commit_delay;
@@ -23,12 +24,15 @@ mod leader_view;
 pub mod link;
 mod links;
 mod protocol;
+mod receipts;
 pub mod relay;
 mod request_source;
 pub mod router;
 pub mod routes;
 pub mod rpc_client;
 pub mod server;
+#[cfg(test)]
+mod slow_link_tests;
 #[cfg(test)]
 mod tests;
 

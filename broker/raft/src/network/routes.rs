@@ -104,7 +104,11 @@ impl AsyncRead for RoutedStream {
 
 forward_writes!(RoutedStream);
 
-impl ByteStream for RoutedStream {}
+impl ByteStream for RoutedStream {
+    fn limit_unsent(&mut self, bytes: u32) {
+        self.stream.limit_unsent(bytes);
+    }
+}
 
 fn route_closed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the route to the peer was lost or has changed")

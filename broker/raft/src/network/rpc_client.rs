@@ -1,5 +1,6 @@
 //! The client for the unary calls between nodes, such as forwarding a catalog command, joining, and
-//! collecting replica states for `describe`. Each call has a deadline. Connections are opened on demand and cached.
+//! collecting replica states for `describe`. A call fails when it makes no progress. Connections are opened on demand
+//! and cached.
 //!
 //! Calls go to the peer port. Only a node of release 0.1.0 is called on its client port, for the calls that it lacks.
 
@@ -40,12 +41,19 @@ use parking_lot::Mutex;
 use tonic::{
     Code, ConnectError, Response, Status,
     codegen::{Service, http::Uri},
-    transport::{Channel, Endpoint},
+    transport::Endpoint,
 };
 
-use super::{checkpoint_chunks::Assembly, identity::Identity, link::CONNECT_TIMEOUT_MIN};
+use super::{
+    call_progress::ProgressChannel, checkpoint_chunks::Assembly, identity::Identity, link::CONNECT_TIMEOUT_MIN,
+};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a call may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The bytes of requests that may wait in a socket. A larger buffer would hide their progress, and delay pings.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// The bytes of responses in flight on a connection. The callee's pings wait behind them, and must return within 5 s.
+const WINDOW_BYTES: u32 = 512 << 10;
 /// A search for peers waits for its slowest call, and a new cluster's bootstrap waits for a search.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ping interval during a call, and the time to respond to a ping. Without pings, the connection to a machine that
@@ -59,13 +67,13 @@ pub struct RpcClient {
     net: Arc<dyn Net>,
     /// This node's identity. It is not known yet when the node joins.
     identity: OnceLock<Arc<Identity>>,
-    channels: Mutex<BTreeMap<(Purpose, String), Channel>>,
+    channels: Mutex<BTreeMap<(Purpose, String), ProgressChannel>>,
 }
 
 /// Each purpose has its own connection to a peer, because a connection has a limited number of streams. So clients
 /// can't delay the cluster's own calls, and descriptions of groups can't use up the streams that they wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Purpose {
+pub(super) enum Purpose {
     Cluster,
     Replicas,
     Groups,
@@ -114,7 +122,7 @@ impl Callee {
     }
 }
 
-fn refusal(address: &str, status: &Status) -> Refusal {
+pub(super) fn refusal(address: &str, status: &Status) -> Refusal {
     Refusal::from_status(status).unwrap_or_else(|| {
         let message = format!("the node at {address} did not respond: {}", status.message());
         // A node that was reached may have executed the request, with only the response lost.
@@ -148,15 +156,14 @@ async fn optional_call<T>(
     }
 }
 
-/// Fetches a checkpoint that is too large for one response. Each chunk has the deadline of a call.
+/// Fetches a checkpoint that is too large for one response.
 async fn fetch_in_chunks(
-    mut client: PeerClient<Channel>,
+    mut client: PeerClient<ProgressChannel>,
     request: FetchCheckpointRequest,
 ) -> Result<Option<Checkpoint>, Status> {
     let mut chunks = client.fetch_checkpoint_chunks(request).await?.into_inner();
     let mut assembly = Assembly::default();
-    let late = |_| Status::deadline_exceeded("a checkpoint's next chunk timed out");
-    while let Some(chunk) = tokio::time::timeout(CALL_TIMEOUT, chunks.message()).await.map_err(late)?? {
+    while let Some(chunk) = chunks.message().await? {
         if let Some(checkpoint) = assembly.add(&chunk).map_err(Status::data_loss)? {
             return Ok(Some(checkpoint));
         }
@@ -173,7 +180,11 @@ pub(crate) fn connector(
     let address = address.to_owned();
     tower::service_fn(move |_: Uri| {
         let dialed = net.dial(&address);
-        async { dialed.await.map(TokioIo::new) }
+        async {
+            let mut stream = dialed.await?;
+            stream.limit_unsent(UNSENT_BYTES_MAX);
+            io::Result::Ok(TokioIo::new(stream))
+        }
     })
 }
 
@@ -213,11 +224,21 @@ impl RpcClient {
         request
     }
 
-    fn peer(&self, purpose: Purpose, address: &str) -> Result<PeerClient<Channel>, Refusal> {
-        Ok(PeerClient::new(self.channel(purpose, address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    fn peer(&self, purpose: Purpose, address: &str) -> Result<PeerClient<ProgressChannel>, Refusal> {
+        self.peer_within(purpose, address, STALL_TIMEOUT)
     }
 
-    fn channel(&self, purpose: Purpose, address: &str) -> Result<Channel, Refusal> {
+    pub(super) fn peer_within(
+        &self,
+        purpose: Purpose,
+        address: &str,
+        stall_timeout: Duration,
+    ) -> Result<PeerClient<ProgressChannel>, Refusal> {
+        let channel = ProgressChannel { stall_timeout, ..self.channel(purpose, address)? };
+        Ok(PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn channel(&self, purpose: Purpose, address: &str) -> Result<ProgressChannel, Refusal> {
         let key = (purpose, address.to_owned());
         if let Some(channel) = self.channels.lock().get(&key) {
             return Ok(channel.clone());
@@ -227,7 +248,7 @@ impl RpcClient {
         Ok(channel)
     }
 
-    fn new_channel(&self, address: &str) -> Result<Channel, Refusal> {
+    fn new_channel(&self, address: &str) -> Result<ProgressChannel, Refusal> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| {
                 Refusal::new(Reason::InvalidArgument, format!("{address:?} is not a host:port address: {error}"))
@@ -235,8 +256,9 @@ impl RpcClient {
             .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
-            .timeout(CALL_TIMEOUT);
-        Ok(endpoint.connect_with_connector_lazy(connector(&self.net, address)))
+            .initial_connection_window_size(WINDOW_BYTES);
+        let channel = endpoint.connect_with_connector_lazy(connector(&self.net, address));
+        Ok(ProgressChannel { channel, stall_timeout: STALL_TIMEOUT })
     }
 
     /// Asks which node is at `peer_address`, and where its peers are. Each call has a connection of its own, because
@@ -295,9 +317,15 @@ impl RpcClient {
         Reply::decode(&reply).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
     }
 
-    /// Makes a call about a queue to the node at `peer_address`. Needs feature level 7.
+    /// Makes a call about a queue to the node at `peer_address`. The call fails after `stall_timeout` without progress.
+    /// Needs feature level 7.
     #[boxed]
-    pub async fn call_queue(&self, peer_address: &str, call: &queue::Call) -> Result<queue::Reply, Refusal> {
+    pub async fn call_queue(
+        &self,
+        peer_address: &str,
+        call: &queue::Call,
+        stall_timeout: Duration,
+    ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
             Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Resume, Status, Update,
         };
@@ -306,7 +334,7 @@ impl RpcClient {
             Change(_) | Heartbeat { .. } | Describe(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
         };
-        let mut client = self.peer(purpose, peer_address)?;
+        let mut client = self.peer_within(purpose, peer_address, stall_timeout)?;
         let response = client.call_queue(CallQueueRequest { hello: self.hello(), call: call.encode() }).await;
         let reply = response.map_err(|status| refusal(peer_address, &status))?.into_inner().reply;
         queue::Reply::decode(&reply).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
@@ -415,7 +443,7 @@ impl RpcClient {
         optional_call(&callee.peer_address, limit, client.probe_manifest(request)).await
     }
 
-    fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {
+    fn groups(&self, callee: &Callee) -> Result<GroupsClient<ProgressChannel>, Refusal> {
         let channel = self.channel(Purpose::Groups, &callee.client_address)?;
         Ok(GroupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }

@@ -7,10 +7,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -33,6 +30,7 @@ use super::{
     identity::Identity,
     links::Links,
     protocol::{DATA_LOST, NODE_REMOVED, WINDOW_REQUESTS, failed, stream_ended},
+    receipts::{self, CountedRead},
     relay::Relay,
 };
 use crate::{
@@ -54,8 +52,6 @@ use crate::{
 const STREAMS_MAX: usize = 100_000;
 /// The limit of responses queued for one peer. A peer that does not read them blocks only its own requests.
 const RESPONSE_QUEUE_CAPACITY: usize = 1024;
-/// An idle connection is closed after this time. A live link sends a frame at least every two seconds.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a new connection has to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -169,7 +165,8 @@ impl<H: PeerHooks> PeerServer<H> {
     /// Serves one connection after its preamble, until it closes. Calls `on_handshake` once the hello is accepted.
     pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_handshake: impl FnOnce() + Send) {
         let (mut read, mut write) = tokio::io::split(socket);
-        let mut input = Incoming::untrusted(&mut read);
+        let received = AtomicUsize::new(0);
+        let mut input = Incoming::untrusted(CountedRead { socket: &mut read, received: &received });
         let hello = match tokio::time::timeout(HELLO_TIMEOUT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
             _ => return tracing::debug!("closing a peer connection that did not start with a hello"),
@@ -206,10 +203,9 @@ impl<H: PeerHooks> PeerServer<H> {
         on_handshake();
         input.trust();
         let (output, mut responses) = channel(RESPONSE_QUEUE_CAPACITY);
-        let received = AtomicBool::new(true);
-        let idle = WhenWoken::new(wait_idle(&received, IDLE_TIMEOUT));
+        let idle = WhenWoken::new(receipts::send_until_idle(&received, output.clone()));
         tokio::select! {
-            () = WhenWoken::new(self.dispatch_frames(&hello, input, output, &received)) => {}
+            () = WhenWoken::new(self.dispatch_frames(&hello, input, output)) => {}
             () = idle => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
             written = write_queued(&mut responses, &mut write, || {}) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
@@ -223,7 +219,6 @@ impl<H: PeerHooks> PeerServer<H> {
         hello: &wire::Hello,
         mut input: Incoming<impl AsyncRead + Unpin>,
         output: Sender<Frame>,
-        received: &AtomicBool,
     ) {
         self.identity.rollback.receive_hello(hello);
         self.on_hello(hello);
@@ -231,7 +226,6 @@ impl<H: PeerHooks> PeerServer<H> {
         let mut streams: BTreeMap<u64, Sender<(u64, Request)>> = BTreeMap::new();
         let mut transfer = Transfer::default();
         while let Ok(Some(frame)) = input.next().await {
-            received.store(true, Ordering::Relaxed);
             self.watch.liveness.record_message(peer, self.watch.clock.now());
             match frame.body {
                 // The peer was removed after its hello, or connected before the catalog was open. Its next hello fails.
@@ -370,13 +364,6 @@ impl<H: PeerHooks> PeerServer<H> {
 
 fn time_of(beat: wire::Beat) -> TimeReport {
     TimeReport { unix_ms: beat.time_ms, is_trusted: beat.time_trusted }
-}
-
-/// Resolves once nothing was received for at least `timeout`, and at most twice that long.
-pub(super) async fn wait_idle(received: &AtomicBool, timeout: Duration) {
-    while received.swap(false, Ordering::Relaxed) {
-        tokio::time::sleep(timeout).await;
-    }
 }
 
 /// Whether any entry has records after its summary.

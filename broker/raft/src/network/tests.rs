@@ -4,7 +4,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -32,7 +32,7 @@ use super::{
     frames::{Incoming, PREAMBLE, write_frame},
     link::{Lane, LinkError},
     protocol::{DUPLICATE_NODE, PROTOCOL},
-    server::{append_from_wire, wait_idle},
+    server::append_from_wire,
 };
 use crate::{
     adapter::convert,
@@ -58,6 +58,7 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
             }
             // This lets a test break the connection.
             Some(Body::Failed(_)) => return Ok(()),
+            Some(Body::Beat(beat)) if frame.sequence > 0 => Some(Body::Beat(beat)),
             Some(body) => script(&body),
             None => None,
         };
@@ -398,21 +399,19 @@ async fn a_request_without_a_response_times_out_and_is_removed() {
     assert_eq!(link.pending(), 0);
 }
 
-/// A machine that loses power closes no connection.
-#[tokio::test(start_paused = true)]
-async fn an_idle_incoming_connection_times_out() {
-    let received = AtomicBool::new(true);
-    let timeout = Duration::from_millis(100);
-    let sends = async {
-        for _ in 0..40 {
-            received.store(true, Ordering::Relaxed);
-            tokio::time::sleep(timeout / 10).await;
+/// Otherwise the first entries of a node that starts to lead would wait for a handshake and a backoff.
+#[tokio::test]
+async fn the_bulk_lane_is_opened_before_any_group_needs_it() {
+    let net = Arc::new(RefusingNet::default());
+    let identity = Arc::new(Identity::new("test".into(), String::new(), NodeId::new(1)));
+    let links = Arc::new(Links::new(identity, Arc::default(), net, Tasks::new(), REPLY_TIMEOUT));
+    links.get(PEER, Lane::Control);
+    tokio::spawn(links.clone().send_heartbeats(Duration::from_millis(10), Arc::new(busbar_env::SystemClock)));
+
+    let opened = async {
+        while !links.open.lock().contains_key(&(PEER, Lane::Bulk)) {
+            tokio::task::yield_now().await;
         }
     };
-    tokio::select! {
-        biased;
-        () = sends => {}
-        () = wait_idle(&received, timeout) => panic!("the peer has just sent a frame"),
-    }
-    tokio::time::timeout(LIMIT, wait_idle(&received, timeout)).await.expect("the idle timeout fires");
+    tokio::time::timeout(LIMIT, opened).await.expect("the bulk link exists");
 }

@@ -18,8 +18,6 @@ use crate::{
 
 /// The limit of payload bytes in one response. The first entry may exceed it.
 const RESPONSE_BYTES: usize = 4 * limits::APPEND_BYTES_TARGET;
-/// How long to wait for the peers' responses, which may have the largest batch. A call to a silent peer fails earlier.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for more responses once one peer has sent a copy. Another copy may be closer to the lost entry,
 /// because it is not compacted yet.
 const EXTRA_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -57,7 +55,8 @@ impl RepairSource for PeerRepairSource {
             };
             let mut responses: FuturesUnordered<_> = peers.into_iter().map(ask).collect();
             let mut copies = Vec::new();
-            let mut timeout = RESPONSE_TIMEOUT;
+            // The first copy may be a large batch on a slow link. A call without progress fails by itself.
+            let mut timeout = Duration::MAX;
             while let Ok(Some(response)) = tokio::time::timeout(timeout, responses.next()).await {
                 match response.map(repair_data_from_wire) {
                     Ok(Ok(offer)) => {

@@ -30,13 +30,13 @@ const ELECTION_WAIT: Duration = Duration::from_secs(4);
 /// Has node `to`, which may be this one, serve a call. Cancel safe.
 pub(super) fn to_node(node: &LocalNode, to: NodeId, call: Call) -> BoxFuture<'_, Result<Reply, Refusal>> {
     Box::pin(async move {
-        let served = async {
-            if to == node.id() {
-                return coordinator::serve(node, call).await;
-            }
-            node.rpc.call_queue(&node.addresses.get(to).ok_or_else(no_leader)?, &call).await
-        };
-        shards::within_call_time(to, served).await
+        if to == node.id() {
+            return shards::within_call_time(to, coordinator::serve(node, call)).await;
+        }
+
+        // A queue's state and a dead letter can be large, so only the time without progress is limited.
+        let address = node.addresses.get(to).ok_or_else(no_leader)?;
+        node.rpc.call_queue(&address, &call, shards::CALL_TIMEOUT).await
     })
 }
 

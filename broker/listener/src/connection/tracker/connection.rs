@@ -58,6 +58,11 @@ impl TrackedConnection {
         &self.peer
     }
 
+    /// See [`super::ConnectionLimits::allows_slow_messages`].
+    pub(crate) fn allows_slow_messages(&self) -> bool {
+        self.tracker.allows_slow_messages
+    }
+
     /// The node's wall clock, in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self) -> i64 {
         self.tracker.clock.unix_ms()

@@ -74,6 +74,8 @@ pub struct ConnectionLimits {
     pub windows_bytes: usize,
     /// Whether a connection is limited until it is marked as authenticated.
     pub requires_authentication: bool,
+    /// Whether a message may take any time while its bytes keep arriving. Only other nodes get that long.
+    pub allows_slow_messages: bool,
 }
 
 impl ConnectionLimits {
@@ -85,6 +87,7 @@ impl ConnectionLimits {
             untaken_bytes,
             windows_bytes: WINDOWS_BYTES,
             requires_authentication: false,
+            allows_slow_messages: false,
         }
     }
 }
@@ -93,6 +96,7 @@ impl ConnectionLimits {
 pub struct ConnectionTracker {
     slots: usize,
     requires_authentication: bool,
+    allows_slow_messages: bool,
     clock: Arc<dyn Clock>,
     started: Instant,
     table: Mutex<ConnectionTable>,
@@ -128,6 +132,7 @@ impl ConnectionTracker {
         Arc::new(Self {
             slots: limits.connections_max,
             requires_authentication: limits.requires_authentication,
+            allows_slow_messages: limits.allows_slow_messages,
             started: clock.now(),
             clock,
             table: Mutex::default(),

@@ -128,6 +128,9 @@ impl<B> MeteredRequestBody<B> {
             }
         } else {
             self.unfinished.grow(data.len());
+            if self.tracked.allows_slow_messages() && !data.is_empty() {
+                self.is_waiting = false;
+            }
         }
     }
 
@@ -305,6 +308,25 @@ mod tests {
             };
             let ended = tokio::time::timeout(Duration::from_millis(500), ended).await;
             assert_eq!(ended.ok(), ends.then_some(tonic::Code::Unavailable), "{what}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn arriving_bytes_extend_the_time_only_for_other_nodes() {
+        for allows_slow_messages in [false, true] {
+            let limits = ConnectionLimits { allows_slow_messages, ..ConnectionLimits::new(1, 1_000, 1_000) };
+            let permit =
+                ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
+            let limit = Duration::from_secs(30);
+            let is_due = true;
+            let mut body = MeteredRequestBody::new(ChunkedBatch(Vec::new()), permit.tracked().clone(), is_due, limit);
+
+            let mut has_timed_out = false;
+            for piece in [&[0, 0, 0, 0, 9][..], &[1], &[2]] {
+                body.advance(piece);
+                has_timed_out |= tokio::time::timeout(limit * 2 / 3, poll_fn(|cx| body.poll_timeout(cx))).await.is_ok();
+            }
+            assert_eq!(has_timed_out, !allows_slow_messages);
         }
     }
 
