@@ -62,12 +62,20 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     status-hides-full-disks) option=--placement ;;
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
+    isolate-after-one-crash) option=--speed=member-killed ;;
+    keep-first-window) option=--speed=idle-crowd ;;
     *) option= ;;
     esac
     for from in $firsts; do
         # shellcheck disable=SC2086 # several words on purpose
-        seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink $option 2>/dev/null |
-            sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
+        case $option in
+        # A check of speed must find its bug with any seed.
+        --speed=*) seed=$("$sim" --planted "$bug" --seed "$from" $option | sed -n "s/.* MISSED .*/$from/p" | uniq) ;;
+        *)
+            seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink $option 2>/dev/null |
+                sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
+            ;;
+        esac
         if [ -n "$seed" ]; then
             counts="$counts $((seed - from + 1))"
         else

@@ -59,6 +59,23 @@ fn what_has_a_quorum_serves_under_overlapping_faults_and_commands() {
 }
 
 #[test]
+fn round_trips_and_syncs_stay_within_their_budgets() {
+    let figures = simulate("--speed latency");
+    assert!(figures.contains("lone-record"), "{figures}");
+
+    let alone = simulate("--speed steady-producer");
+    assert!(figures.contains(&alone), "{figures}{alone}");
+}
+
+#[test]
+fn rates_recover_after_each_fault_and_beside_idle_clients() {
+    let figures = simulate("--speed recovery");
+    for check in ["member-killed", "worker-frozen", "rolling-restart", "idle-crowd"] {
+        assert!(figures.contains(check), "{figures}");
+    }
+}
+
+#[test]
 fn idle_groups_add_no_traffic() {
     let [few, many] = [1, 4].map(|groups| {
         let table = simulate(&format!("--scale 3 --groups-per-node {groups}"));

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::meter::Meter;
 use crate::{
+    kafka::{KafkaClient, KafkaProducer},
     net::MachineId,
     workload::{TOPIC, Workload},
 };
@@ -29,6 +30,7 @@ const RESTART_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Application {
     Producer,
+    KafkaProducer,
     Transactions,
     Consumer,
     /// A member of a consumer group.
@@ -38,7 +40,8 @@ pub(super) enum Application {
 }
 
 impl Application {
-    pub(super) const ALL: [Self; 5] = [Self::Producer, Self::Transactions, Self::Consumer, Self::Member, Self::Worker];
+    pub(super) const ALL: [Self; 6] =
+        [Self::Producer, Self::KafkaProducer, Self::Transactions, Self::Consumer, Self::Member, Self::Worker];
 
     pub(super) fn machine_id(self) -> MachineId {
         MachineId::of_client(self as u32)
@@ -50,6 +53,7 @@ impl Application {
         loop {
             let ended = match self {
                 Self::Producer => produce(&client, &meter).await,
+                Self::KafkaProducer => produce_with_kafka(workload.kafka_client(None), &meter).await,
                 Self::Transactions => transact(&client, &meter).await,
                 Self::Consumer => consume(&client, &meter).await,
                 Self::Member => work(client.group("members"), meter.clone()).await,
@@ -74,6 +78,19 @@ async fn produce(client: &Client, meter: &Meter) -> anyhow::Result<()> {
         outcomes.iter().flatten().for_each(|_| meter.count());
         if outcomes.iter().any(Result::is_err) {
             sleep(RESTART_DELAY).await;
+        }
+    }
+}
+
+async fn produce_with_kafka(mut client: KafkaClient, meter: &Meter) -> anyhow::Result<()> {
+    let mut producer = KafkaProducer::init(&mut client).await?;
+    loop {
+        for partition in 0..PARTITIONS as i32 {
+            let batch = producer.batch(TOPIC, partition, b"record")?;
+            while client.produce(TOPIC, partition, batch.clone()).await.is_err() {
+                sleep(RESTART_DELAY).await;
+            }
+            meter.count();
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_broker::config::Config;
-use busbar_client::TopicOptions;
+use busbar_broker::config::{Config, Millis};
+use busbar_client::{Reason, TopicOptions};
 use busbar_storage::sim::Loss;
 use futures::FutureExt as _;
 
@@ -14,16 +14,19 @@ use crate::{
     machine::{JobIntervals, Machine},
     net::{MachineId, Network},
     os,
+    remote::{RemoteLoad, SimBucket, URL},
     rng::SimRng,
     tasks::Tasks,
     trace::Trace,
-    workload::{self, Load, Workload},
+    workload::{Load, Workload},
     world::World,
 };
 
 const STEP: Duration = Duration::from_millis(1);
 /// The interval between checks of a condition.
 const POLL: Duration = Duration::from_millis(50);
+/// The time in which a new cluster reaches the latest feature level. An earlier topic could not share Raft groups.
+const SETTLE: Duration = Duration::from_secs(3);
 const WAIT_LIMIT: Duration = Duration::from_secs(180);
 /// Scrubs are frequent, so that a node finds and repairs damage while its rate is watched.
 const JOB_INTERVALS: JobIntervals = JobIntervals { retention: Duration::from_secs(60), scrub: Duration::from_secs(5) };
@@ -75,18 +78,42 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Gives all later topics remote storage. Uploads are frequent, so that each fault of the bucket meets some.
+    pub(super) fn attach_bucket(&mut self) {
+        let is_long = false;
+        let load = RemoteLoad::draw(&mut self.rng, is_long);
+        let bucket = SimBucket::new(load, self.rng.split(), self.world.trace.clone(), self.workload.history.clone());
+        for machine in &mut self.world.machines {
+            machine.buckets = bucket.access(machine.machine_id);
+            machine.config_mut().remote.url = Some(URL.to_owned());
+            machine.config_mut().remote.upload_within_ms = Millis::new(2_000);
+        }
+        self.workload.bucket = Some(bucket);
+    }
+
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.world.machines.iter_mut().for_each(Machine::start);
-        self.until("all nodes are ready", |world| world.machines.iter().all(Machine::is_ready))
+        self.until("all nodes are ready", |world| world.machines.iter().all(Machine::is_ready))?;
+        self.run_for(SETTLE);
+        Ok(())
     }
 
     /// Creates a topic with a replica on each node. The broker chooses the Raft groups.
     pub(super) fn create_topic(&mut self, name: &'static str, partitions: u32) -> anyhow::Result<()> {
         let options =
             TopicOptions { partitions, replicas: self.world.machines.len() as u32, ..TopicOptions::default() };
+        let mut configs = BTreeMap::new();
+        if self.workload.bucket.is_some() {
+            configs.insert("remote.storage.enable".to_owned(), "true".to_owned());
+        }
+
         let workload = self.workload.clone();
         self.finish(async move {
-            workload::create(&workload.client().await, name, options, 0).await;
+            let admin = workload.client().await.admin().topic_configs();
+            let create = || admin.create_topic(name, options, 0, configs.clone());
+            while create().await.is_err_and(|error| error.reason() != Some(Reason::TopicExists)) {
+                tokio::time::sleep(POLL).await;
+            }
             Ok(())
         })
     }

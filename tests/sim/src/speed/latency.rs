@@ -266,8 +266,11 @@ fn returning_node(seed: u64) -> Figures {
     Delay::Peer.apply(cluster);
 
     let waits = Waits::default();
-    let publishers = TOPICS
-        .map(|topic| cluster.world.clients.spawn(publish_steadily(cluster.workload.clone(), topic, waits.clone())));
+    let meters = TOPICS.map(|topic| {
+        let meter = Meter::default();
+        cluster.world.clients.spawn(publish_steadily(cluster.workload.clone(), topic, waits.clone(), meter.clone()));
+        meter
+    });
     cluster.run_for(WARM_UP);
     let usual = waits.percentile(50)?;
 
@@ -283,18 +286,21 @@ fn returning_node(seed: u64) -> Figures {
         cluster.restart_exited();
         cluster.until("a node gets its partitions back", |world| world.machines[index].led().len() >= led)?;
         cluster.run_for(WARM_UP);
+        // A record that still waited would be missing from the figure.
+        let totals = meters.each_ref().map(Meter::total);
+        cluster.until("all publishers go on", |_| meters.iter().zip(totals).all(|(meter, old)| meter.total() > old))?;
         longest = longest.max(waits.percentile(100)?);
     }
-    ensure!(!publishers.iter().any(|publisher| publisher.is_finished()), "a publisher has failed");
 
     let pause = longest.saturating_sub(usual).div_duration_f64(DELAY);
     Ok(vec![Figure::new("the longest wait beyond the usual one", pause, "P", AtMost(4.0))])
 }
 
-async fn publish_steadily(workload: Workload, topic: &'static str, waits: Waits) -> anyhow::Result<()> {
+async fn publish_steadily(workload: Workload, topic: &'static str, waits: Waits, meter: Meter) -> anyhow::Result<()> {
     let producer = workload.client().await.producer(topic).build().await?;
     loop {
         timed_send(producer.clone(), Record::new("record"), waits.clone()).await?;
+        meter.count();
         sleep(DELAY / 2).await;
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     faults::{BlockFault, Fault, FaultInjector, Kind, Victim},
     machine::Machine,
     net::{MachineId, RoundTrips},
+    remote::BucketFault,
     workload::TOPIC,
 };
 
@@ -132,13 +133,19 @@ fn cluster_faults() -> Vec<Kind> {
         Kind::LostDisk(node),
         Kind::Restore(node),
         Kind::Move(0),
+        Kind::Bucket(BucketFault::Outage(None)),
     ]
 }
 
 fn measure(seed: u64, mishap: Mishap, budget: f64) -> Figures {
     // A client's fault concerns no other application, and leaving those out saves time.
     let applications = mishap.victim().map_or(Application::ALL.to_vec(), |victim| vec![Application::Producer, victim]);
-    let mut trial = Trial::start(seed, &applications)?;
+    let cluster = Cluster::new(seed, 3);
+    if let Mishap::Cluster(Kind::Bucket(_), _) = mishap {
+        cluster.attach_bucket();
+    }
+
+    let mut trial = Trial::start(cluster, &applications)?;
     trial.suffer(mishap)?;
 
     let (time, slowest) = trial.recover(mishap.aftermath())?;
@@ -153,8 +160,7 @@ struct Trial {
 }
 
 impl Trial {
-    fn start(seed: u64, applications: &[Application]) -> anyhow::Result<Self> {
-        let cluster = Cluster::new(seed, 3);
+    fn start(cluster: &'static mut Cluster, applications: &[Application]) -> anyhow::Result<Self> {
         cluster.start()?;
         cluster.create_topic(TOPIC, PARTITIONS)?;
         cluster.create_topic(LEDGER, 1)?;

@@ -20,7 +20,7 @@ const REPLAY_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Workload {
     /// A new Kafka client that starts with the node at this address, or with all nodes.
-    pub(super) fn kafka_client(&self, server: Option<String>) -> KafkaClient {
+    pub(crate) fn kafka_client(&self, server: Option<String>) -> KafkaClient {
         let view = self.cluster_view.clone();
         let resolve = move || -> Vec<String> {
             let servers = server.clone().unwrap_or_else(|| view.lock().servers.clone());
