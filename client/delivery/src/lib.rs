@@ -17,6 +17,8 @@
 pub mod breaker;
 pub mod dead_letter;
 pub mod delayed_ranges;
+#[doc(hidden)]
+pub mod planted;
 pub mod queue_state;
 pub mod ranges;
 pub mod state;

@@ -26,6 +26,11 @@
 //! place of `first_ms`, and the second is the history of all unfinished records in the run. None of them is in flight.
 //! A member that does not know runs keeps only the second entry, so it delivers the other records early.
 //!
+//! An empty run after all other entries is the *bounds marker*. Its first entry has the distances from the marker back
+//! to `delivered_up_to`, in place of `deliveries`, and to `retried_up_to`, in place of `wait_ms`; `in_flight` is set.
+//! Version 0.4.0 discards a state of an unknown version, but decodes an empty run and ignores it. It isolates every
+//! record below the leading `delivered_up_to`, so that field is capped and the marker has the true bound.
+//!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
 //! oldest of `seen` are dropped, and reasons truncated, to fit into [`STATE_BYTES_MAX`].
 
@@ -58,6 +63,10 @@ const ID_BYTES: usize = size_of::<u64>();
 const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
 /// The size of a run without its gap and length, below 8,192 deliveries.
 const RUN_BYTES: usize = 3 + 2 + 7 + 5;
+/// Maximum size of the bounds marker, which [`State::bytes_max`] does not include.
+pub(crate) const MARKER_BYTES_MAX: usize = 2 * NUMBER_BYTES_MAX + 5 + 5;
+/// The largest lookahead of members up to 0.4.0, and so the most undelivered records that they expect to isolate.
+const LEGACY_LOOKAHEAD_MAX: u64 = 4096;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The most delayed records that a decoded state reports. A member may commit any count, and reports add up those of
@@ -96,6 +105,8 @@ pub struct State {
     pub done: Ranges,
     /// Unfinished records below this offset may have been delivered. Never below the committed offset.
     pub delivered_up_to: Offset,
+    /// Unfinished records below this offset may have been delivered again after a crash. 0 if there are none.
+    pub retried_up_to: Offset,
     pub history: BTreeMap<Offset, DeliveryHistory>,
     /// The end of each run of postponed records, by its start, which is in `history`.
     pub runs: BTreeMap<Offset, Offset>,
@@ -156,8 +167,74 @@ impl State {
         self.done.missing_within(start, end).saturating_add(waiting).min(end.distance_from(start))
     }
 
+    /// The record whose isolated delivery was in flight.
+    pub fn isolated_offset(&self) -> Option<Offset> {
+        self.history.iter().rfind(|(_, history)| history.in_flight).map(|(&offset, _)| offset)
+    }
+
+    /// The offset after the last record that has a history or is in a run.
+    fn history_end(&self) -> Offset {
+        let last = self.history.keys().next_back().map(|last| last.advance(1));
+        self.runs.values().copied().chain(last).max().unwrap_or_default()
+    }
+
+    /// The `delivered_up_to` for members up to 0.4.0: no further beyond the known deliveries than they commit it.
+    fn legacy_up_to(&self, offset: Offset) -> Offset {
+        let leased_end = self.leases.last().map_or(offset, |lease| lease.end);
+        let known_end = leased_end.max(self.done.end()).max(self.history_end());
+        self.delivered_up_to.min(Offset::new(known_end.get().saturating_add(LEGACY_LOOKAHEAD_MAX)))
+    }
+
+    /// Appends the bounds marker to the history, whose last entry is at `last`.
+    fn put_marker(&self, out: &mut Vec<u8>, offset: Offset, last: Offset) {
+        let marker = self.delivered_up_to.max(self.history_end());
+        // Version 0.4.0 refuses more than 32 bits here. A bound that is too high only adds suspects.
+        let to_delivered = marker.distance_from(self.delivered_up_to).min(u32::MAX.into());
+        let to_retried = marker.distance_from(self.retried_up_to.min(self.delivered_up_to).max(offset));
+
+        for number in [marker.distance_from(last), to_delivered << 1 | 1, 0, to_retried, 0, 0, 0, 0] {
+            put_unsigned(out, number);
+        }
+    }
+
+    /// Decodes the history, with its runs and the bounds marker.
+    fn get_history(&mut self, from: &mut &[u8], offset: Offset) -> Result<(), StateError> {
+        let mut at = offset;
+        let mut previous_wait_ms = 0;
+        for _ in 0..get(from)? {
+            at = checked_advance(at, get(from)?)?;
+            let raw = get(from)?;
+            let deliveries = u32::try_from(raw >> 1).map_err(|_| StateError::Range)?;
+            let first_ms = i64::try_from(get(from)?).map_err(|_| StateError::Range)?;
+            let wait_ms = get(from)?;
+            let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
+
+            match self.history.insert(at, DeliveryHistory { deliveries, in_flight: raw & 1 == 1, first_ms, wait }) {
+                None => {}
+                Some(first) if first.first_ms > 0 => {
+                    self.runs.insert(at, checked_advance(at, first.first_ms.cast_unsigned())?);
+                }
+                Some(marker) => {
+                    self.history.remove(&at);
+                    self.runs.remove(&at);
+                    // A broker of 0.4.0 that encodes the state again keeps the empty run, but clears its first entry.
+                    if marker.in_flight {
+                        let back = |distance: u64| Offset::new(at.get().saturating_sub(distance));
+                        self.delivered_up_to = back(marker.deliveries.into()).max(offset);
+                        let retried_up_to = back(previous_wait_ms).min(self.delivered_up_to);
+                        self.retried_up_to = if retried_up_to > offset { retried_up_to } else { Offset::ZERO };
+                    }
+                }
+            }
+            previous_wait_ms = wait_ms;
+        }
+        Ok(())
+    }
+
     pub fn encode(&self, offset: Offset) -> Bytes {
-        let Self { done, delivered_up_to, history, runs, seen, delayed, leases, given_up } = self;
+        let Self { done, delivered_up_to, retried_up_to, history, runs, seen, delayed, leases, given_up } = self;
+        let legacy_up_to = self.legacy_up_to(offset);
+        let has_marker = legacy_up_to < *delivered_up_to || *retried_up_to > offset;
         let version = match (delayed.is_empty(), seen.is_empty()) {
             _ if !leases.is_empty() || !given_up.is_empty() => VERSION_WITH_LEASES,
             (false, _) => VERSION_WITH_DELAYED,
@@ -165,9 +242,9 @@ impl State {
             (true, true) => VERSION,
         };
         let mut out = vec![version];
-        put_unsigned(&mut out, delivered_up_to.distance_from(offset));
+        put_unsigned(&mut out, legacy_up_to.distance_from(offset));
         put_ranges(&mut out, offset, done);
-        put_unsigned(&mut out, (history.len() + runs.len()) as u64);
+        put_unsigned(&mut out, (history.len() + runs.len() + 2 * usize::from(has_marker)) as u64);
         let mut at = offset;
         for (&offset, history) in history {
             if let Some(end) = runs.get(&offset) {
@@ -181,6 +258,9 @@ impl State {
             put_unsigned(&mut out, history.first_ms.max(0) as u64);
             put_unsigned(&mut out, history.wait.min(WAIT_MAX).as_millis() as u64);
             at = offset;
+        }
+        if has_marker {
+            self.put_marker(&mut out, offset, at);
         }
         if version >= VERSION_WITH_DELAYED {
             put_delayed(&mut out, offset, delayed);
@@ -210,21 +290,7 @@ impl State {
         let from = &mut rest;
         let mut state = Self { delivered_up_to: checked_advance(offset, get(from)?)?, ..Self::default() };
         state.done = get_ranges(from, offset)?;
-        let mut at = offset;
-        for _ in 0..get(from)? {
-            let offset = checked_advance(at, get(from)?)?;
-            let raw = get(from)?;
-            let history = DeliveryHistory {
-                deliveries: u32::try_from(raw >> 1).map_err(|_| StateError::Range)?,
-                in_flight: raw & 1 == 1,
-                first_ms: i64::try_from(get(from)?).map_err(|_| StateError::Range)?,
-                wait: Duration::from_millis(get(from)?).min(WAIT_MAX),
-            };
-            if let Some(first) = state.history.insert(offset, history) {
-                state.runs.insert(offset, checked_advance(offset, first.first_ms.cast_unsigned())?);
-            }
-            at = offset;
-        }
+        state.get_history(from, offset)?;
         if version >= VERSION_WITH_DELAYED {
             state.delayed = get_delayed(from, offset)?;
         }
@@ -363,4 +429,4 @@ pub(crate) fn get(from: &mut &[u8]) -> Result<u64, StateError> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -184,6 +184,11 @@ impl Subscription {
         self.high_watermark
     }
 
+    /// The high watermark when the subscription first opened.
+    pub(crate) fn first_end(&self) -> Option<Offset> {
+        self.first_end
+    }
+
     /// Where the records that can be read now end, if the subscription is open, so that this is recent.
     pub(crate) fn readable_end(&self) -> Option<Offset> {
         self.caught_up_at.or(self.high_watermark).filter(|_| matches!(self.phase, Phase::Open { .. }))

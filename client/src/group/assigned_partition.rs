@@ -7,13 +7,7 @@
 //! Invariants: records are delivered only while the partition is active. They can be settled until it is sealed, so the
 //! last commit covers every settlement. Refused commits are retried with backoff.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::window::{Clock, DeliveryId, Snapshot, Stale, Window};
 use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
@@ -24,6 +18,7 @@ use super::{
     assignment_diff::Claim,
     control::{DeliveryEvent, Settlement, TopicControl, Turn},
     error::SettleError,
+    isolation::Isolation,
     partition_reader::{BufferedRecord, PartitionReader, ReadOptions},
     removed::RemovedRecords,
 };
@@ -158,24 +153,6 @@ pub(super) struct DueCommit {
     pub(super) last: bool,
 }
 
-/// Allows one isolated delivery at a time across all partitions of a member. With two, a crash caused by one record
-/// would also count against the other.
-#[derive(Debug, Default)]
-pub(super) struct IsolationSlot(AtomicU64);
-
-impl IsolationSlot {
-    const NONE: u64 = 0;
-
-    pub(super) fn acquire(&self, assignment_epoch: AssignmentEpoch) -> bool {
-        let acquired = self.0.compare_exchange(Self::NONE, assignment_epoch.get(), Ordering::AcqRel, Ordering::Acquire);
-        acquired.is_ok() || acquired == Err(assignment_epoch.get())
-    }
-
-    pub(super) fn release(&self, assignment_epoch: AssignmentEpoch) {
-        let _ = self.0.compare_exchange(assignment_epoch.get(), Self::NONE, Ordering::AcqRel, Ordering::Acquire);
-    }
-}
-
 impl AssignedPartition {
     pub(super) fn new(
         assignment_epoch: AssignmentEpoch,
@@ -183,7 +160,6 @@ impl AssignedPartition {
         topic: Arc<str>,
         control: Arc<TopicControl>,
     ) -> Self {
-        assert_ne!(assignment_epoch.get(), IsolationSlot::NONE, "assignment epochs start at 1");
         let inner = Inner { stage: Stage::Active, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
         Self { assignment_epoch, claim, topic, control, inner: Mutex::new(inner) }
     }
@@ -195,6 +171,7 @@ impl AssignedPartition {
         core: Arc<Core>,
         window: Window<BufferedRecord>,
         options: ReadOptions,
+        isolation: Isolation,
         begin: impl FnOnce(&Core, Offset),
     ) -> bool {
         let mut inner = self.inner.lock();
@@ -203,7 +180,7 @@ impl AssignedPartition {
         }
         // Under the lock, so that a concurrent close finds the subscription that it must remove.
         begin(&core, window.next_offset());
-        inner.reader = Some(PartitionReader::new(self, core, window, options));
+        inner.reader = Some(PartitionReader::new(self, core, window, options, isolation));
         true
     }
 
@@ -222,7 +199,7 @@ impl AssignedPartition {
     /// Queues a fetched batch.
     pub(super) fn put(&self, fetched: FetchedBatch) {
         if let Some(reader) = &mut self.inner.lock().reader {
-            reader.put(fetched);
+            reader.put(self.claim.partition, fetched);
         }
     }
 
@@ -236,7 +213,7 @@ impl AssignedPartition {
     }
 
     /// Returns the next record for the application.
-    pub(super) fn next(&self, turn: Turn, clock: &Clock, isolation: &IsolationSlot) -> (Next, PartitionEvents) {
+    pub(super) fn next(&self, turn: Turn, clock: &Clock) -> (Next, PartitionEvents) {
         let mut inner = self.inner.lock();
         let active = inner.stage == Stage::Active;
         let Some(reader) = &mut inner.reader else { return (Next::Nothing(None), PartitionEvents::default()) };
@@ -244,7 +221,7 @@ impl AssignedPartition {
         if !active {
             return (Next::Nothing(reader.wake_at(clock)), reader.take_events(expired));
         }
-        let next = reader.next(self, turn, clock, isolation);
+        let next = reader.next(self, turn, clock);
         (next, reader.take_events(expired))
     }
 
@@ -253,7 +230,6 @@ impl AssignedPartition {
         &self,
         delivery_id: DeliveryId,
         clock: &Clock,
-        isolation: &IsolationSlot,
         settlement: Settlement,
     ) -> (Result<(), SettleError>, PartitionEvents) {
         let mut inner = self.inner.lock();
@@ -265,9 +241,6 @@ impl AssignedPartition {
         let result = result.map_err(|Stale| self.expired(delivery_id));
         for offset in reader.window.postponed_with(delivery_id.offset).into_iter().chain([delivery_id.offset]) {
             reader.window.replace(offset, BufferedRecord::detach);
-        }
-        if !reader.window.has_isolated() {
-            isolation.release(self.assignment_epoch);
         }
         (result, reader.take_events(expired))
     }
@@ -398,26 +371,25 @@ impl AssignedPartition {
     }
 
     /// Closes the partition after its last commit, if it is still being revoked. Returns when the revocation started.
-    pub(super) fn close_sealed(&self, isolation: &IsolationSlot) -> Option<Instant> {
+    pub(super) fn close_sealed(&self) -> Option<Instant> {
         let mut inner = self.inner.lock();
         let Stage::Revoking { since, sealed, .. } = inner.stage else { return None };
         (sealed || inner.reader.is_none()).then(|| {
-            self.clear(&mut inner, isolation);
+            self.clear(&mut inner);
             since
         })
     }
 
     /// Closes the partition and drops its state. Returns false if it was already closed.
-    pub(super) fn close(&self, isolation: &IsolationSlot) -> bool {
+    pub(super) fn close(&self) -> bool {
         let mut inner = self.inner.lock();
         let was_closed = inner.stage == Stage::Closed;
-        self.clear(&mut inner, isolation);
+        self.clear(&mut inner);
         !was_closed
     }
 
-    fn clear(&self, inner: &mut Inner, isolation: &IsolationSlot) {
+    fn clear(&self, inner: &mut Inner) {
         inner.stage = Stage::Closed;
-        isolation.release(self.assignment_epoch);
         if let Some(reader) = inner.reader.take() {
             reader.core.remove(self.claim.partition, self.assignment_epoch);
         }

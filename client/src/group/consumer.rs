@@ -411,7 +411,7 @@ impl GroupConsumer {
                 self.quota = RECORDS_PER_ROUND;
             }
             let Some(owned) = self.partitions.get(self.current) else { break };
-            let (next, events) = owned.next(Turn::Regular, &clock, &self.member.isolation);
+            let (next, events) = owned.next(Turn::Regular, &clock);
             self.member.handle_events(events);
             let (owned, next) = match next {
                 Next::ProbeDue if !probed_topics.contains(&&owned.topic) => {

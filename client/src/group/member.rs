@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     activity::Activity,
-    assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents, RevokeTimeouts},
+    assigned_partition::{AssignedPartition, PartitionEvents, RevokeTimeouts},
     assignment_diff::{Assigned, Changes, Claim, compare},
     assignment_event::{AssignmentChange, AssignmentEvent},
     callback::{Callback, RemovedHandler, StopCondition},
@@ -35,6 +35,7 @@ use super::{
     dead_letter::DlqProducers,
     dedup::Dedup,
     error::{GroupError, SettleError},
+    isolation::IsolationSlot,
     membership::Membership,
     opener::PartitionOpener,
     removed::RemovedRecords,
@@ -328,7 +329,7 @@ impl Member {
     /// Drops a partition that already belongs to another member.
     fn lose(&self, assignment_epoch: AssignmentEpoch) {
         let Some(owned) = self.partition(assignment_epoch) else { return };
-        if owned.close(&self.isolation) {
+        if owned.close() {
             self.counters.revoked.add(1);
             self.counters.lost.add(1);
             tracing::debug!(topic = %owned.topic, partition = %owned.claim.partition, "partition lost");
@@ -354,7 +355,7 @@ impl Member {
 
     /// Releases a partition after its last commit, if it is still being revoked.
     pub(super) fn release(&self, owned: &AssignedPartition) {
-        let Some(since) = owned.close_sealed(&self.isolation) else { return };
+        let Some(since) = owned.close_sealed() else { return };
         self.announce(AssignmentChange::Revoked, owned);
         // Record the release before removing: an assignment that arrives now may still contain the claim.
         if !self.closing.load(Ordering::Acquire) {
@@ -446,7 +447,7 @@ impl Member {
         settlement: Settlement,
     ) -> Result<(), SettleError> {
         let clock = self.clock();
-        let (result, events) = owned.settle(delivery_id, &clock, &self.isolation, settlement);
+        let (result, events) = owned.settle(delivery_id, &clock, settlement);
         if result.is_err() {
             self.counters.stale.add(1);
         }

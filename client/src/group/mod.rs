@@ -19,6 +19,7 @@
 //! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
+//! | `isolation` | keeps an isolated delivery apart from the other partitions' suspects |
 //! | `queue_worker/` | a consumer that is a worker of a queue, in place of the tasks above |
 //! | `dedup` | record identities (pure) |
 //!
@@ -43,6 +44,7 @@ mod failures;
 mod handle;
 mod handler;
 mod inspector;
+mod isolation;
 mod member;
 mod membership;
 mod opener;

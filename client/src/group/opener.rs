@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use super::{
     assigned_partition::{AssignedPartition, PartitionEvents},
     assignment_diff::{Assigned, Claim},
+    isolation::Isolation,
     member::Member,
     partition_reader::{BufferedRecord, ReadOptions},
 };
@@ -105,6 +106,15 @@ impl PartitionOpener {
         if self.member.options.is_push {
             window.skip_isolation();
         }
+        if window.has_unread_suspects() {
+            tracing::info!(
+                group = self.member.options.group,
+                topic = %owned.topic,
+                %partition,
+                %offset,
+                "an earlier owner crashed or lost its session; records that it may have held are delivered again"
+            );
+        }
         if assigned.committed.is_none() {
             window.begin();
         }
@@ -116,7 +126,9 @@ impl PartitionOpener {
         let dedup = self.member.options.dedup.clone();
         let stop = self.member.options.stop.clone();
         let options = ReadOptions { dedup, stop, dead_batch_bytes_max };
-        if owned.open(core, window, options, begin) {
+        let group = self.member.options.group.clone();
+        let isolation = Isolation::new(self.member.isolation.clone(), group, owned.topic.clone(), partition);
+        if owned.open(core, window, options, isolation, begin) {
             if self.member.by_key.load(Ordering::Acquire) {
                 // Per-key ordering may have been turned on after the window was created and before it was installed.
                 owned.with_window(|window| window.enable_key_order(BufferedRecord::key));

@@ -19,10 +19,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    assigned_partition::{AssignedPartition, IsolationSlot, Next, PartitionEvents},
+    assigned_partition::{AssignedPartition, Next, PartitionEvents},
     callback::StopCondition,
     control::{Dispatcher, Gate, Turn},
     dedup::Dedup,
+    isolation::Isolation,
     removed::RemovedRecords,
 };
 use crate::{
@@ -113,6 +114,7 @@ pub(super) struct PartitionReader {
     pub(super) window: Window<BufferedRecord>,
     pub(super) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
     options: ReadOptions,
+    isolation: Isolation,
     batches: VecDeque<FetchedBatch>,
     /// For the first of `batches`.
     opener: BatchOpener,
@@ -140,6 +142,7 @@ impl PartitionReader {
         core: Arc<Core>,
         mut window: Window<BufferedRecord>,
         options: ReadOptions,
+        isolation: Isolation,
     ) -> Self {
         Self {
             core,
@@ -147,6 +150,7 @@ impl PartitionReader {
             read_up_to: window.next_offset(),
             window,
             options,
+            isolation,
             batches: VecDeque::new(),
             opener: BatchOpener::default(),
             cursor: None,
@@ -160,14 +164,25 @@ impl PartitionReader {
     }
 
     /// Queues a fetched batch.
-    pub(super) fn put(&mut self, fetched: FetchedBatch) {
+    pub(super) fn put(&mut self, partition: PartitionId, fetched: FetchedBatch) {
         self.dispatcher.arrived(fetched.from, self.read_up_to, || self.core.cluster.env.now());
         self.batches.push_back(fetched);
+
+        if self.window.has_unread_suspects()
+            && let Some(subscription) = self.core.one(partition)
+            && let Some(log_end) = subscription.lock().first_end()
+        {
+            self.window.limit_suspects(log_end);
+        }
     }
 
     /// The state of a record.
     pub(super) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
         let mut inspection = self.dispatcher.inspect(&self.window, offset, clock);
+        let is_waiting = matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued);
+        if is_waiting && self.isolation.waits_for_other(&self.window) {
+            inspection.set_obstacle(Obstacle::Isolation);
+        }
         if inspection.stage() == RecordStage::Unread && self.undecodable_at >= Some(self.window.next_offset()) {
             inspection.set_obstacle(Obstacle::UndecodableBatch);
             inspection.blocking_offset = self.undecodable_at.map(Offset::get);
@@ -175,8 +190,11 @@ impl PartitionReader {
         inspection
     }
 
-    /// Returns the events since the last call. `leases` is the number of leases that expired.
+    /// Returns the events since the last call. `leases` is the number of leases that expired. Every change of the window
+    /// ends with this call, so it also frees the isolation slot.
     pub(super) fn take_events(&mut self, leases: u64) -> PartitionEvents {
+        self.isolation.release_unused(&self.window);
+
         let DropCounts { duplicates, expired } = self.window.take_drop_counts();
         let window = &self.window;
         PartitionEvents {
@@ -200,13 +218,7 @@ impl PartitionReader {
     }
 
     /// Returns the next record for the application.
-    pub(super) fn next(
-        &mut self,
-        owned: &AssignedPartition,
-        turn: Turn,
-        clock: &Clock,
-        isolation: &IsolationSlot,
-    ) -> Next {
+    pub(super) fn next(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
         match self.dispatcher.gate(&mut self.window, turn, clock) {
             Gate::Pass => {}
             Gate::Duplicate(delivery_id, record, event) => return Next::Record(delivery_id, record, vec![event]),
@@ -232,14 +244,13 @@ impl PartitionReader {
             if let Some(until) = self.dispatcher.hold(&self.window, turn, clock, || self.core.cluster.env.random()) {
                 return Next::Nothing(self.wake_at(clock).into_iter().chain([until]).min());
             }
-            let may_isolate = self.window.wants_isolation() && isolation.acquire(owned.assignment_epoch);
-            let delivery_id = self.window.deliver(clock, may_isolate);
-            if !self.window.has_isolated() {
-                isolation.release(owned.assignment_epoch);
-            }
-            if let Some(delivery_id) = delivery_id
+            let slot = self.isolation.acquire(&self.window);
+            if let Some(delivery_id) = self.window.deliver(clock, slot)
                 && let Some(buffered) = self.window.record(delivery_id.offset)
             {
+                if delivery_id.isolated {
+                    self.isolation.delivered(delivery_id.offset);
+                }
                 let record = buffered.record.clone();
                 let random = || self.core.cluster.env.random();
                 let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);

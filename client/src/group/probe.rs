@@ -27,7 +27,7 @@ pub(super) fn next<'a>(
     let mut wake_at = None;
     for owned in in_turn {
         let has_alternative = with_records.iter().any(|&other| other != owned.assignment_epoch);
-        let (next, events) = owned.next(Turn::Probe { has_alternative }, clock, &member.isolation);
+        let (next, events) = owned.next(Turn::Probe { has_alternative }, clock);
         member.handle_events(events);
         match next {
             Next::Nothing(at) => wake_at = wake_at.into_iter().chain(at).min(),

@@ -20,8 +20,8 @@ pub struct GroupStats {
     pub delivered: u64,
     /// Deliveries other than a record's first.
     pub redelivered: u64,
-    /// Isolated deliveries: after the previous owner crashed, records are delivered one at a time, and each delivery is
-    /// committed first.
+    /// Isolated deliveries: records that were in flight in repeated crashes are delivered one at a time, and each
+    /// delivery is committed first.
     pub tried: u64,
     /// Records acknowledged.
     pub acked: u64,

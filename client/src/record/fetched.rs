@@ -11,10 +11,6 @@ impl AssignmentEpoch {
     pub(crate) const fn new(raw: u64) -> Self {
         Self(raw)
     }
-
-    pub(crate) const fn get(self) -> u64 {
-        self.0
-    }
 }
 
 /// One verified batch, or a range that the broker's filter skipped.

@@ -71,6 +71,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
         RecordStage::Unread | RecordStage::Queued | RecordStage::GivenUp => {
             describe_obstacle(inspection.obstacle()).map_or(describe(stage), |detail| (DeliveryState::Waiting, detail))
         }
+        RecordStage::InFlight if inspection.obstacle() == Obstacle::Isolation => {
+            (describe(stage).0, "a member is trying it alone, because it was in flight in repeated crashes")
+        }
         _ => describe(stage),
     };
     delivery.state = state;
@@ -158,7 +161,7 @@ fn describe_in_queue(stage: RecordStage, obstacle: Obstacle, is_live: bool) -> &
 fn describe_obstacle(obstacle: Obstacle) -> Option<&'static str> {
     Some(match obstacle {
         Obstacle::WindowFull => "the member's window is full of unfinished records",
-        Obstacle::Isolation => "the records that a crashed member may have held are delivered one at a time",
+        Obstacle::Isolation => "after repeated crashes, the records that were in flight are delivered one at a time",
         Obstacle::Coordinator => "the member waits for the group's coordinator to confirm a commit or a heartbeat",
         Obstacle::Rebalance => "its partition moves to another member once the records in flight are settled",
         Obstacle::StopCondition => "the member's stop condition leaves it to the next owner",

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::{
     fake::Cluster,
+    group_crashes::crash,
     groups::{GROUP, committed, joined, member, next, position, until, work},
     soon,
 };
@@ -23,15 +24,6 @@ async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
         drop(producer.send(record).await.expect("accepted"));
     }
     soon("close", producer.close()).await.expect("stored");
-}
-
-/// Simulates a crash: the member does not leave, and the coordinator expires it.
-fn crash(cluster: &Cluster, consumer: GroupConsumer) {
-    drop(consumer);
-    cluster.edit_all(|state| {
-        let members: Vec<_> = state.group(GROUP).members.keys().copied().collect();
-        state.expel(GROUP, &members);
-    });
 }
 
 /// Polls, without receiving a record, until everything below `offset` is committed.

@@ -264,7 +264,7 @@ async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
                 kept.push(record);
                 break true;
             }
-            // The first consumer acknowledges late, so the records that it held are poison candidates.
+            // The first consumer acknowledges late, so the records that it held are suspects.
             match crashes {
                 0 => kept.push(record),
                 _ => record.ack().expect("the delivery is current"),
@@ -287,14 +287,14 @@ async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
             state.expel(GROUP, &members);
         });
     }
-    assert_eq!(crashes, 4, "once uncounted, three times in isolation");
+    assert_eq!(crashes, 5, "twice uncounted, three times in isolation");
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(20)).await;
     let mut letters = client.consumer("t.dlq").build().await.expect("a consumer");
     let letter = soon("letter", letters.next()).await.expect("no error").expect("not closed");
     assert_eq!(letter.header("busbar-dlq-offset").map(AsRef::as_ref), Some(&b"7"[..]));
     assert_eq!(letter.header("busbar-dlq-attempts").map(AsRef::as_ref), Some(&b"3"[..]));
     assert!(letters.try_next().expect("no error").is_none(), "one dead letter only");
-    assert!(handed.iter().all(|(&offset, &times)| offset == POISON || times <= 2), "{handed:?}");
+    assert!(handed.iter().all(|(&offset, &times)| offset == POISON || times <= 3), "{handed:?}");
 }
 
 #[tokio::test(start_paused = true)]

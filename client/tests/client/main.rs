@@ -17,6 +17,7 @@ mod delivery;
 mod everyday;
 mod fake;
 mod group_chaos;
+mod group_crashes;
 mod group_policies;
 mod group_reading;
 mod group_records;

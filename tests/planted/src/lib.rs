@@ -64,6 +64,8 @@ bugs! {
     BelieveCheckpoint = "believe-checkpoint",
     /// A group member can commit for a partition that was reassigned.
     StaleCommit = "stale-commit",
+    /// After a single crash, a group's next member delivers all that may have been in flight one record at a time.
+    IsolateAfterOneCrash = "isolate-after-one-crash",
     /// A journal file is recycled before its records are durable in segments.
     RecycleEarly = "recycle-early",
     /// A node that was restored from an older copy votes and acknowledges as if it had lost nothing.

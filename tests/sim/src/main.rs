@@ -341,6 +341,9 @@ fn main() -> anyhow::Result<ExitCode> {
         eprintln!("this build has no planted bugs: build it with `--features planted`");
         return Ok(ExitCode::from(2));
     }
+    if args.run.planted == Some(Bug::IsolateAfterOneCrash) {
+        busbar_delivery::planted::isolate_after_one_crash();
+    }
     if let Some(name) = &args.speed {
         return check_speed(&args, name);
     }

@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, Record, TopicOptions};
 use busbar_tests::{
+    http::Scrape,
     process::{FAST_FAILOVER, ProcessCluster},
     topic,
     wait::{eventually, within},
@@ -223,7 +224,6 @@ async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> anyhow::Result<()> {
     let (cluster, client) = three_nodes(&[]).await?;
-    // The survivor tries each inherited record alone. Under a steady load, a slower machine would give it more of them.
     publish(&client, 600).await?;
     let log = Shared::default();
     let builder = || member(&client).session_timeout(Duration::from_secs(5));
@@ -253,7 +253,45 @@ async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> an
     .await?;
     let stats = survivor.end().await?;
     eprintln!("{stats:?}");
-    ensure!(stats.tried >= 10, "unacknowledged records were not redelivered in isolation: {stats:?}");
+    ensure!(stats.tried == 0, "records were isolated after a single crash: {stats:?}");
     check(&log, "after a crash")?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_and_why_show_that_records_are_tried_alone_after_two_crashes() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[]).await?;
+    let client = cluster.client().await?;
+    let options = TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() };
+    client.admin().create_topic(TOPIC, options).await?;
+    publish(&client, 2).await?;
+
+    // With a name, a successor need not wait for the session timeout.
+    let builder = || member(&client).member_name("only").lease(DRAIN_LIMIT * 5);
+    for _ in 0..2 {
+        let mut crashing = builder().build().await?;
+        let _held = crashing.next().await?.context("closed")?;
+        ensure!(crashing.stats().tried == 0, "a record was isolated before the second crash");
+        drop(crashing);
+    }
+
+    let mut consumer = builder().build().await?;
+    let isolated = consumer.next().await?.context("closed")?;
+    let gauge = "busbar_group_isolating_partitions";
+    for (offset, wanted) in [(0, "trying it alone"), (1, "one at a time; see offset 0")] {
+        eventually(DRAIN_LIMIT, "the isolation shows", || async {
+            let delivery = client.admin().why(TOPIC, 0, offset).run().await?.groups.pop().context("no group")?;
+            ensure!(delivery.detail.contains(wanted), "{delivery:?}");
+            ensure!(Scrape::of(&cluster.http_addresses()).await?.values(gauge) == [1.0]);
+            Ok(())
+        })
+        .await?;
+    }
+
+    isolated.ack()?;
+    consumer.next().await?.context("closed")?.ack()?;
+    consumer.commit().await?;
+    ensure!(Scrape::of(&cluster.http_addresses()).await?.values(gauge) == [0.0]);
+    consumer.close().await?;
     cluster.finish().await
 }

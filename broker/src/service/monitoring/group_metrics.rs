@@ -7,6 +7,7 @@ use std::{
     time::Instant,
 };
 
+use busbar_delivery::state::State;
 use busbar_proto::{GroupName, Offset, TopicId};
 use parking_lot::Mutex;
 
@@ -78,16 +79,21 @@ impl GroupMetrics {
         let in_use = groups_in_use(node);
         lags.sort_by_cached_key(|((group, _), lag)| Reverse((in_use.contains(group), lag.records)));
         lags.truncate(SERIES_MAX);
-        let series: Vec<(Labels, Lag)> = node.catalog.read(|catalog| {
+        let isolating = isolating_partitions(node);
+        let series: Vec<(Labels, Lag, u64)> = node.catalog.read(|catalog| {
             let labelled = |((group, topic), lag): (Key, Lag)| {
+                let partitions = isolating.get(&(group.clone(), topic)).copied().unwrap_or(0);
                 let topic = catalog.topics().by_id(topic)?.name.to_string();
-                Some((vec![("group", group.to_string()), ("topic", topic)], lag))
+                Some((vec![("group", group.to_string()), ("topic", topic)], lag, partitions))
             };
             lags.into_iter().filter_map(labelled).collect()
         });
-        let records = series.iter().map(|(labels, lag)| (labels.clone(), lag.records));
+        let partitions = series.iter().map(|(labels, _, partitions)| (labels.clone(), *partitions));
+        let help = "Partitions whose records are delivered one at a time, after repeated crashes.";
+        out.gauges("busbar_group_isolating_partitions", help, partitions);
+        let records = series.iter().map(|(labels, lag, _)| (labels.clone(), lag.records));
         out.gauges("busbar_group_lag_records", "Records after the group's committed offsets.", records);
-        let seconds = series.into_iter().map(|(labels, lag)| (labels, lag.seconds));
+        let seconds = series.into_iter().map(|(labels, lag, _)| (labels, lag.seconds));
         let help = "The age of the newest finished record in the partition that lags most; 0 without lag.";
         out.gauges("busbar_group_lag_seconds", help, seconds);
         out.gauge("busbar_group_lag_omitted_series", "Pairs of a group and a topic beyond the limit.", omitted);
@@ -101,6 +107,32 @@ impl GroupMetrics {
             lag.seconds = lag.seconds.max(now.saturating_duration_since(since).as_secs_f64());
         }
     }
+}
+
+/// Counts the partitions whose last commit has an isolated delivery, in the groups that have members.
+fn isolating_partitions(node: &LocalNode) -> BTreeMap<Key, u64> {
+    // Copied out before decoding, because a shard can't apply while it is locked.
+    let mut commits = Vec::new();
+    for shard in node.replicas.shards() {
+        if shard.require_leading().is_err() {
+            continue;
+        }
+        for (name, group) in
+            shard.read().recent_groups(0).filter(|(_, group)| group.queue().is_none() && group.kafka().is_none())
+        {
+            for (key, position) in group.partitions() {
+                commits.extend(position.committed.clone().map(|committed| ((name.clone(), key.topic), committed)));
+            }
+        }
+    }
+
+    let mut counts = BTreeMap::new();
+    for (key, committed) in commits {
+        if State::decode(committed.offset, &committed.state).is_ok_and(|state| state.isolated_offset().is_some()) {
+            *counts.entry(key).or_default() += 1;
+        }
+    }
+    counts
 }
 
 fn groups_in_use(node: &LocalNode) -> BTreeSet<GroupName> {

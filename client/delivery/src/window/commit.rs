@@ -1,6 +1,7 @@
 //! Snapshots of a window for commits, and tracking of what is already committed.
 //!
-//! Invariant: the committed state never goes back, except for `delivered_up_to` when the partition is released.
+//! Invariant: the committed state never goes back, except for `retried_up_to`, and for `delivered_up_to` when the
+//! partition is released.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use busbar_proto::Offset;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{DeliveryHistory, LOOKAHEAD_MAX, LOOKAHEAD_MIN, Phase, State, Window, entry::Entry};
+use super::{DeliveryHistory, LOOKAHEAD_MAX, LOOKAHEAD_MIN, Phase, State, Suspicion, Window, entry::Entry};
 
 /// Counts the changes that need a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +54,7 @@ impl<R> Window<R> {
     pub fn is_urgent(&self) -> bool {
         let announced = self.isolated_offset.and_then(|offset| self.entries.get(&offset)).map(|entry| entry.phase);
         self.needs_more_lookahead()
+            || self.suspects_need_commit()
             || self.taken_back > self.durable
             || matches!(announced, Some(Phase::Announced { at }) if at > self.durable)
     }
@@ -77,7 +79,7 @@ impl<R> Window<R> {
         self.lookahead = (self.recent_deliveries * 4).clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX);
         self.recent_deliveries = 0;
         let next = self.next_queued().map_or(self.last_delivered_end, |offset| self.last_delivered_end.max(offset));
-        let up_to = next.advance(self.lookahead).max(self.candidates_end).max(self.delivered_up_to);
+        let up_to = next.advance(self.lookahead).max(self.recovery.suspects_end).max(self.delivered_up_to);
         self.snapshot_with(up_to, acked, now)
     }
 
@@ -91,12 +93,14 @@ impl<R> Window<R> {
                 self.queue(offset);
             }
         }
-        let may_be_delivered = |entry: &Entry<R>| entry.poison_candidate || matches!(entry.phase, Phase::Leased { .. });
+        self.recovery.cancel_batch();
+        let may_be_delivered =
+            |entry: &Entry<R>| entry.suspicion != Suspicion::None || matches!(entry.phase, Phase::Leased { .. });
         let last =
             self.entries.iter().rev().find(|(_, entry)| may_be_delivered(entry)).map(|(offset, _)| offset.advance(1));
-        let unread_candidates = (self.candidates_end > self.next_offset).then_some(self.candidates_end);
+        let unread_suspects = self.has_unread_suspects().then_some(self.recovery.suspects_end);
         // If the revocation is cancelled, this low value forces another commit before the next delivery.
-        self.delivered_up_to = last.max(unread_candidates).unwrap_or(self.done_up_to).max(self.done_up_to);
+        self.delivered_up_to = last.max(unread_suspects).unwrap_or(self.done_up_to).max(self.done_up_to);
         self.change();
         self.snapshot_with(self.delivered_up_to, &[], now)
     }
@@ -124,6 +128,7 @@ impl<R> Window<R> {
         done.insert(offset, done_up_to);
         let delayed = self.ranges.as_slice().to_vec();
         let mut state = State { done, delivered_up_to: up_to, history, seen, delayed, ..State::default() };
+        state.retried_up_to = self.retried_up_to();
         self.postponed.add_to(&mut state, self.next_offset.max(offset), now);
         let state = state.encode(offset);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryHistory, Times, Version, WAIT_MAX};
+use super::{Clock, DeliveryHistory, Suspicion, Times, Version, WAIT_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -67,8 +67,8 @@ pub(super) struct Entry<R> {
     pub(super) since: Version,
     /// The application has extended the current lease.
     pub(super) renewed: bool,
-    /// An earlier owner may have delivered the record and then crashed. Cleared when its isolated delivery ends.
-    pub(super) poison_candidate: bool,
+    /// Cleared when a delivery ends without a crash.
+    pub(super) suspicion: Suspicion,
     pub(super) phase: Phase,
 }
 
@@ -93,7 +93,8 @@ impl<R> Entry<R> {
     /// Returns the delivery history to commit. A leased delivery that is not isolated is covered by `delivered_up_to`
     /// and counts only once it fails, because a crash could not be attributed to this record.
     pub(super) fn history(&self, now: Instant) -> Option<DeliveryHistory> {
-        let Self { first_ms, phase, poison_candidate, .. } = *self;
+        let Self { first_ms, phase, suspicion, .. } = *self;
+        let poison_candidate = suspicion == Suspicion::Candidate;
         let (is_out, until) = match phase {
             Phase::Announced { .. } => (true, now),
             Phase::Leased { .. } => (poison_candidate, now),

@@ -23,6 +23,7 @@ impl<R> Window<R> {
         let entry = self.entries.get(&offset);
         let (obstacle, blocking) = match inspection.stage() {
             RecordStage::Unread | RecordStage::Queued => self.obstacle(offset),
+            RecordStage::InFlight if self.isolated_offset == Some(offset) => (Obstacle::Isolation, None),
             RecordStage::GivenUp if self.withheld.contains(&offset) => (Obstacle::Canary, None),
             RecordStage::BehindKey => {
                 (Obstacle::Unspecified, entry.and_then(|entry| self.key_queues.first(entry.key?)))
@@ -42,11 +43,12 @@ impl<R> Window<R> {
         let entry = self.entries.get(&offset);
         let candidate = self.isolated_offset.or(self.poison_candidates.first().copied());
         let needs_commit = self.ready.first().is_some_and(|next| *next >= self.delivered_up_to)
+            || self.suspects_need_commit()
             || entry.is_some_and(|entry| entry.since > self.durable);
         let leased = self.entries.iter().find(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
         match entry {
             None if self.stops_before(offset) => (Obstacle::StopCondition, Some(self.stop)),
-            _ if candidate.is_some() => (Obstacle::Isolation, candidate),
+            _ if self.is_isolating() => (Obstacle::Isolation, candidate),
             _ if needs_commit => (Obstacle::Coordinator, None),
             None if !self.has_capacity() => (Obstacle::WindowFull, self.entries.keys().next().copied()),
             _ if leased.is_some() => (Obstacle::Application, leased.map(|(offset, _)| *offset)),

@@ -12,9 +12,8 @@
 //!     '-> [ duplicate of a record not done ] -> [ delayed ] -> queued
 //! ```
 //! A record below `delivered_up_to` *may* have been delivered; that bound is committed before the delivery. After a
-//! crash, the next owner treats the records below the bound that are not done as poison candidates. It delivers them in
-//! isolation: one at a time, and each only after its delivery is committed. A crash is thus counted against the record
-//! that caused it and no other. A record that is due far in the future cannot have been delivered and is no candidate.
+//! crash, the next owner suspects the records below the bound that are not done; see `recovery`. A record that is due
+//! far in the future cannot have been delivered and is no suspect.
 //!
 //! Records may have an identity. Of the records with the same identity, the first is delivered and the others wait.
 //! They are dropped if it is acknowledged; the next one is delivered if it is given up. The most recently acknowledged
@@ -40,6 +39,7 @@ mod inspection;
 mod keyed_queues;
 mod postponed;
 mod reading;
+mod recovery;
 mod runs;
 mod seen;
 #[cfg(test)]
@@ -61,6 +61,7 @@ pub use self::{
     inspection::{inspect_commit, inspect_done},
     postponed::DELAY_MIN as POSTPONEMENT_MIN,
     reading::Truncated,
+    recovery::SlotUse,
     types::{
         BackoffPolicy, Clock, DeliveryId, DlqEntry, DropCounts, Expired, FailureOutcome, NewRecord, Policy, Stale,
         Upcoming,
@@ -70,19 +71,21 @@ use self::{
     entry::{Deliveries, Entry, Phase},
     keyed_queues::KeyedQueues,
     postponed::Postponed,
+    recovery::{Recovery, Suspicion},
     seen::Seen,
     turns::Turns,
 };
 use crate::{
     delayed_ranges::DelayedRanges,
     ranges::Ranges,
-    state::{DeliveryHistory, STATE_BYTES_MAX, State, WAIT_MAX},
+    state::{DeliveryHistory, MARKER_BYTES_MAX, STATE_BYTES_MAX, State, WAIT_MAX},
     times::Times,
 };
 
 /// Bounds on how many records `delivered_up_to` runs ahead of the deliveries. The distance adapts to the rate.
 const LOOKAHEAD_MIN: u64 = 64;
-const LOOKAHEAD_MAX: u64 = 4096;
+/// A partition delivers about half of this in the time of one commit.
+const LOOKAHEAD_MAX: u64 = 32_768;
 /// The largest clock skew assumed in a maintained cluster. No earlier owner can have delivered a record that is due
 /// further in the future than this.
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
@@ -111,7 +114,8 @@ pub struct Window<R> {
     stop: Offset,
     entries: BTreeMap<Offset, Entry<R>>,
     bytes: usize,
-    /// Records queued for their first delivery. They wait only for `delivered_up_to`.
+    /// Records queued for their first delivery. They wait only for `delivered_up_to`. Suspects are queued here too, and
+    /// also wait for their batch.
     ready: BTreeSet<Offset>,
     /// Records queued for redelivery or taken back by a rescan, by the version that must be committed first.
     redeliveries: BTreeSet<(Version, Offset)>,
@@ -150,8 +154,7 @@ pub struct Window<R> {
     withheld: Vec<Offset>,
     /// The delivery history that earlier owners committed for records not read yet.
     inherited: BTreeMap<Offset, DeliveryHistory>,
-    /// The inherited `delivered_up_to`. Records below it are poison candidates.
-    candidates_end: Offset,
+    recovery: Recovery,
     /// The offset after the highest record delivered.
     last_delivered_end: Offset,
     recent_deliveries: u64,
@@ -168,6 +171,7 @@ pub struct Window<R> {
 impl<R> Window<R> {
     /// Resumes from a commit.
     pub fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
+        let recovery = Recovery::new(offset, &state);
         let State { mut done, delivered_up_to: inherited_up_to, mut history, runs, seen, delayed, .. } = state;
         let done_up_to = done.absorb(offset);
         Self {
@@ -200,7 +204,7 @@ impl<R> Window<R> {
             is_canary: false,
             withheld: Vec::new(),
             inherited: history,
-            candidates_end: inherited_up_to,
+            recovery,
             last_delivered_end: done_up_to,
             recent_deliveries: 0,
             lookahead: LOOKAHEAD_MIN,
@@ -209,11 +213,6 @@ impl<R> Window<R> {
             durable: Version::default(),
             delivered_up_to: inherited_up_to,
         }
-    }
-
-    /// Treats no record as a poison candidate, for a member that no record can crash. Call it before any insert.
-    pub fn skip_isolation(&mut self) {
-        self.candidates_end = Offset::ZERO;
     }
 
     /// The rules, of which the lease, the backoff and the limit on deliveries may change at any time.
@@ -263,12 +262,13 @@ impl<R> Window<R> {
         State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
             + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span)
             + State::runs_bytes(self.postponed.run_count() + 1, span)
+            + MARKER_BYTES_MAX
     }
 
     /// The number of offsets that the committed state spans.
     fn span(&self) -> u64 {
         self.next_offset
-            .max(self.candidates_end)
+            .max(self.recovery.suspects_end)
             .max(self.delivered_up_to)
             .distance_from(self.first_unfinished(self.done_up_to))
     }
@@ -341,7 +341,7 @@ impl<R> Window<R> {
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
             since: if was_spilled { self.taken_back } else { Version::default() },
             renewed: false,
-            poison_candidate: !was_spilled && offset < self.candidates_end && may_be_due,
+            suspicion: if may_be_due && !was_spilled { self.recovery.suspicion_of(offset) } else { Suspicion::None },
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
@@ -434,9 +434,10 @@ impl<R> Window<R> {
         if !entry.key.is_none_or(|key| self.key_queues.is_first(key, offset)) {
             return;
         }
-        if entry.poison_candidate {
+        let needs_commit = entry.deliveries.total > 0 || entry.since > Version::default();
+        if entry.suspicion == Suspicion::Candidate {
             self.poison_candidates.insert(offset);
-        } else if entry.deliveries.total > 0 || entry.since > Version::default() {
+        } else if needs_commit && entry.suspicion == Suspicion::None {
             self.redeliveries.insert((entry.since, offset));
         } else {
             self.ready.insert(offset);
@@ -478,12 +479,11 @@ impl<R> Window<R> {
         leased.map(|(offset, entry)| (offset, entry.deliveries.total)).collect()
     }
 
-    /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
-    /// delivery.
-    pub fn deliver(&mut self, clock: &Clock, may_isolate: bool) -> Option<DeliveryId> {
+    /// Leases the next deliverable record. `slot` is how the caller holds the isolation slot; see [`Self::slot_use`].
+    pub fn deliver(&mut self, clock: &Clock, slot: Option<SlotUse>) -> Option<DeliveryId> {
         loop {
-            let isolated = self.next_isolated(clock, may_isolate);
-            let offset = isolated.or_else(|| self.next_regular())?;
+            let isolated = self.next_isolated(clock, slot);
+            let offset = isolated.or_else(|| self.next_regular(slot))?;
             if self.is_expired(offset, clock) {
                 self.discard_expired(offset, clock);
                 continue;
@@ -503,6 +503,9 @@ impl<R> Window<R> {
         entry.renewed = false;
         let delivery = entry.deliveries.total;
         let attempt = entry.attempts();
+        if entry.suspicion == Suspicion::Suspect {
+            self.recovery.leased_suspects.insert(offset);
+        }
         self.timers.insert((until, offset));
         self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
         self.recent_deliveries += 1;
@@ -520,13 +523,16 @@ impl<R> Window<R> {
         }
     }
 
-    fn next_isolated(&mut self, clock: &Clock, may_isolate: bool) -> Option<Offset> {
+    fn next_isolated(&mut self, clock: &Clock, slot: Option<SlotUse>) -> Option<Offset> {
         if let Some(offset) = self.isolated_offset {
             let phase = self.entries.get(&offset)?.phase;
             return matches!(phase, Phase::Announced { at } if at <= self.durable).then_some(offset);
         }
+        if slot != Some(SlotUse::Exclusive) {
+            return None;
+        }
         let offset = loop {
-            let offset = if may_isolate { self.poison_candidates.pop_first()? } else { return None };
+            let offset = self.poison_candidates.pop_first()?;
             if self.is_expired(offset, clock) {
                 self.discard_expired(offset, clock)
             } else {
@@ -541,15 +547,18 @@ impl<R> Window<R> {
         None
     }
 
-    fn next_regular(&mut self) -> Option<Offset> {
-        match self.peek_regular()? {
+    fn next_regular(&mut self, slot: Option<SlotUse>) -> Option<Offset> {
+        if slot.is_some() {
+            self.announce_batch();
+        }
+        match self.peek_regular(slot)? {
             (_, true) => self.ready.pop_first(),
             (_, false) => self.redeliveries.pop_first().map(|(_, offset)| offset),
         }
     }
 
     /// The record that a regular delivery gets now, and whether it is from `ready`.
-    fn peek_regular(&self) -> Option<(Offset, bool)> {
+    fn peek_regular(&self, slot: Option<SlotUse>) -> Option<(Offset, bool)> {
         // A new owner starts with the inherited `delivered_up_to`, which may be below a record that failed earlier.
         let is_allowed =
             |(since, offset): &&(Version, Offset)| *since <= self.durable && *offset < self.delivered_up_to;
@@ -558,10 +567,10 @@ impl<R> Window<R> {
         if redelivery.is_some() && !self.prefers_first_deliveries {
             return redelivery;
         }
-        let isolating = self.isolated_offset.is_some() || !self.poison_candidates.is_empty();
+        let is_held = self.has_candidate_due() || self.is_suspect_held(slot);
         // Records that a rescan took back come first.
         let is_allowed =
-            |offset: &&Offset| **offset < self.delivered_up_to && !isolating && self.taken_back <= self.durable;
+            |offset: &&Offset| **offset < self.delivered_up_to && !is_held && self.taken_back <= self.durable;
         self.ready.first().filter(is_allowed).map(|&offset| (offset, true)).or(redelivery)
     }
 
@@ -571,8 +580,10 @@ impl<R> Window<R> {
         if isolated.is_some_and(|entry| matches!(entry.phase, Phase::Announced { at } if at <= self.durable)) {
             return None;
         }
-        let (offset, is_first) = self.peek_regular()?;
-        let expires_at = self.entries.get(&offset)?.times.expires_ms.map(|expires_ms| clock.at_shared_ms(expires_ms));
+        let (offset, is_ready) = self.peek_regular(self.slot_use())?;
+        let entry = self.entries.get(&offset)?;
+        let is_first = is_ready && entry.deliveries.total == 0;
+        let expires_at = entry.times.expires_ms.map(|expires_ms| clock.at_shared_ms(expires_ms));
         Some(Upcoming { offset, is_first, expires_in: expires_at.map(|at| at - clock.now) })
     }
 
@@ -607,9 +618,10 @@ impl<R> Window<R> {
         }
     }
 
-    /// Raises [`Policy::records_max`] to at least `records`.
+    /// Raises [`Policy::records_max`] to at least `records`, the size of the application's batches.
     pub fn widen(&mut self, records: usize) {
         self.policy.records_max = self.policy.records_max.max(records);
+        self.recovery.application_batch = self.recovery.application_batch.max(records);
     }
 
     /// Turns on [`Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
@@ -632,24 +644,14 @@ impl<R> Window<R> {
         }
     }
 
-    /// Whether a poison candidate waits only for the member's isolation slot.
-    pub fn wants_isolation(&self) -> bool {
-        self.isolated_offset.is_none() && !self.poison_candidates.is_empty()
-    }
-
     /// Whether records in the window wait for a commit or an isolated delivery, so that reading more would not help.
     pub fn is_blocked(&self) -> bool {
-        self.isolated_offset.is_some() || !self.poison_candidates.is_empty() || !self.ready.is_empty()
+        self.has_candidate_due() || !self.ready.is_empty()
     }
 
     /// Whether [`Self::take_pending_dlq`] would return records.
     pub fn has_pending_dlq(&self) -> bool {
         !self.pending_dlq.is_empty()
-    }
-
-    /// Whether an isolated delivery is in progress.
-    pub fn has_isolated(&self) -> bool {
-        self.isolated_offset.is_some()
     }
 
     /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff, behind a postponed
@@ -810,7 +812,7 @@ impl<R> Window<R> {
         let wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
         let until = clock.now + wait;
         if let Some(entry) = self.entries.get_mut(&offset) {
-            entry.poison_candidate = false;
+            entry.suspicion = Suspicion::None;
             entry.since = since;
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::Backoff { until };
@@ -825,7 +827,7 @@ impl<R> Window<R> {
     fn route_to_dlq(&mut self, offset: Offset, reason: Arc<str>, clock: &Clock) {
         self.change();
         if let Some(entry) = self.entries.get_mut(&offset) {
-            entry.poison_candidate = false;
+            entry.suspicion = Suspicion::None;
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::PendingDlq;
             if self.is_canary && entry.deliveries.total > 0 {
@@ -838,7 +840,10 @@ impl<R> Window<R> {
 
     /// Removes the record from the timer or delivery queue that it waits in.
     fn unschedule(&mut self, offset: Offset) {
-        self.isolated_offset.take_if(|isolated| *isolated == offset);
+        if self.isolated_offset.take_if(|isolated| *isolated == offset).is_some() {
+            self.recovery.isolation_outcome = self.change();
+        }
+        self.recovery.leased_suspects.remove(&offset);
         let Some(entry) = self.entries.get(&offset) else { return };
         match entry.phase {
             Phase::Leased { until } | Phase::Backoff { until } => {

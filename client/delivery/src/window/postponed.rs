@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - a spilled record is not done, and stays the first of its key and identity, so it waits for no other record;
-//! - a record from a run is delivered only after a commit has taken it out, so a run has no poison candidates.
+//! - a record from a run is delivered only after a commit has taken it out, so a run has no suspects.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,7 +15,7 @@ use busbar_proto::Offset;
 use tokio::time::Instant;
 
 use super::{
-    Clock, DeliveryHistory, Entry, NewRecord, Phase, STATE_BYTES_MAX, State, Window,
+    Clock, DeliveryHistory, Entry, NewRecord, Phase, STATE_BYTES_MAX, State, Suspicion, Window,
     runs::{Run, Runs},
 };
 
@@ -163,7 +163,7 @@ impl<R> Window<R> {
             failure,
             since: self.note_taken_back(offset),
             renewed: false,
-            poison_candidate: false,
+            suspicion: Suspicion::None,
             phase: Phase::Queued,
         };
         self.bytes += bytes;

@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - the committed offset never passes a delayed range;
-//! - a record that a rescan takes back is delivered only after that is committed, so a crash makes it a poison
-//!   candidate and leaves those that still wait alone;
+//! - a record that a rescan takes back is delivered only after that is committed, so a crash makes it a suspect
+//!   and leaves those that still wait alone;
 //! - a delayed record is not delivered before an earlier one that is due no later.
 
 use std::ops::Range;

@@ -199,7 +199,7 @@ impl Model {
             assert!(until > clock.now, "the consumer would spin");
             return None;
         }
-        let id = window.deliver(clock, true)?;
+        let id = window.deliver(clock, window.slot_use())?;
         let events = self.dispatcher.delivered(window, (id, &id.offset.get()), turn, clock, || draw(&self.random));
         Some((id, events.iter().any(|event| event.action == DeliveryAction::Probe)))
     }
@@ -347,7 +347,7 @@ fn deliveries_past_the_breaker(counts: bool) -> u32 {
         let Fixture { window, clock } = &mut fixture;
         dispatcher.tick(window, clock);
         assert!(matches!(dispatcher.gate(window, Turn::Regular, clock), Gate::Pass), "the breaker stays closed");
-        let Some(id) = window.deliver(clock, false) else { continue };
+        let Some(id) = window.deliver(clock, None) else { continue };
         deliveries += 1;
         dispatcher.delivered(window, (id, &0_u64), Turn::Regular, clock, || 0);
         let settlement = Settlement::NackPastBreaker { after: Some(Duration::ZERO), reason: "bad".into(), counts };

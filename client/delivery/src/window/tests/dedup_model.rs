@@ -163,7 +163,7 @@ impl Model {
 
     fn deliver(&mut self) {
         self.tick();
-        let Some(delivery_id) = self.window.deliver(&self.clock, true) else { return };
+        let Some(delivery_id) = self.window.deliver(&self.clock, self.window.slot_use()) else { return };
         let offset = delivery_id.offset;
         let Kind { id, times } = self.kind(offset);
         assert!(!self.is_done(offset), "{offset} was acknowledged before");

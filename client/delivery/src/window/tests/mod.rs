@@ -3,6 +3,7 @@
 mod dedup_model;
 mod model;
 mod postponed;
+mod recovery;
 mod spill;
 mod timing;
 
@@ -73,7 +74,9 @@ impl Fixture {
     fn deliver(&mut self) -> Option<(u64, u32)> {
         let clock = self.clock;
         self.window.tick(&clock);
-        self.window.deliver(&clock, true).map(|delivery_id| (delivery_id.offset.get(), delivery_id.delivery))
+        self.window
+            .deliver(&clock, self.window.slot_use())
+            .map(|delivery_id| (delivery_id.offset.get(), delivery_id.delivery))
     }
 
     fn ack(&mut self, offset: u64, delivery: u32) -> Result<(), Stale> {
@@ -104,6 +107,14 @@ impl Fixture {
     /// Returns the window of the partition's next owner, which resumes from `snapshot`.
     fn next_owner(&self, snapshot: &Snapshot) -> Self {
         self.next_owner_with(snapshot, policy())
+    }
+
+    /// Returns the commit of a next owner that crashes in its first batch of suspects.
+    fn crash_in_batch(&self, snapshot: &Snapshot, offsets: std::ops::Range<u64>) -> Snapshot {
+        let mut owner = self.next_owner(snapshot);
+        owner.take(offsets);
+        assert_eq!(owner.deliver(), None, "the batch is not committed");
+        owner.commit()
     }
 
     fn next_owner_with(&self, snapshot: &Snapshot, policy: Policy) -> Self {
@@ -222,12 +233,13 @@ fn an_offset_gap_beyond_the_committed_bound_does_not_stall_delivery() {
 }
 
 #[test]
-fn after_a_crash_poison_candidates_are_committed_and_delivered_one_by_one() {
+fn after_two_crashes_poison_candidates_are_committed_and_delivered_one_by_one() {
     let mut fixture = Fixture::fresh(policy());
     fixture.take(0..4);
     (0..4).for_each(|offset| assert_eq!(fixture.deliver(), Some((offset, 1))));
     assert_eq!(fixture.ack(1, 1), Ok(()));
     let snapshot = fixture.commit();
+    let snapshot = fixture.crash_in_batch(&snapshot, 0..4);
 
     let mut next_owner = fixture.next_owner(&snapshot);
     next_owner.take(0..4);
@@ -380,6 +392,7 @@ fn a_canary_makes_no_dead_letters_and_uses_up_no_deliveries() {
 
     // Each owner crashes during an isolated delivery.
     let mut snapshot = canary.commit();
+    snapshot = canary.crash_in_batch(&snapshot, 0..2);
     for is_canary in [true, true, false] {
         let mut owner = canary.next_owner_with(&snapshot, once);
         owner.window.set_canary(is_canary);

@@ -118,7 +118,7 @@ impl Model {
 
     fn deliver(&mut self) {
         self.expire();
-        let Some(delivery_id) = self.window.deliver(&self.clock, true) else { return };
+        let Some(delivery_id) = self.window.deliver(&self.clock, self.window.slot_use()) else { return };
         let DeliveryId { offset, delivery, isolated, .. } = delivery_id;
         let earlier = self.out.iter().any(|out| out.offset == offset);
         assert!(!earlier, "{offset} is already leased");
@@ -133,6 +133,10 @@ impl Model {
         assert!(delivery <= DELIVERIES_MAX);
         let state = State::decode(self.last_commit.offset, &self.last_commit.state).expect("the state decodes");
         assert!(offset < state.delivered_up_to, "{offset} is delivered beyond the committed bound");
+        if self.window.recovery.leased_suspects.contains(&offset) {
+            assert!(offset < state.retried_up_to, "the suspect {offset} is delivered outside a committed batch");
+            assert_eq!(state.isolated_offset(), None, "a crash by the suspect {offset} would blame another record");
+        }
         if isolated {
             let history = state.history.get(&offset).expect("an isolated delivery is committed");
             assert_eq!((history.deliveries, history.in_flight), (delivery, true));

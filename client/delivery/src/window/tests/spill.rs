@@ -184,7 +184,7 @@ fn equal_delays_keep_their_order_and_a_long_rescan_lets_new_records_through() {
 }
 
 #[test]
-fn after_a_crash_only_the_records_that_were_taken_back_are_poison_candidates() {
+fn after_a_crash_only_the_records_that_were_taken_back_are_suspects() {
     let mut partition = Partition::new(10, vec![Some(2000); 100]);
     partition.work_until(START_MS);
     partition.fixture.advance(Duration::from_secs(1));
@@ -193,11 +193,11 @@ fn after_a_crash_only_the_records_that_were_taken_back_are_poison_candidates() {
     partition.commit();
     assert_eq!(partition.deliver(), Some(0));
     partition.crash();
-    let mut isolated = Vec::new();
+    let mut suspects = Vec::new();
     while let [offset] = partition.work(1)[..] {
-        isolated.extend(partition.state().history.contains_key(&Offset::new(offset)).then_some(offset));
+        suspects.extend((offset < partition.state().retried_up_to.get()).then_some(offset));
     }
-    assert_eq!(isolated, (0..10).collect::<Vec<_>>());
+    assert_eq!(suspects, (0..10).collect::<Vec<_>>());
     assert!(partition.acked.iter().all(|acked| *acked));
 }
 

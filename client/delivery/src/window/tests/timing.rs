@@ -81,7 +81,7 @@ fn an_expired_record_is_dead_lettered_with_the_reason() {
 }
 
 #[test]
-fn after_a_crash_only_possibly_delivered_records_are_poison_candidates() {
+fn after_a_crash_only_possibly_delivered_records_are_suspects() {
     let mut fixture = Fixture::fresh(policy());
     fixture.take_at(0, None, times(Some(10_000_000), None));
     fixture.take_at(1, None, times(Some(1001), None));
@@ -91,17 +91,17 @@ fn after_a_crash_only_possibly_delivered_records_are_poison_candidates() {
     next_owner.take_at(0, None, times(Some(10_000_000), None));
     next_owner.take_at(1, None, times(Some(1001), None));
     next_owner.take(2..3);
-    assert_eq!(next_owner.deliver(), None, "2 is a poison candidate");
+    assert_eq!(next_owner.deliver(), None, "2 is a suspect");
     next_owner.commit();
     assert_eq!((next_owner.deliver(), next_owner.ack(2, 1)), (Some((2, 1)), Ok(())));
     next_owner.advance(Duration::from_millis(1));
-    assert_eq!(next_owner.deliver(), None, "the previous owner's clock may have been a little ahead");
-    next_owner.commit();
-    assert_eq!((next_owner.deliver(), next_owner.ack(1, 1)), (Some((1, 1)), Ok(())));
+    assert_eq!(next_owner.deliver(), Some((1, 1)));
+    assert_eq!(next_owner.window.slot_use(), Some(SlotUse::Shared), "the previous owner's clock may have been ahead");
+    assert_eq!(next_owner.ack(1, 1), Ok(()));
     next_owner.advance(Duration::from_secs(10_000));
     next_owner.commit();
     assert_eq!(next_owner.deliver(), Some((0, 1)), "without isolation");
-    assert!(!next_owner.window.has_isolated());
+    assert_eq!(next_owner.window.slot_use(), None);
 }
 
 #[test]

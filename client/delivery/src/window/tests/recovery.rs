@@ -1,0 +1,148 @@
+//! Tests of takeovers after crashes, also from and by a member of version 0.4.0.
+
+use super::*;
+use crate::state::tests::decode_as_0_4;
+
+const RECORDS: u64 = 1000;
+
+/// What one owner did until it crashed or reached the log's end.
+struct Life {
+    last_commit: Snapshot,
+    commits: u32,
+    isolated: u64,
+    dead_letters: Vec<u64>,
+    has_crashed: bool,
+}
+
+/// Acknowledges the records below `log_end` and commits only when it must. Crashes on the delivery of `crash_at`.
+fn run(owner: &mut Fixture, log_end: u64, crash_at: u64) -> Life {
+    let last_commit = owner.commit();
+    let mut life = Life { last_commit, commits: 0, isolated: 0, dead_letters: Vec::new(), has_crashed: false };
+    while owner.window.done_up_to().get() < log_end {
+        let next = owner.window.next_offset().get();
+        if let Some(offset) = owner.window.take_pending_dlq(1).pop() {
+            life.dead_letters.push(offset.get());
+            owner.window.dead_lettered(offset, &owner.clock);
+        } else if let Some((offset, delivery)) = owner.deliver() {
+            life.isolated += u64::from(owner.window.isolated_offset.is_some());
+            if offset == crash_at {
+                life.has_crashed = true;
+                return life;
+            }
+            assert_eq!(owner.ack(offset, delivery), Ok(()));
+        } else if owner.window.prepare_read(&owner.clock) {
+            owner.take(next..next + 1);
+        } else {
+            assert!(owner.window.is_urgent(), "stuck before {next}");
+            life.last_commit = owner.commit();
+            life.commits += 1;
+        }
+    }
+    life.last_commit = owner.commit();
+    life
+}
+
+fn with_suspects(count: u64) -> Fixture {
+    Fixture::new(policy(), 0, State { delivered_up_to: Offset::new(count), ..State::default() })
+}
+
+/// A successor that reads the commit as 0.4.0 does, and isolates all that may have been delivered.
+fn successor_of_0_4(snapshot: &Snapshot) -> Fixture {
+    let state = decode_as_0_4(snapshot.offset, &snapshot.state);
+    Fixture::new(policy(), snapshot.offset.get(), State { retried_up_to: state.delivered_up_to, ..state })
+}
+
+/// The commit without the marker, which 0.4.0 does not write.
+fn as_written_by_0_4(mut snapshot: Snapshot) -> Snapshot {
+    let state = State::decode(snapshot.offset, &snapshot.state).expect("the state decodes");
+    snapshot.state = State { retried_up_to: Offset::ZERO, ..state }.encode(snapshot.offset);
+    snapshot
+}
+
+#[test]
+fn one_crash_costs_sixteen_commits_at_any_rate() {
+    for suspects in [LOOKAHEAD_MIN, 4096, LOOKAHEAD_MAX] {
+        let life = run(&mut with_suspects(suspects), suspects, u64::MAX);
+        assert_eq!((life.commits, life.isolated), (16, 0), "{suspects} suspects");
+    }
+}
+
+#[test]
+fn a_second_crash_isolates_only_the_unfinished_batch() {
+    let mut second = with_suspects(640);
+    let crashed = run(&mut second, RECORDS, 100);
+
+    let life = run(&mut second.next_owner(&crashed.last_commit), RECORDS, u64::MAX);
+    assert_eq!(life.isolated, 40);
+}
+
+#[test]
+fn a_crash_after_the_recovery_is_a_first_crash_again_even_for_a_record_that_keeps_failing() {
+    let mut second = with_suspects(64);
+    second.take(0..4);
+    assert_eq!(second.deliver(), None, "the batch is not committed");
+    second.commit();
+    for offset in 0..4 {
+        assert_eq!(second.deliver(), Some((offset, 1)));
+        assert!(second.nack(offset, 1).is_ok());
+    }
+
+    let snapshot = second.commit();
+    assert!(!second.next_owner(&snapshot).window.is_isolating());
+}
+
+#[test]
+fn an_orderly_release_during_a_batch_makes_no_candidates() {
+    let mut second = with_suspects(640);
+    assert_eq!(run(&mut second, 10, u64::MAX).commits, 1);
+
+    let snapshot = second.window.last_snapshot(second.clock.now);
+    let mut third = second.next_owner(&snapshot);
+    assert!(third.window.has_unread_suspects());
+    assert_eq!(run(&mut third, RECORDS, u64::MAX).isolated, 0);
+}
+
+#[test]
+fn a_poison_record_is_given_up_after_two_more_crashes_than_deliveries() {
+    for deliveries_max in [1, 3] {
+        for poison in [0, 3, 4, 63, 64, 700, RECORDS - 1] {
+            let policy = Policy { deliveries_max, ..policy() };
+            let mut owner = Fixture::fresh(policy);
+            for _ in 0..deliveries_max + 2 {
+                let life = run(&mut owner, RECORDS, poison);
+                assert!(life.has_crashed);
+                assert!(life.dead_letters.is_empty());
+                owner = owner.next_owner_with(&life.last_commit, policy);
+            }
+            assert_eq!(run(&mut owner, RECORDS, poison).dead_letters, [poison]);
+        }
+    }
+}
+
+#[test]
+fn a_poison_record_is_given_up_in_every_order_of_old_and_new_owners() {
+    const POISON: u64 = 70;
+    for old_owners in 0..64 {
+        let first = Fixture::fresh(policy());
+        let mut commit = Fixture::fresh(policy()).window.last_snapshot(first.clock.now);
+        let mut dead_letters = Vec::new();
+        // Five owners may crash.
+        for number in 0..6 {
+            let is_old = old_owners & (1 << number) != 0;
+            let mut owner = if is_old { successor_of_0_4(&commit) } else { first.next_owner(&commit) };
+            let life = run(&mut owner, 100, POISON);
+            dead_letters.extend(life.dead_letters);
+            commit = if is_old { as_written_by_0_4(life.last_commit) } else { life.last_commit };
+        }
+        assert_eq!(dead_letters, [POISON], "{old_owners:06b}");
+    }
+}
+
+#[test]
+fn an_old_successor_of_a_fast_member_isolates_no_more_than_its_own_lookahead() {
+    let crashed = run(&mut Fixture::fresh(policy()), 40_000, 30_000).last_commit;
+    let state = State::decode(crashed.offset, &crashed.state).expect("the state decodes");
+    assert_eq!(state.delivered_up_to.distance_from(crashed.offset), LOOKAHEAD_MAX);
+
+    assert_eq!(run(&mut successor_of_0_4(&crashed), 60_000, u64::MAX).isolated, 4096);
+}

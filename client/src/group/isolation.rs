@@ -1,0 +1,90 @@
+//! Keeps an isolated delivery apart from the suspects and poison candidates of a member's other partitions. Otherwise a
+//! crash that one record causes would count against another.
+
+use std::sync::Arc;
+
+use busbar_delivery::window::{SlotUse, Window};
+use busbar_proto::{Offset, PartitionId};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+
+/// A member's isolation slot. Nobody waits on the lock: a partition tries again when it is next polled.
+pub(super) type IsolationSlot = Arc<RwLock<()>>;
+
+#[derive(Debug)]
+enum Hold {
+    Shared { _guard: OwnedRwLockReadGuard<()> },
+    Exclusive { _guard: OwnedRwLockWriteGuard<()> },
+}
+
+/// One partition's use of the slot. Dropping it frees the slot.
+#[derive(Debug)]
+pub(super) struct Isolation {
+    slot: IsolationSlot,
+    hold: Option<Hold>,
+    group: String,
+    topic: Arc<str>,
+    partition: PartitionId,
+    /// Isolated deliveries since the partition last delivered concurrently.
+    deliveries: u64,
+}
+
+impl Isolation {
+    pub(super) fn new(slot: IsolationSlot, group: String, topic: Arc<str>, partition: PartitionId) -> Self {
+        Self { slot, hold: None, group, topic, partition, deliveries: 0 }
+    }
+
+    fn held(&self) -> Option<SlotUse> {
+        self.hold.as_ref().map(|hold| match hold {
+            Hold::Shared { .. } => SlotUse::Shared,
+            Hold::Exclusive { .. } => SlotUse::Exclusive,
+        })
+    }
+
+    /// Takes the slot as the window needs it, if the other partitions allow that. Returns how the slot is held.
+    pub(super) fn acquire<R>(&mut self, window: &Window<R>) -> Option<SlotUse> {
+        self.release_unused(window);
+
+        if self.hold.is_none() {
+            self.hold = match window.slot_use()? {
+                SlotUse::Shared => self.slot.clone().try_read_owned().ok().map(|guard| Hold::Shared { _guard: guard }),
+                SlotUse::Exclusive => {
+                    self.slot.clone().try_write_owned().ok().map(|guard| Hold::Exclusive { _guard: guard })
+                }
+            };
+        }
+        self.held()
+    }
+
+    /// Frees the slot if the window no longer needs it in the way that it is held.
+    pub(super) fn release_unused<R>(&mut self, window: &Window<R>) {
+        if self.hold.is_some() && self.held() != window.slot_use() {
+            self.hold = None;
+        }
+
+        if self.deliveries > 0 && !window.is_isolating() {
+            let deliveries = std::mem::take(&mut self.deliveries);
+            let Self { group, topic, partition, .. } = &*self;
+            tracing::info!(%group, %topic, %partition, deliveries, "records are no longer delivered one at a time");
+        }
+    }
+
+    /// Whether the window waits for another partition's isolated delivery.
+    pub(super) fn waits_for_other<R>(&self, window: &Window<R>) -> bool {
+        self.hold.is_none() && window.slot_use().is_some() && self.slot.try_read().is_err()
+    }
+
+    /// Notes an isolated delivery, and logs the first of a series.
+    pub(super) fn delivered(&mut self, offset: Offset) {
+        self.deliveries += 1;
+        if self.deliveries == 1 {
+            let Self { group, topic, partition, .. } = &*self;
+            tracing::warn!(
+                %group,
+                %topic,
+                %partition,
+                %offset,
+                "members crashed twice on the same records; delivering them one at a time to find a poison record"
+            );
+        }
+    }
+}
