@@ -99,6 +99,8 @@ pub struct ConnectionStats {
     pub requests: usize,
     pub unfinished_bytes: usize,
     pub untaken_bytes: usize,
+    pub window_bytes: usize,
+    pub windows_reclaimed: u64,
 }
 
 impl Metrics {

@@ -41,8 +41,9 @@ const FRAME_BYTES: u32 = 128_000;
 const DATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
 /// Short, so that leader changes are not awaited from a frozen node. Pings are sent only while a stream is open.
+/// The two times add up to the second within which a client fails over. These pings are most of an idle client's cost.
 const METADATA_KEEP_ALIVE: KeepAlive =
-    KeepAlive { interval: Duration::from_millis(400), timeout: Duration::from_millis(600), while_idle: false };
+    KeepAlive { interval: Duration::from_millis(500), timeout: Duration::from_millis(500), while_idle: false };
 
 /// Streams per connection. A broker allows 256 concurrent calls per connection by default, and proxies fewer. Further
 /// calls wait for one to finish, which a stream never does.

@@ -116,6 +116,8 @@ bugs! {
     HealingKeepsDeadVoters = "healing-keeps-dead-voters",
     /// The status counts on the replicas of a node whose disk is below its reserve.
     StatusHidesFullDisks = "status-hides-full-disks",
+    /// A connection keeps its first HTTP/2 window for life, so idle clients leave little to a new producer.
+    KeepFirstWindow = "keep-first-window",
     /// A partition's local start passes the end of what is uploaded.
     TrimBeforeUpload = "trim-before-upload",
     /// An upload that has failed counts as stored.

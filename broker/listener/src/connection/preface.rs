@@ -103,7 +103,11 @@ impl Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+            let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+            if read.is_ready() {
+                self.tracked().record_received();
+            }
+            return read;
         }
         let bytes = self.unread.len().min(buffer.remaining());
         buffer.put_slice(&self.unread[..bytes]);

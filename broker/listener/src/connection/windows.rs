@@ -1,206 +1,252 @@
 //! Budgets the HTTP/2 flow-control windows: the bytes that each connection may send before the node reads them.
 //!
-//! A window is fixed when the connection starts, before anything is known about the client. Only a connection that has
-//! sent a complete message can leave bytes unread, because everything before that is read at once. A window therefore
-//! counts against the budget from the first message on, and silent connections take nothing from later ones. Very
-//! recent connections may still become active, so the more there are, the smaller the next grant. Usually all of them
-//! then fit. Those that don't will reconnect, so they count as recent too. An encrypted connection instead gets its
-//! window when it is authenticated and in use.
+//! Every connection has the minimum window for free, and asks for more while it sends. A connection keeps a larger
+//! window until another one gets less than it asks for. The budget is then divided by recent demand, with max-min
+//! fairness, so an idle connection returns to the minimum.
 //!
 //! ```text
-//!   grant ──▶ granted ── first message ──▶ counted until closed; if the budget is spent, the client must reconnect
+//!   request ──▶ target raised and counted ──▶ target lowered ──▶ the client complies ──▶ settle: no longer counted
 //! ```
-//! Invariant: counted windows total at most the budget. Every connection has the minimum window for free.
+//! All sizes here are bytes above the minimum window.
+//!
+//! Invariants: the counted bytes total at most the budget; no target exceeds its counted bytes.
 
-use std::collections::{HashMap, VecDeque};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
-/// One connection gets this fraction (1/n) of the remaining budget.
-const WINDOW_DIVISOR: usize = 12;
-pub(super) const WINDOW_MIN: usize = 64 << 10;
-const WINDOW_MAX: usize = 16 << 20;
-/// An active client usually sends its first message within this time.
-const FIRST_MESSAGE_MS: u64 = 20;
-/// A refused client reconnects within this time, even after a backoff.
-const RECONNECT_MS: u64 = 10_000;
-/// With this many refusals, every grant is the minimum.
-const REFUSALS_MAX: usize = 256;
+use futures::task::AtomicWaker;
+
+/// A connection gets at most this fraction (1/n) of what the others leave. Unread bytes can't be reclaimed, so a few
+/// stalled connections could otherwise hold the whole budget.
+const GRANT_DIVISOR: usize = 4;
+/// How long a request counts as demand.
+const DEMAND_MS: u64 = 1_000;
+/// The least time between two divisions of the budget, because a division visits every holder.
+const REBALANCE_INTERVAL_MS: u64 = 50;
+
+/// One connection's part of the budget. Only [`Windows`] changes the sizes.
+#[derive(Default)]
+pub(crate) struct Grant {
+    target: AtomicUsize,
+    counted: AtomicUsize,
+    /// The connection's task, which is woken when the target changes.
+    pub(crate) task: AtomicWaker,
+}
+
+impl Grant {
+    /// The window that the connection should advertise.
+    pub(crate) fn target(&self) -> usize {
+        self.target.load(Relaxed)
+    }
+
+    /// The bytes that count against the budget. They exceed the target while the window shrinks.
+    pub(crate) fn counted(&self) -> usize {
+        self.counted.load(Relaxed)
+    }
+
+    fn set_target(&self, bytes: usize) {
+        self.target.store(bytes, Relaxed);
+        self.task.wake();
+    }
+}
+
+/// A connection that has a part of the budget, or has asked for one.
+#[derive(Default)]
+struct Holder {
+    grant: Arc<Grant>,
+    /// The largest recent request, and its time.
+    peak: usize,
+    peak_ms: u64,
+    requested_ms: u64,
+}
+
+impl Holder {
+    fn record_request(&mut self, bytes: usize, now_ms: u64) {
+        self.requested_ms = now_ms;
+        if bytes >= self.peak || now_ms >= self.peak_ms + DEMAND_MS {
+            self.peak = bytes;
+            self.peak_ms = now_ms;
+        }
+    }
+
+    fn demand(&self, now_ms: u64) -> usize {
+        if now_ms < self.requested_ms + DEMAND_MS { self.peak } else { 0 }
+    }
+}
 
 /// The windows of all connections, by connection id. Ids are never reused.
 #[derive(Default)]
 pub(super) struct Windows {
-    /// The bytes for all connections, not counting the minimum window of each.
-    budget: usize,
-    granted: HashMap<u64, Window>,
-    /// Recent connections, as (time until which it counts as new, id).
-    recent: VecDeque<(u64, u64)>,
-    /// How many recent connections have not sent a message yet.
-    new: usize,
-    /// For each recent refusal, the time until which its client is expected back.
-    refusals: VecDeque<u64>,
-    counted: usize,
-}
-
-struct Window {
-    /// Bytes above the minimum window.
-    bytes: usize,
-    state: State,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    New,
-    Silent,
-    Counted,
+    pub(super) budget: usize,
+    pub(super) counted: usize,
+    /// How often a target was lowered.
+    pub(super) reclaimed: u64,
+    holders: BTreeMap<u64, Holder>,
+    /// The largest target that the last division allows.
+    fair_share: usize,
+    next_rebalance_ms: u64,
 }
 
 impl Windows {
     pub(super) fn new(budget: usize) -> Self {
-        Self { budget, ..Self::default() }
+        Self { budget, fair_share: budget, ..Self::default() }
     }
 
-    /// Grants a new connection its window.
-    pub(super) fn grant(&mut self, id: u64, now_ms: u64) -> usize {
-        while let Some((_, id)) = self.recent.pop_front_if(|(until_ms, _)| *until_ms <= now_ms) {
-            if self.state(id) == Some(State::New) {
-                self.set_state(id, State::Silent);
-            }
+    /// Raises a connection's target towards `bytes`. If too little is free, other windows start to shrink, and a later
+    /// request gets the rest.
+    pub(super) fn request(&mut self, id: u64, grant: &Arc<Grant>, bytes: usize, now_ms: u64) {
+        self.holder(id, grant).record_request(bytes, now_ms);
+        if bytes <= grant.target() {
+            return;
         }
-        while self.refusals.pop_front_if(|until_ms| *until_ms <= now_ms).is_some() {}
-        // Summed over any number of new connections, these fractions add up to about the remaining budget.
-        let divisor = (WINDOW_DIVISOR + self.new + self.refusals.len()).pow(2) / WINDOW_DIVISOR;
-        let window = ((self.budget - self.counted) / divisor).clamp(WINDOW_MIN, WINDOW_MAX);
-        self.granted.insert(id, Window { bytes: window - WINDOW_MIN, state: State::New });
-        self.recent.push_back((now_ms + FIRST_MESSAGE_MS, id));
-        self.new += 1;
-        window
-    }
 
-    /// Counts a connection's window at its first message, and returns whether it fits. The grant of a connection that
-    /// was silent at first assumed that it was the only new one. So it must leave a quarter of the budget to others,
-    /// unless its window is about what it would get now, as that of a client on a slow path is.
-    pub(super) fn activate(&mut self, id: u64, now_ms: u64) -> bool {
-        let left = self.budget - self.counted;
-        let fits = |window: &Window| match window.state {
-            State::New => window.bytes <= left,
-            State::Silent => window.bytes <= left.saturating_sub(self.budget / 4).max(2 * left / WINDOW_DIVISOR),
-            State::Counted => true,
-        };
-        let is_within_budget = self.granted.get(&id).is_none_or(fits);
-        if is_within_budget {
-            self.set_state(id, State::Counted);
-        } else {
-            self.refusals.push_back(now_ms + RECONNECT_MS);
-            self.refusals.drain(..self.refusals.len().saturating_sub(REFUSALS_MAX));
+        let available = (self.budget - self.counted + grant.counted()) / GRANT_DIVISOR;
+        if bytes > available.min(self.fair_share) && now_ms >= self.next_rebalance_ms {
+            self.rebalance(now_ms);
         }
-        is_within_budget
+
+        self.raise(grant, bytes.min(available).min(self.fair_share));
     }
 
-    /// Releases the window of a closed connection.
+    /// The planted bug `keep-first-window`: grants a twelfth of the free budget, whatever the connection needs.
+    pub(super) fn grant_for_life(&mut self, id: u64, grant: &Arc<Grant>) {
+        self.holder(id, grant);
+        self.raise(grant, (self.budget - self.counted) / 12);
+    }
+
+    /// Frees what a connection has above its target, except for the `used` bytes that it may still occupy.
+    pub(super) fn settle(&mut self, grant: &Grant, used: usize) {
+        let freed = grant.counted().saturating_sub(used.max(grant.target()));
+        grant.counted.fetch_sub(freed, Relaxed);
+        self.counted -= freed;
+    }
+
+    /// Frees the window of a closed connection.
     pub(super) fn release(&mut self, id: u64) {
-        self.set_state(id, State::Silent);
-        self.granted.remove(&id);
-    }
-
-    fn state(&self, id: u64) -> Option<State> {
-        self.granted.get(&id).map(|window| window.state)
-    }
-
-    fn set_state(&mut self, id: u64, state: State) {
-        let Some(window) = self.granted.get_mut(&id) else { return };
-        match std::mem::replace(&mut window.state, state) {
-            State::New => self.new -= 1,
-            State::Silent => {}
-            State::Counted => self.counted -= window.bytes,
+        if let Some(holder) = self.holders.remove(&id) {
+            holder.grant.set_target(0);
+            self.settle(&holder.grant, 0);
         }
-        if state == State::Counted {
-            self.counted += window.bytes;
+    }
+
+    fn holder(&mut self, id: u64, grant: &Arc<Grant>) -> &mut Holder {
+        self.holders.entry(id).or_insert_with(|| Holder { grant: grant.clone(), ..Holder::default() })
+    }
+
+    fn raise(&mut self, grant: &Grant, target: usize) {
+        if target > grant.target() {
+            let added = target.saturating_sub(grant.counted());
+            self.counted += added;
+            grant.counted.fetch_add(added, Relaxed);
+            grant.set_target(target);
+        }
+    }
+
+    /// Lowers each target to the connection's demand, or to the fair share if that is less.
+    fn rebalance(&mut self, now_ms: u64) {
+        self.next_rebalance_ms = now_ms + REBALANCE_INTERVAL_MS;
+        self.holders.retain(|_, holder| holder.grant.counted() > 0 || holder.demand(now_ms) > 0);
+
+        let demands = self.holders.values().map(|holder| holder.demand(now_ms)).collect();
+        self.fair_share = fair_share(self.budget, demands);
+
+        for holder in self.holders.values() {
+            let limit = holder.demand(now_ms).min(self.fair_share);
+            if holder.grant.target() > limit {
+                holder.grant.set_target(limit);
+                self.reclaimed += 1;
+            }
         }
     }
 }
 
+/// What each of the large demands gets once the small ones are met. Leaves the free part that [`GRANT_DIVISOR`] needs.
+fn fair_share(budget: usize, mut demands: Vec<usize>) -> usize {
+    demands.sort_unstable();
+
+    let mut left = budget;
+    for (met, &demand) in demands.iter().enumerate() {
+        let share = left / (demands.len() - met + GRANT_DIVISOR - 1);
+        if demand > share {
+            return share;
+        }
+        left -= demand;
+    }
+    budget
+}
+
 #[cfg(test)]
 mod tests {
-    use proptest::{collection::vec, prelude::*};
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
     use super::*;
 
-    const WINDOWS_BYTES: usize = 192 << 20;
+    const BUDGET: usize = 192 << 20;
+    const LARGE: usize = 16 << 20;
 
-    #[test]
-    fn windows_shrink_with_more_connections_and_are_released() {
-        let mut windows = Windows::new(WINDOWS_BYTES);
-        let granted: Vec<_> = (0..4_000).map(|id| windows.grant(id, 0)).collect();
-        assert_eq!((granted[0], granted[3_999]), (WINDOW_MAX, WINDOW_MIN));
-        assert!((0..4_000).all(|id| windows.activate(id, 0)));
-        (0..4_000).for_each(|id| windows.release(id));
-        assert_eq!((windows.counted, windows.granted.len()), (0, 0));
+    fn grants(count: usize) -> Vec<Arc<Grant>> {
+        (0..count).map(|_| Arc::default()).collect()
     }
 
-    #[test]
-    fn silent_connections_use_no_budget() {
-        let mut windows = Windows::new(WINDOWS_BYTES);
-        for id in 0..2_000 {
-            windows.grant(id, id);
+    /// Lets the first `busy` connections ask for a large window, and all connections comply with their targets.
+    fn round(windows: &mut Windows, grants: &[Arc<Grant>], busy: usize, now_ms: u64) {
+        for (id, grant) in grants.iter().enumerate().take(busy).rev() {
+            windows.request(id as u64, grant, LARGE, now_ms);
         }
-        assert_eq!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS), WINDOW_MAX);
-        assert!(windows.activate(2_000, 3_000));
-        // When they all become active, those that do not fit must reconnect.
-        let stay = (0..2_000).filter(|&id| windows.activate(id, 3_000)).count();
-        assert!((9..2_000).contains(&stay), "{stay}");
-        assert!(windows.counted <= WINDOWS_BYTES, "{stay}");
-    }
-
-    /// Connects `clients` one after another, and lets each send its first message late. Returns how many are refused.
-    fn refused_of_slow_clients(windows: &mut Windows, first_id: u64, clients: u64, now_ms: &mut u64) -> u64 {
-        let ids = first_id..first_id + clients;
-        for id in ids.clone() {
-            windows.grant(id, *now_ms);
-            *now_ms += FIRST_MESSAGE_MS / 4;
-        }
-        *now_ms += FIRST_MESSAGE_MS;
-        windows.grant(u64::MAX - first_id, *now_ms); // makes the others count as silent
-        ids.filter(|&id| !windows.activate(id, *now_ms)).count() as u64
+        grants.iter().for_each(|grant| windows.settle(grant, 0));
     }
 
     #[test]
-    fn a_client_on_a_slow_path_is_admitted_beside_any_number_of_active_ones() {
-        let mut windows = Windows::new(WINDOWS_BYTES);
-        let mut now_ms = 0;
-        for id in 0..500 {
-            assert_eq!(refused_of_slow_clients(&mut windows, id, 1, &mut now_ms), 0, "beside {id} others");
+    fn busy_connections_share_the_budget_evenly_and_idle_ones_give_way() {
+        let mut windows = Windows::new(BUDGET);
+        let grants = grants(2_001);
+        for now_ms in [0, 100, 200] {
+            round(&mut windows, &grants, grants.len(), now_ms);
         }
+        assert!(grants.iter().all(|grant| grant.target() == BUDGET / 2_004));
+
+        for now_ms in [1_200, 1_300] {
+            round(&mut windows, &grants, 1, now_ms);
+        }
+        assert_eq!(grants[0].target(), LARGE);
+        assert_eq!(windows.counted, LARGE);
     }
 
     #[test]
-    fn refused_clients_fit_when_they_reconnect() {
-        let mut windows = Windows::new(WINDOWS_BYTES);
-        let mut now_ms = 0;
-        let refused = refused_of_slow_clients(&mut windows, 0, 200, &mut now_ms);
-        assert!(refused > 100, "{refused}");
-        assert_eq!(refused_of_slow_clients(&mut windows, 1_000, refused, &mut now_ms), 0);
+    fn an_idle_connection_keeps_a_window_that_nobody_needs() {
+        let mut windows = Windows::new(BUDGET);
+        let grants = grants(2);
+        windows.request(1, &grants[1], LARGE, 0);
+
+        round(&mut windows, &grants, 1, 60_000);
+
+        assert_eq!(grants[1].target(), LARGE);
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
-        fn counted_windows_never_exceed_the_budget(steps in vec((0u64..40, 0u8..3, 0u64..30), 0..400)) {
-            let mut windows = Windows::new(WINDOWS_BYTES);
+        fn counted_windows_never_exceed_the_budget(steps in vec((0usize..40, 0u8..5, 0..LARGE, 0u64..90), 0..200)) {
+            let mut windows = Windows::new(LARGE);
+            let grants = grants(40);
             let mut now_ms = 0;
-            let mut next = 0;
-            for (back, what, passed) in steps {
-                now_ms += passed;
-                let id = next - back.min(next);
-                match what {
-                    0 => { windows.grant(next, now_ms); next += 1 },
-                    1 => {
-                        windows.activate(id, now_ms);
-                    }
-                    _ => windows.release(id),
+            for (id, action, bytes, passed_ms) in steps {
+                now_ms += passed_ms;
+                match action {
+                    0 => windows.release(id as u64),
+                    1 => windows.settle(&grants[id], bytes / 16),
+                    _ => windows.request(id as u64, &grants[id], bytes, now_ms),
                 }
-                let counted = windows.granted.values().filter(|window| window.state == State::Counted);
-                let counted: usize = counted.map(|window| window.bytes).sum();
-                prop_assert_eq!(windows.counted, counted);
-                prop_assert!(counted <= WINDOWS_BYTES);
-                prop_assert_eq!(windows.new, windows.granted.values().filter(|window| window.state == State::New).count());
+
+                prop_assert_eq!(windows.counted, grants.iter().map(|grant| grant.counted()).sum::<usize>());
+                prop_assert!(windows.counted <= LARGE);
+                prop_assert!(grants.iter().all(|grant| grant.target() <= grant.counted()));
             }
         }
     }

@@ -39,7 +39,7 @@ pub(super) async fn serve(connection: Connection, router_of: &(dyn Fn(&str) -> R
         // A connection with a request in flight is not evicted as idle.
         let in_flight = tracked.try_start_request();
         let response = router.oneshot(request);
-        tracked.record_request();
+        tracked.record_activity();
         async move {
             let response = tokio::select! {
                 biased;

@@ -209,7 +209,7 @@ impl Server {
     /// Handles one frame.
     async fn step(&mut self) -> Result<(), Closed> {
         let frame = self.next_frame().await?;
-        self.tracked.record_request();
+        self.tracked.record_activity();
         let _permit = self.tracked.try_start_request();
         self.call.broker.metadata.admit(&Target::default(), None)?;
         let response =

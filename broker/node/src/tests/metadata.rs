@@ -67,3 +67,27 @@ async fn a_change_wakes_only_its_watchers_and_nothing_is_sent_twice() {
     assert!(many_others.next().now_or_never().is_none());
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn an_idle_policy_watch_is_not_woken() {
+    let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
+    wait_until_formed(node.broker()).await;
+    let mut watch = node.broker().policies.watch(CONTEXT).await.unwrap();
+    watch.next().await.unwrap();
+
+    // The catalog of a new cluster still changes for a moment.
+    let quiet_second = async move {
+        loop {
+            let wakes = Arc::new(WakeCount::default());
+            let mut next = Box::pin(watch.next());
+            assert!(next.poll_unpin(&mut Context::from_waker(&Waker::from(wakes.clone()))).is_pending());
+
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if wakes.0.load(Ordering::Relaxed) == 0 {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, quiet_second).await.expect("the watch has no timer");
+    node.shutdown().await;
+}

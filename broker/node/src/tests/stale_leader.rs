@@ -1,8 +1,9 @@
-//! Tests of what a node tells Kafka clients in the seconds before it notices that it is cut off.
+//! Tests of what a node tells its clients in the seconds before it notices that it is cut off.
 
 use std::time::Duration;
 
 use busbar_broker::service::Broker;
+use busbar_proto::Reason;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -134,6 +135,21 @@ async fn a_node_that_is_cut_off_never_leaves_out_a_peer() {
         () = watched => {}
         isolated = timeout(TIMEOUT, metadata.wait_isolated()) => assert!(isolated.is_ok()),
     }
+    cluster.network.cut(&[]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_cut_off_ends_its_policy_watches() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let mut watch = cluster.broker(0).policies.watch(CONTEXT).await.unwrap();
+    watch.next().await.unwrap();
+
+    isolate(&cluster, 0);
+    let refusal = timeout(TIMEOUT, watch.next()).await.expect("the watch ends").unwrap_err();
+    assert_eq!(refusal.reason, Reason::NoLeader);
+
+    drop(watch);
     cluster.network.cut(&[]);
     cluster.shutdown().await;
 }

@@ -255,7 +255,10 @@ impl Authorizer {
                     Err(refusal) => return refusal,
                 }
             }
-            tokio::time::sleep(REVALIDATE_INTERVAL).await;
+
+            // All streams check at the same instants, so that a crowd of idle ones wakes the node only once.
+            let elapsed_ms = self.node.clock.unix_ms().unsigned_abs() % REVALIDATE_INTERVAL.as_millis() as u64;
+            tokio::time::sleep(REVALIDATE_INTERVAL - Duration::from_millis(elapsed_ms)).await;
         }
         std::future::pending().await
     }

@@ -132,4 +132,7 @@ pub(super) fn export_connections(stats: ConnectionStats, out: &mut Exposition) {
     let pools = [("requests", stats.unfinished_bytes), ("responses", stats.untaken_bytes)];
     let pools = pools.map(|(kind, bytes)| (vec![("kind", kind.to_owned())], bytes));
     out.gauges("busbar_connection_buffer_bytes", "Memory for partial requests and unsent responses.", pools);
+    out.gauge("busbar_connection_window_bytes", "HTTP/2 windows granted from the node's budget.", stats.window_bytes);
+    let help = "HTTP/2 windows shrunk because other connections needed the budget.";
+    out.counter("busbar_connection_windows_reclaimed_total", help, stats.windows_reclaimed);
 }

@@ -6,13 +6,14 @@ use busbar_machine::catalog::{
     Access, Command, FeatureLevel, Outcome, Policies, PolicyAction, PolicyCommand, PolicyOutcome, PolicyVersion,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, ops};
+use tokio::sync::Notify;
 
 use super::{
     clients::Clients,
     document,
     faults::{self, BatchFaults},
     kafka_clients::{KafkaClients, KafkaRegistration},
-    watch::PolicyWatch,
+    watch::{PolicyWatch, monitor_contact},
 };
 use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode},
@@ -30,11 +31,13 @@ pub struct PolicyHandler {
     authorizer: Arc<Authorizer>,
     clients: Arc<Clients>,
     kafka_clients: Arc<KafkaClients>,
+    no_contact: Arc<Notify>,
 }
 
 impl PolicyHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { node, authorizer, clients: Arc::default(), kafka_clients: Arc::default() }
+        let no_contact = monitor_contact(&node);
+        Self { node, authorizer, no_contact, clients: Arc::default(), kafka_clients: Arc::default() }
     }
 
     /// Stores all documents of a file, or none.
@@ -194,7 +197,7 @@ impl PolicyHandler {
     pub async fn watch(&self, context: RequestContext) -> Result<PolicyWatch, Refusal> {
         self.authorizer.admit(&context).await?;
         let registration = self.clients.register(&context);
-        Ok(PolicyWatch::new(self.node.clone(), self.authorizer.clone(), context, registration))
+        Ok(PolicyWatch::new(self.node.clone(), self.authorizer.clone(), context, registration, self.no_contact.clone()))
     }
 
     fn revision(&self) -> u64 {

@@ -6,21 +6,42 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::PolicyVersion;
 use busbar_proto::{Reason, Refusal, ops};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 use super::{clients::Registration, visibility};
 use crate::{
     cluster::{LocalNode, quorum},
-    env::clock::{deadline_after, timer_now},
+    env::clock::deadline_after,
     service::{
         RequestContext,
         authorization::{Authorizer, visible_names::VisibleNames},
     },
 };
 
-/// How often the caller's credentials and this node's contact with the catalog's leader are checked. The watch ends at
-/// the second check without contact, so that it outlasts an election.
+/// How often this node's contact with the catalog's leader is checked. A watch ends at the second check without
+/// contact, so that it outlasts an election.
 const CHECK_INTERVAL: Duration = Duration::from_millis(400);
+
+/// Starts the task that checks the contact for all watches, so that an idle client needs no timer. The result is
+/// notified at each check without contact.
+pub(super) fn monitor_contact(node: &Arc<LocalNode>) -> Arc<Notify> {
+    let no_contact = Arc::new(Notify::new());
+    let watches = no_contact.clone();
+    let monitored = node.clone();
+    node.tasks.spawn("policy watches", async move {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if !has_contact(&monitored) {
+                watches.notify_waiters();
+            }
+        }
+    });
+    no_contact
+}
+
+fn has_contact(node: &LocalNode) -> bool {
+    quorum::confirmed_leader(node.catalog.group(), |peer| node.is_in_contact(peer)).is_some()
+}
 
 pub struct PolicyWatch {
     node: Arc<LocalNode>,
@@ -31,8 +52,9 @@ pub struct PolicyWatch {
     checked: Option<(u64, u64)>,
     /// The revision and the documents of the last update.
     sent: Option<(u64, Vec<Visible>)>,
-    next_check: Instant,
-    had_contact: bool,
+    no_contact: Arc<Notify>,
+    /// The time of the second check, after a first one without contact.
+    recheck_at: Option<Instant>,
 }
 
 /// A version as the caller sees it. Most are unedited, and then hold no memory of their own.
@@ -48,9 +70,10 @@ impl PolicyWatch {
         authorizer: Arc<Authorizer>,
         context: RequestContext,
         registration: Registration,
+        no_contact: Arc<Notify>,
     ) -> Self {
-        let next_check = timer_now();
-        Self { node, authorizer, context, registration, checked: None, sent: None, next_check, had_contact: true }
+        let recheck_at = (!has_contact(&node)).then(|| deadline_after(CHECK_INTERVAL));
+        Self { node, authorizer, context, registration, checked: None, sent: None, no_contact, recheck_at }
     }
 
     /// The first update at once, and then each that differs from the one before. Cancel safe.
@@ -68,7 +91,8 @@ impl PolicyWatch {
             }
             tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(self.next_check) => self.check_contact()?,
+                refusal = self.authorizer.revoked(&self.context, &[]) => return Err(refusal),
+                () = self.check_due() => self.check_contact()?,
                 Ok(()) = applied.changed() => {}
                 Ok(()) = rules.changed() => {}
             }
@@ -84,10 +108,20 @@ impl PolicyWatch {
         });
     }
 
+    async fn check_due(&self) {
+        match self.recheck_at {
+            Some(at) => tokio::time::sleep_until(at).await,
+            None => self.no_contact.notified().await,
+        }
+    }
+
     fn check_contact(&mut self) -> Result<(), Refusal> {
-        self.next_check = deadline_after(CHECK_INTERVAL);
-        let leader = quorum::confirmed_leader(self.node.catalog.group(), |peer| self.node.is_in_contact(peer));
-        if std::mem::replace(&mut self.had_contact, leader.is_some()) || leader.is_some() {
+        let is_first_check = self.recheck_at.take().is_none();
+        if has_contact(&self.node) {
+            return Ok(());
+        }
+        if is_first_check {
+            self.recheck_at = Some(deadline_after(CHECK_INTERVAL));
             return Ok(());
         }
         Err(Refusal::new(Reason::NoLeader, "this node has no contact with the catalog's leader: watch on another"))

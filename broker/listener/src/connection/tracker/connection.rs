@@ -8,6 +8,10 @@ use std::sync::{
 use tokio_util::sync::CancellationToken;
 
 use super::{ConnectionTracker, PoolKind, RequestPermit, Reservation, memory::Usage};
+use crate::connection::windows::Grant;
+
+/// A port is crowded if it has less than this much of the windows' budget for each open connection.
+const CROWDED_BELOW_BYTES: usize = 4 << 20;
 
 /// The memory for handling one request, released on drop.
 pub(crate) struct SpareMemory {
@@ -27,7 +31,8 @@ pub(crate) struct TrackedConnection {
     /// When the connection was admitted, or when its last request finished.
     pub(super) idle_since_ms: AtomicU64,
     has_sent_message: AtomicBool,
-    is_refused: AtomicBool,
+    has_received: AtomicBool,
+    window: Arc<Grant>,
     is_authenticated: AtomicBool,
     /// Cancelled when `is_authenticated` is set.
     authentication: CancellationToken,
@@ -47,7 +52,8 @@ impl TrackedConnection {
             requests: AtomicUsize::new(0),
             idle_since_ms: AtomicU64::new(now_ms),
             has_sent_message: AtomicBool::new(false),
-            is_refused: AtomicBool::new(false),
+            has_received: AtomicBool::new(false),
+            window: Arc::default(),
             unfinished: Usage::default(),
             untaken: Usage::default(),
         }
@@ -75,20 +81,40 @@ impl TrackedConnection {
         }
     }
 
-    /// Grants the connection its flow-control window, in bytes. Call it once, when the connection starts.
-    pub(crate) fn grant_window(&self) -> u32 {
-        let window = self.tracker.windows.lock().grant(self.id, self.tracker.now_ms());
-        u32::try_from(window).unwrap_or(u32::MAX)
+    /// A monotonic time, in milliseconds.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.tracker.now_ms()
     }
 
-    /// Like [`Self::grant_window`], for a connection that is in use already: the window counts against the budget at
-    /// once, and always fits.
-    pub(crate) fn grant_active_window(&self) -> u32 {
-        let mut windows = self.tracker.windows.lock();
-        let now_ms = self.tracker.now_ms();
-        let window = windows.grant(self.id, now_ms);
-        windows.activate(self.id, now_ms);
-        u32::try_from(window).unwrap_or(u32::MAX)
+    /// Whether the port has too many connections to give each a large read buffer.
+    pub(crate) fn is_in_crowd(&self) -> bool {
+        let open = self.tracker.table.lock().open.len();
+        open > self.tracker.windows.lock().budget / CROWDED_BELOW_BYTES
+    }
+
+    /// The connection's part of the budget for flow-control windows.
+    pub(crate) fn window(&self) -> &Grant {
+        &self.window
+    }
+
+    /// Asks for a window of `bytes` above the minimum.
+    pub(crate) fn request_window(&self, bytes: usize) {
+        self.tracker.windows.lock().request(self.id, &self.window, bytes, self.now_ms());
+    }
+
+    /// Only for the planted bug `keep-first-window`.
+    pub(crate) fn grant_window_for_life(&self) {
+        self.tracker.windows.lock().grant_for_life(self.id, &self.window);
+    }
+
+    /// Returns the reclaimed part of the window to the budget, except for `used` bytes.
+    pub(crate) fn settle_window(&self, used: usize) {
+        self.tracker.windows.lock().settle(&self.window, used);
+    }
+
+    /// Returns the whole window to the budget.
+    pub(crate) fn release_window(&self) {
+        self.tracker.windows.lock().release(self.id);
     }
 
     /// Resolves once the connection is evicted. Cancel safe.
@@ -101,6 +127,7 @@ impl TrackedConnection {
         if !self.is_authenticated() {
             self.is_authenticated.store(true, Relaxed);
             self.authentication.cancel();
+            self.window.task.wake();
         }
     }
 
@@ -134,32 +161,22 @@ impl TrackedConnection {
     /// Whether an evicted connection gets a graceful shutdown: the client is likely to respond, and the connection
     /// holds no memory that others are waiting for.
     pub(crate) fn may_close_gracefully(&self) -> bool {
-        self.is_authenticated() && self.has_sent_message() && (self.is_idle() || self.is_refused())
-    }
-
-    /// Whether the connection was evicted at its first message. None of its requests is processed then.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.is_refused.load(Relaxed)
-    }
-
-    /// Like [`Self::record_activity`], for a protocol without flow-control windows.
-    pub(crate) fn record_request(&self) {
-        self.has_sent_message.store(true, Relaxed);
+        self.is_authenticated() && self.has_sent_message() && self.is_idle()
     }
 
     /// Records that the client has sent a complete message.
     pub(crate) fn record_activity(&self) {
-        if self.has_sent_message() || self.has_sent_message.swap(true, Relaxed) {
-            return;
-        }
-        if !self.tracker.windows.lock().activate(self.id, self.tracker.now_ms()) {
-            tracing::debug!(
-                peer = &*self.peer,
-                "closing a connection whose flow-control window exceeds the budget left"
-            );
-            self.is_refused.store(true, Relaxed);
-            self.tracker.table.lock().evict(self.id);
-        }
+        self.has_sent_message.store(true, Relaxed);
+    }
+
+    /// Records that bytes have arrived from the client.
+    pub(crate) fn record_received(&self) {
+        self.has_received.store(true, Relaxed);
+    }
+
+    /// Whether bytes have arrived since the last call.
+    pub(crate) fn take_has_received(&self) -> bool {
+        self.has_received.swap(false, Relaxed)
     }
 
     /// Accounts for `bytes` that the node holds while it waits for this client.

@@ -16,7 +16,7 @@ const PROGRESS_DIVISOR: usize = 8;
 /// Selects a pool by what the node is waiting for. The variants are named after the pools' configuration keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PoolKind {
-    /// The rest of a partially received message.
+    /// The rest of a partially received message. Unread bytes beyond a connection's window count here too.
     Unfinished,
     /// The client accepting a response.
     Untaken,
@@ -121,6 +121,15 @@ impl Reservation {
             tracked.tracker.memory_pressure.notify_one();
         }
         self.bytes += bytes;
+    }
+
+    /// Grows or shrinks the reservation to `bytes`.
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        if bytes > self.bytes {
+            self.grow(bytes - self.bytes);
+        } else {
+            self.shrink(self.bytes - bytes);
+        }
     }
 
     /// Releases all reserved bytes. The reservation can grow again.

@@ -156,7 +156,10 @@ impl ConnectionTracker {
 
     pub(crate) fn stats(&self) -> ConnectionStats {
         let table = self.table.lock();
+        let windows = self.windows.lock();
         ConnectionStats {
+            window_bytes: windows.counted,
+            windows_reclaimed: windows.reclaimed,
             open: table.open.len(),
             limit: self.slots,
             accepted: table.next_id,

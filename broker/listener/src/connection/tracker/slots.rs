@@ -134,7 +134,6 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let TrackedConnection { tracker, id, eviction, .. } = &*self.tracked;
-        tracker.windows.lock().release(*id);
         let mut table = tracker.table.lock();
         table.open.remove(id);
         table.closing -= usize::from(eviction.is_cancelled());

@@ -144,26 +144,6 @@ fn reading_a_little_does_not_count_as_progress() {
     assert!(!is_evicted(&slow));
 }
 
-#[test]
-fn a_connection_whose_window_exceeds_the_budget_is_evicted() {
-    let (tracker, clock) = tracker(64);
-    let permits: Vec<ConnectionPermit> = (0..32).map(|_| admit(&tracker)).collect();
-    for permit in &permits {
-        clock.advance(1_000);
-        assert_eq!(permit.tracked().grant_window(), 16 << 20, "the others are silent");
-    }
-    permits.iter().for_each(|permit| permit.tracked().record_activity());
-    let stay = permits.iter().filter(|permit| !is_evicted(permit)).count();
-    assert_eq!(stay, 10, "nine that were silent at first, and the newest");
-    let evicted = permits.iter().find(|permit| is_evicted(permit)).expect("one of them");
-    let _request = evicted.tracked().try_start_request();
-    assert!(evicted.tracked().may_close_gracefully(), "the client should receive the refusal");
-    drop(permits);
-    assert!(admit(&tracker).tracked().grant_window() < 16 << 20, "the refused clients are expected back");
-    clock.advance(60_000);
-    assert_eq!(admit(&tracker).tracked().grant_window(), 16 << 20);
-}
-
 fn tracker_with_logins(slots: usize) -> Arc<ConnectionTracker> {
     let limits = ConnectionLimits { requires_authentication: true, ..ConnectionLimits::new(slots, 1_000, 1_000) };
     ConnectionTracker::new(limits, Arc::new(ManualClock(Mutex::new(Instant::now()))))

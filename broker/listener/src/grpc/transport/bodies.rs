@@ -158,10 +158,6 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for MeteredReque
                 if let Some(data) = frame.data_ref() {
                     self.advance(data);
                 }
-                if self.tracked.is_refused() {
-                    let message = "this connection's flow-control window exceeds the node's budget: reconnect";
-                    return Poll::Ready(Some(Err(Refusal::new(Reason::Overloaded, message).to_status())));
-                }
                 Poll::Ready(Some(Ok(frame)))
             }
             Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(Status::from_error(error.into())))),

@@ -1,6 +1,6 @@
 //! Detects a client that has disappeared without closing its connection.
 //!
-//! A connection whose requests make progress is not pinged: its response would wait behind its records.
+//! A client that sends anything, even its own pings, is not pinged. A busy one would respond only after its records.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +9,10 @@ use h2::{Ping, PingPong};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a connection may be silent before a ping, and how long it has to respond.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// How long a connection may be silent before a ping. Busbar's client pings after 5 s, which makes this ping needless.
+const INTERVAL: Duration = Duration::from_millis(5_500);
+/// How long a connection has to respond.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When a connection is due for a ping. Cheap to clone.
 #[derive(Clone)]
@@ -34,7 +36,7 @@ impl KeepAlive {
             if due != *self.0.lock() {
                 continue;
             }
-            match tokio::time::timeout(INTERVAL, pings.ping(Ping::opaque())).await {
+            match tokio::time::timeout(TIMEOUT, pings.ping(Ping::opaque())).await {
                 Ok(Ok(_)) => self.record_activity(),
                 // The connection has ended, and reports that itself.
                 Ok(Err(_)) => break,

@@ -14,3 +14,6 @@ mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod too_large;
+mod window;
+#[cfg(test)]
+mod window_tests;

@@ -3,6 +3,7 @@
 use std::{
     future::poll_fn,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -11,17 +12,24 @@ use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use http_body::{Body, Frame};
 use tonic::codegen::http::Response;
 
-use super::keep_alive::KeepAlive;
+use super::window::Readers;
 
 /// The body of a request. The client may send as many more bytes as have been read.
 pub(crate) struct RequestBody {
     stream: RecvStream,
-    keep_alive: KeepAlive,
+    readers: Arc<Readers>,
 }
 
 impl RequestBody {
-    pub(super) fn new(stream: RecvStream, keep_alive: &KeepAlive) -> Self {
-        Self { stream, keep_alive: keep_alive.clone() }
+    pub(super) fn new(mut stream: RecvStream, readers: &Arc<Readers>) -> Self {
+        readers.insert(stream.flow_control());
+        Self { stream, readers: readers.clone() }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.readers.remove(self.stream.flow_control());
     }
 }
 
@@ -34,7 +42,7 @@ impl Body for RequestBody {
             Some(Ok(data)) => {
                 // This fails only for a stream that is gone, which the next read reports.
                 drop(self.stream.flow_control().release_capacity(data.len()));
-                self.keep_alive.record_activity();
+                self.readers.record_read(data.len());
                 Some(Ok(Frame::data(data)))
             }
             Some(Err(error)) if error.reason() != Some(Reason::NO_ERROR) => Some(Err(error)),

@@ -13,7 +13,10 @@ use busbar_broker::tls::ConnectionSecurity;
 use busbar_env::{SystemClock, Tasks};
 use bytes::Bytes;
 use h2::client::SendRequest;
-use tokio::task::JoinHandle;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    task::JoinHandle,
+};
 use tonic::{codegen::http::Request, service::Routes};
 
 use super::{connection::serve, login};
@@ -64,13 +67,15 @@ impl Fixture {
 #[tokio::test(start_paused = true)]
 async fn the_window_is_small_until_the_connection_authenticates() {
     let mut fixture = Fixture::connect().await;
-    let (_response, mut body) = fixture.request();
-    body.reserve_capacity(32 << 20);
+    let mut requests = [fixture.request(), fixture.request()];
+    requests.iter_mut().for_each(|(_, body)| body.reserve_capacity(32 << 20));
+    let credit = || requests.iter().map(|(_, body)| body.capacity()).sum::<usize>();
     settle().await;
-    assert_eq!(body.capacity(), 65_535);
+    assert_eq!(credit(), 65_535);
+
     fixture.tracked.mark_authenticated();
     settle().await;
-    assert_eq!(body.capacity(), 4 << 20);
+    assert_eq!(credit(), 2 * 65_535);
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,4 +119,32 @@ async fn a_client_that_ignores_pings_is_disconnected() {
         Connection::new(Box::new(far), ConnectionSecurity::default(), tracker.try_admit("a".into()).unwrap());
     let served = serve(connection, Routes::default(), 1, Tasks::new());
     assert!(tokio::time::timeout(Duration::from_secs(11), served).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_pings_gets_none() {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0anything";
+    const PONG: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0anything";
+
+    let tracker = ConnectionTracker::new(ConnectionLimits::new(1, 0, 0), Arc::new(SystemClock));
+    let (mut near, far) = tokio::io::duplex(1 << 16);
+    let permit = tracker.try_admit("a".into()).unwrap();
+    let connection = Connection::new(Box::new(far), ConnectionSecurity::default(), permit);
+    tokio::spawn(serve(connection, Routes::default(), 1, Tasks::new()));
+
+    let mut received = Vec::with_capacity(1_000);
+    near.write_all(PREFACE_AND_SETTINGS).await.unwrap();
+    settle().await;
+    near.read_buf(&mut received).await.unwrap();
+
+    for _ in 0..5 {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        near.write_all(PING).await.unwrap();
+        settle().await;
+
+        received.clear();
+        near.read_buf(&mut received).await.unwrap();
+        assert_eq!(received, PONG);
+    }
 }
