@@ -29,13 +29,13 @@ pub enum BucketError {
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
-    /// Its path, relative to the directory that was listed.
+    /// The object's path, relative to the directory that was listed.
     pub name: String,
-    /// Its length.
+    /// The object's length.
     pub bytes: u64,
 }
 
-/// A request in flight. Dropping it cancels it.
+/// A request in flight. Dropping the future cancels the request.
 pub type Request<'a, T> = BoxFuture<'a, Result<T, BucketError>>;
 
 /// A part of a listing. Objects are in no order, within a page or between pages.
@@ -67,22 +67,22 @@ impl Page {
 pub trait Bucket: Send + Sync + 'static {
     /// Stores the concatenation of `chunks`, atomically and durably.
     fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()>;
-    /// A whole object. One above `bytes_max` counts as damaged, and is not downloaded.
+    /// Reads a whole object. An object larger than `bytes_max` counts as damaged, and is not downloaded.
     fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes>;
     /// A part of an object. An object that ends before the range does counts as damaged.
     fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes>;
     /// Begins to list the objects at any depth under `dir` whose names sort after `after`. Both `after` and the results
     /// are relative to `dir`. An object that is stored or deleted during the listing may or may not appear.
     fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page>;
-    /// The names of the directories directly under `dir`, which may be empty for the root, in no order.
+    /// The names of the directories directly under `dir`, in no order. An empty `dir` stands for the root.
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>>;
-    /// Deletes objects. One that is missing is no error.
+    /// Deletes objects. A missing object is not an error.
     fn delete(&self, paths: Vec<String>) -> Request<'_, ()>;
 }
 
 /// Opens buckets with the node's credentials.
 pub trait Buckets: Send + Sync + 'static {
-    /// The bucket at `url`, such as `s3://bucket/prefix`. It sends no request.
+    /// Opens the bucket at `url`, such as `s3://bucket/prefix`, without sending a request.
     ///
     /// # Errors
     /// The URL or the settings are invalid.
@@ -91,7 +91,7 @@ pub trait Buckets: Send + Sync + 'static {
     /// Like [`Self::open`], for the directory of another cluster, which may need other settings and credentials.
     ///
     /// # Errors
-    /// The same.
+    /// The URL or the settings are invalid.
     fn open_source(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
         self.open(url)
     }
@@ -145,9 +145,11 @@ impl MemoryBucket {
             request(&mut self.objects.lock())
         };
         drop(is_down);
+
         std::future::ready(result).boxed()
     }
 
+    /// Reads the bytes that `select` takes from an object. `select` returns `None` if the object has the wrong length.
     fn read(&self, path: &str, select: impl FnOnce(&Bytes) -> Option<Bytes>) -> Request<'static, Bytes> {
         self.respond(|objects| {
             let object = objects.get(path).ok_or_else(|| BucketError::Missing("no such object".to_owned()))?;
@@ -191,7 +193,8 @@ impl Bucket for MemoryBucket {
 
     fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Page> {
         self.respond(|objects| {
-            Ok(descending_pages(under(objects, dir).filter(|it| Some(it.name.as_str()) > after).collect()))
+            let is_wanted = |object: &Listed| after.is_none_or(|after| object.name.as_str() > after);
+            Ok(descending_pages(under(objects, dir).filter(is_wanted).collect()))
         })
     }
 

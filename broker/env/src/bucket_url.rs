@@ -2,7 +2,7 @@
 
 const URL_BYTES_MAX: usize = 512;
 
-/// Who keeps a bucket.
+/// The service that hosts a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
     /// Amazon S3, or a service with its protocol.
@@ -13,16 +13,17 @@ pub enum Provider {
     Azure,
 }
 
-/// A valid URL. It has no credentials, so it may be shown and stored. It is taken literally, without percent-decoding.
+/// A valid bucket URL, taken literally, without percent-decoding. A valid URL has no credentials, so it may be shown
+/// and stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketUrl<'a> {
     /// A prefix in an object store.
     Service {
-        /// Who keeps it.
+        /// The service that hosts the bucket.
         provider: Provider,
         /// The name of the bucket or container.
         bucket: &'a str,
-        /// Without a `/` at either end. It may be empty.
+        /// The path within the bucket, without a `/` at either end. May be empty.
         prefix: &'a str,
     },
     /// An absolute path.
@@ -33,17 +34,22 @@ impl<'a> BucketUrl<'a> {
     /// Checks a URL from outside.
     ///
     /// # Errors
-    /// The rule that it breaks, to follow a name for the URL. It never repeats the URL, which may have a secret.
+    /// The broken rule, worded to follow a subject such as "the URL". The message never repeats the URL, which may
+    /// contain a secret.
     pub fn parse(url: &'a str) -> Result<Self, &'static str> {
         const FORMS: &str =
             "must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
         if url.len() > URL_BYTES_MAX {
             return Err("is too long: the maximum is 512 bytes");
         }
+
         let (scheme, rest) = url.split_once("://").ok_or(FORMS)?;
-        if rest.contains(['?', '#']) || (rest.contains('@') && (scheme != "file" || !rest.starts_with('/'))) {
+        // In a local path, `@` is an ordinary character. Anywhere else it may follow a user and a password.
+        let is_local_path = scheme == "file" && rest.starts_with('/');
+        if rest.contains(['?', '#']) || (rest.contains('@') && !is_local_path) {
             return Err("can't have a user, a password or a query: credentials come from environment variables");
         }
+
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.strip_suffix('/').unwrap_or(path);
         let provider = match scheme {
@@ -57,7 +63,12 @@ impl<'a> BucketUrl<'a> {
         if !path.is_empty() && !is_plain_path(path) {
             return Err("can't have a control character, or a part that is empty, . or ..");
         }
-        let Some(provider) = provider else { return Ok(Self::Directory(&rest[..=path.len()])) };
+
+        let Some(provider) = provider else {
+            let with_leading_slash = &rest[..=path.len()];
+            return Ok(Self::Directory(with_leading_slash));
+        };
+
         let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         if !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) || !bucket.chars().all(is_legal) {
             return Err("needs a bucket's name of a-z 0-9 . _ - after the scheme; a host belongs in remote.endpoint");
@@ -66,7 +77,8 @@ impl<'a> BucketUrl<'a> {
     }
 }
 
-/// Whether `path` is relative, stays below where it starts, and is the only way to write its target.
+/// Whether `path` has no control character and no part that is empty, `.` or `..`. Such a path is relative and
+/// normalised, and can't climb out of its base directory.
 pub fn is_plain_path(path: &str) -> bool {
     !path.contains(char::is_control) && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }

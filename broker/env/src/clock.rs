@@ -11,13 +11,13 @@ pub const FUTURE_MS: i64 = 5_000;
 /// Whether the time during which a node was not running counts towards an age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Downtime {
-    /// It counts once the clock is trusted. For records, which must not outlive their retention.
+    /// Downtime counts once the clock is trusted. For records, which must not outlive their retention.
     Counts,
-    /// It never counts. For state that costs little to keep and much to lose.
+    /// Downtime never counts. For state that costs little to keep and much to lose.
     Ignored,
 }
 
-/// A node's wall clock, as it reports it to its peers.
+/// The wall time that a node reports to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimeReport {
     /// Milliseconds since the Unix epoch; 0 if the node reports no time.

@@ -44,12 +44,13 @@ pub struct HttpShares {
     pub tunnels: usize,
 }
 
-/// 64 connections and 32 tunnels count among [`OTHERS`]. More come from this part of a high limit.
+/// The additional descriptors that HTTP gets when `limit` is high. HTTP's first 64 connections and 32 tunnels are
+/// already counted in [`OTHERS`].
 fn http_extra(limit: u64) -> u64 {
     (limit.saturating_sub(1024) / 4).min(4800)
 }
 
-/// Up to 1,024 connections and 3,872 tunnels.
+/// Divides HTTP's part of `limit` into at most 1,024 connections and 3,872 tunnels. `None` means no limit.
 pub fn http_shares(limit: Option<u64>) -> HttpShares {
     let extra = http_extra(limit.unwrap_or(u64::MAX)) as usize;
     HttpShares { connections: 64 + extra / 5, tunnels: 32 + extra / 5 * 4 }
@@ -77,6 +78,7 @@ pub fn allocate(limit: Option<u64>, journal_files: u64, connections_wanted: usiz
     if limit < needed {
         return Err(LimitTooLow { limit, needed });
     }
+
     let rest = (limit - fixed).saturating_sub(http_extra(limit)).max(SEGMENTS_MIN + CONNECTIONS_MIN);
     let segments = (rest / 4).clamp(SEGMENTS_MIN, SEGMENTS_MAX);
     let connections = connections_wanted.min(usize::try_from(rest - segments).unwrap_or(usize::MAX));

@@ -18,7 +18,7 @@ pub trait Disk: Send + Sync {
     fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError>;
     /// Opens the state store in `dir`.
     fn open_state(&self, dir: &Path) -> Result<Arc<dyn StateStore>, StateError>;
-    /// Reads a small file that the configuration names, such as a certificate. It need not be writable. Blocks.
+    /// Reads a small file that the configuration names, such as a certificate. The file may be read-only. Blocks.
     fn read_config_file(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.files().open(path, Open::Existing)?;
         let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];

@@ -22,7 +22,8 @@ const BACKLOG: i32 = 1024;
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
-    /// Like a write of the file's bytes, without a copy. Nothing is sent if it fails.
+    /// Writes bytes from a range of a file without copying them, and returns how many were sent. An error means that
+    /// this call sent nothing.
     fn poll_send_file(&mut self, _cx: &mut Context<'_>, _range: &FileRange) -> Poll<io::Result<usize>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
@@ -55,8 +56,8 @@ impl ByteStream for TcpStream {
 /// An open connection.
 pub type Stream = Box<dyn ByteStream>;
 
-/// Closes a connection once the other side has, or after `timeout`. Closing it with unread bytes would reset it, and
-/// the other side might not get the last response.
+/// Stops writing, and discards input until the other side closes the connection or `timeout` passes. Closing a socket
+/// with unread bytes would reset the connection, and the other side might not get the last response.
 pub async fn close_after_response(mut stream: impl AsyncRead + AsyncWrite + Unpin, timeout: Duration) {
     let discard = async {
         stream.shutdown().await?;
@@ -152,11 +153,13 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         }
         created => created?,
     };
+
     if is_dual_stack {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?; // a restarted node must not wait for its old connections to time out
     socket.set_nonblocking(true)?;
+
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())

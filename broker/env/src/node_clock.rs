@@ -1,5 +1,6 @@
-//! The clock that all parts of a node read. It is the injected clock while that runs evenly and agrees with the peers'
-//! clocks. Otherwise `time_filter` decides the time, and the node logs a warning.
+//! The clock that all parts of a node read. The node follows the injected clock as long as that clock makes no step (a
+//! jump against the monotonic clock) and agrees with the peers' clocks. Otherwise `time_filter` decides the time, and
+//! the node logs a warning.
 //!
 //! The time and its steps are saved in the state store, so that the next start can tell how far the clock has moved.
 
@@ -50,6 +51,7 @@ impl NodeClock {
         let started = system.now();
         let mut filter = TimeFilter::new(system.unix_ms(), saved, step_delay_ms);
         filter.restore_steps(&steps);
+
         let clock = Arc::new(Self { system, started, offset: filter.offset().into(), filter: Mutex::new(filter) });
         tasks.spawn("check clock", clock.clone().check());
         tasks.spawn("save time", clock.clone().save(store.clone(), tasks.clone()));
@@ -74,11 +76,13 @@ impl NodeClock {
             if self.uptime_ms() - uptime <= READ_MS_MAX {
                 self.update(|filter| filter.observe(uptime, system_ms));
             }
+
             let status = self.filter.lock().status();
             if discriminant(&status) != discriminant(&logged) {
                 log(status);
                 logged = status;
             }
+
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
@@ -93,7 +97,7 @@ impl NodeClock {
         loop {
             let store = store.clone();
             let value = self.value_to_save();
-            // An older time only makes the next start more careful.
+            // A failed save is harmless: the next start finds an older time, and only assumes a longer downtime.
             if let Ok(Err(error)) = tasks.spawn_blocking(move || store.put(KEY, &value)).await {
                 tracing::debug!(%error, "can't save the time");
             }
@@ -108,8 +112,10 @@ fn encode(time_ms: i64, steps: &[[i64; 2]]) -> Vec<u8> {
 
 fn decode(value: &[u8]) -> (Option<i64>, Vec<[i64; 2]>) {
     let number = |bytes: &[u8]| bytes.first_chunk::<8>().copied().map(i64::from_be_bytes);
-    let steps = value.get(8..).unwrap_or_default().chunks_exact(16);
-    (number(value), steps.filter_map(|step| Some([number(step)?, number(&step[8..])?])).collect())
+    let time_ms = number(value);
+    let encoded_steps = value.get(8..).unwrap_or_default().chunks_exact(16);
+    let steps = encoded_steps.filter_map(|step| Some([number(step)?, number(&step[8..])?])).collect();
+    (time_ms, steps)
 }
 
 fn log(status: Status) {
@@ -137,14 +143,16 @@ impl Clock for NodeClock {
     }
 
     fn unix_ms(&self) -> i64 {
-        // Compared on each call, so that not one record is stamped with a step that no check has seen yet.
+        // The system clock may have jumped since the last periodic check. Comparing the clocks on each call keeps that
+        // jump out of the timestamps of records.
         let system_ms = self.system.unix_ms();
         let node_ms = self.uptime_ms().saturating_add(self.offset.load(Relaxed));
         if system_ms.abs_diff(node_ms) <= TOLERANCE_MS { system_ms } else { node_ms }
     }
 
     fn older_than(&self, age_ms: u64, downtime: Downtime) -> i64 {
-        let filter = self.filter.lock(); // keeps the offset unchanged until both are read
+        // `unseen_ms` and `unix_ms` must use the same offset, so the lock is held across both calls.
+        let filter = self.filter.lock();
         let unseen_ms = filter.unseen_ms(self.uptime_ms(), age_ms, downtime);
         self.unix_ms().saturating_sub(unseen_ms).saturating_sub_unsigned(age_ms)
     }

@@ -1,6 +1,6 @@
 //! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines and
-//! the section indexes of shared groups. It never holds payloads. If it is lost, a log that was purged needs a
-//! checkpoint from another replica.
+//! the section indexes of shared groups. The store never holds payloads. If the store is lost, a log that was purged
+//! needs a checkpoint from another replica.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -74,6 +74,7 @@ impl StateStore for MemoryState {
             let keys: Vec<Vec<u8>> = pairs.range(range.clone()).map(|(key, _)| key.clone()).collect();
             keys.iter().for_each(|key| drop(pairs.remove(key)));
         }
+
         pairs.extend(puts.iter().cloned());
         Ok(())
     }
@@ -113,7 +114,7 @@ pub mod faulty {
             held
         }
 
-        /// Whether that scan has started.
+        /// Whether the scan that [`Self::stall_once`] blocks has started.
         pub fn is_scan_started(&self) -> bool {
             self.stall.lock().is_none()
         }
@@ -141,6 +142,7 @@ pub mod faulty {
             if let Some(until) = until {
                 let _ = tokio::task::block_in_place(|| until.recv()); // returns when the sender is dropped
             }
+
             if self.fails.swap(false, Ordering::Relaxed) {
                 Err(StateError("the disk has failed once".to_owned()))
             } else {

@@ -22,7 +22,8 @@ use crate::util::when_woken::WhenWoken;
 
 /// The cores of a simulated machine.
 const SIMULATED_CORES: usize = 2;
-/// The cores of this machine. They are counted once, because that reads the cgroup's files, and each fetch asks.
+/// The number of cores of this machine. Cached, because counting reads the cgroup's files and each fetch needs the
+/// number.
 static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// Where blocking work runs.
@@ -89,16 +90,18 @@ impl Tasks {
             if token.is_cancelled() {
                 return;
             }
+
             tokio::select! {
                 biased;
                 () = future => {}
-                // Each poll of the token takes two locks that all tasks of the set share.
+                // Each poll of the token takes two locks that all tasks of the set share, so `WhenWoken` skips the
+                // needless polls.
                 () = WhenWoken::new(token.cancelled()) => tracing::trace!(task = name, "cancelled"),
             }
         }));
     }
 
-    /// Runs `future` to completion even if the set is cancelled. It must watch [`Tasks::cancelled`] itself.
+    /// Runs `future` to completion even if the set is cancelled. The future must watch [`Tasks::cancelled`] itself.
     pub fn spawn_until_done(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed_until_done(Box::pin(future));
     }
@@ -120,7 +123,8 @@ impl Tasks {
         }
     }
 
-    /// The cores that run blocking work. With [`Blocking::Inline`] it is the same on every machine.
+    /// The number of cores for blocking work. With [`Blocking::Inline`] the number is fixed, so that a simulation runs
+    /// the same on every machine.
     pub fn cores(&self) -> usize {
         match self.blocking {
             Blocking::Threads => *CORES,

@@ -5,8 +5,8 @@
 //!   system clock ──▶ a step waits for the delay ──▶ local time ──▶ median with the peers' local times ──▶ node time
 //!                                                       └──▶ heartbeats
 //! ```
-//! Each time is kept as an *offset* from the node's uptime, so it is constant while that clock runs evenly. All values
-//! are milliseconds.
+//! Each time is kept as an *offset*: the time minus the node's uptime. A clock that runs evenly has a constant offset,
+//! and a *step* is a jump of that offset. All values are milliseconds.
 //!
 //! Invariant: a node reports its local time, never the median, so no error circulates between nodes.
 
@@ -24,7 +24,8 @@ pub(super) const SAVE_INTERVAL_MS: i64 = 60_000;
 const LOWER_AFTER_MS: i64 = 5_000;
 /// A silent peer's time counts for this long, so a short partition does not leave a node alone with a wrong clock.
 const PEER_KEPT_MS: i64 = 3_600_000;
-/// A time that the peers correct this soon after the start has stamped nothing.
+/// For this long after the start, the node is assumed to have stamped nothing with its time. So a correction by the
+/// peers is not remembered as a step.
 const STARTUP_MS: i64 = 10_000;
 /// The most forward steps that are remembered separately.
 const STEPS_MAX: usize = 16;
@@ -35,15 +36,16 @@ const TIME_MAX_MS: i64 = 1 << 56;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     Trusted,
-    /// It has jumped by this much, and the node does not follow yet.
+    /// The system clock has jumped by this much, and the node does not follow the jump yet.
     Stepped(i64),
-    /// It is this far ahead of the peers' clocks, which the node uses instead.
+    /// The system clock is this far ahead of the median of the nodes' clocks, which the node uses instead.
     Outvoted(i64),
-    /// It is this far ahead of the end of the last run, and nothing has confirmed that yet.
+    /// The system clock is this far ahead of the end of the last run, and nothing has confirmed that downtime yet.
     Unconfirmed(i64),
 }
 
-/// An offset, and the uptime at which it began or ended.
+/// A jump of a clock at the uptime `at`. `offset` is the value after the jump in [`TimeFilter::pending`], and the value
+/// before the jump in [`TimeFilter::earlier`].
 #[derive(Clone, Copy, Debug)]
 struct Step {
     offset: i64,
@@ -55,22 +57,25 @@ struct Peer {
     offset: i64,
     is_trusted: bool,
     heard_at: i64,
+    /// The uptime since which the peer has reported times well below `offset`. See [`LOWER_AFTER_MS`].
     lower_since: Option<i64>,
 }
 
 /// The state behind a node's time.
 #[derive(Debug)]
 pub(super) struct TimeFilter {
+    /// How long a step of the system clock must last before the node follows the step.
     delay_ms: i64,
-    /// The node's time.
+    /// The offset of the node's time.
     offset: i64,
-    /// The system clock, without the steps that are too recent.
+    /// The offset of the local time: the system clock without the `pending` step.
     local: i64,
     /// The step that the system clock has made away from `local`.
     pending: Option<Step>,
-    /// The time as if the node had not been down.
+    /// The offset that continues the last run's saved time, as if the node had not been down.
     resumed: i64,
-    /// Since when `local` has waited for confirmation. `None` once the downtime is believed.
+    /// The uptime since which the apparent downtime, `local - resumed`, has waited for confirmation. `None` once the
+    /// downtime is confirmed.
     unconfirmed_since: Option<i64>,
     /// The node's times before its forward steps, oldest first.
     earlier: VecDeque<Step>,
@@ -84,13 +89,22 @@ fn agree(a: i64, b: i64) -> bool {
 impl TimeFilter {
     /// The filter at uptime 0. `saved_ms` is the last [`TimeFilter::time_to_save`] of the previous run.
     pub(super) fn new(system_ms: i64, saved_ms: Option<i64>, delay_ms: u64) -> Self {
-        let [system, resumed] = [system_ms, saved_ms.unwrap_or(system_ms)].map(|time| time.clamp(0, TIME_MAX_MS));
+        let system = system_ms.clamp(0, TIME_MAX_MS);
+        let resumed = saved_ms.unwrap_or(system_ms).clamp(0, TIME_MAX_MS);
         // A clock that is behind the last run has stepped back.
         let local = system.max(resumed);
         let delay_ms = i64::try_from(delay_ms).unwrap_or(i64::MAX).min(TIME_MAX_MS);
-        let (pending, earlier, peers) = Default::default();
-        let mut filter =
-            Self { delay_ms, offset: local, local, pending, resumed, unconfirmed_since: Some(0), earlier, peers };
+
+        let mut filter = Self {
+            delay_ms,
+            offset: local,
+            local,
+            pending: None,
+            resumed,
+            unconfirmed_since: Some(0),
+            earlier: VecDeque::new(),
+            peers: BTreeMap::new(),
+        };
         filter.observe(0, system);
         filter
     }
@@ -103,10 +117,15 @@ impl TimeFilter {
     /// Records a reading of the system clock.
     pub(super) fn observe(&mut self, uptime: i64, system_ms: i64) {
         let system = system_ms.clamp(0, TIME_MAX_MS) - uptime;
-        // The clock was wrong at the start and has been set, as by NTP after a boot.
-        let is_correction = self.unconfirmed_since.is_some()
-            && system >= self.resumed
-            && (system < self.local || self.local == self.resumed);
+
+        // A clock that was wrong at the start may be set soon after, as by NTP after a boot. Waiting for the delay
+        // would prolong the wrong time, so the node follows such a correction at once.
+        let started_ahead = system < self.local;
+        let started_behind = self.local == self.resumed;
+        let is_correction =
+            self.unconfirmed_since.is_some() && system >= self.resumed && (started_ahead || started_behind);
+
+        // Any other step stays pending until it has lasted for the delay, or agrees with the node's time.
         let began = self.pending.filter(|step| agree(step.offset, system)).map_or(uptime, |step| step.at);
         self.pending = None;
         if agree(system, self.local) || agree(system, self.offset) {
@@ -120,11 +139,16 @@ impl TimeFilter {
         } else {
             self.pending = Some(Step { offset: system, at: began });
         }
-        let was_short = self.local - self.resumed <= self.delay_ms + SAVE_INTERVAL_MS;
+
+        // A long downtime looks the same as a clock that is ahead. Without a peer's confirmation, the node believes a
+        // long downtime only after the delay.
+        let is_downtime_short = self.local - self.resumed <= self.delay_ms + SAVE_INTERVAL_MS;
         let is_steady = self.pending.is_none();
-        self.unconfirmed_since.take_if(|since| is_steady && (was_short || uptime - *since >= self.delay_ms));
+        self.unconfirmed_since.take_if(|since| is_steady && (is_downtime_short || uptime - *since >= self.delay_ms));
+
         self.peers.retain(|_, peer| uptime - peer.heard_at < PEER_KEPT_MS);
-        self.decide(uptime, true);
+        let remembers_step = true;
+        self.decide(uptime, remembers_step);
     }
 
     /// Records a peer's report.
@@ -132,35 +156,46 @@ impl TimeFilter {
         if report.unix_ms <= 0 {
             return;
         }
+
         let offset = report.unix_ms.min(TIME_MAX_MS) - uptime;
         let mut peer = Peer { offset, is_trusted: report.is_trusted, heard_at: uptime, lower_since: None };
         if let Some(known) = self.peers.get(&node).filter(|known| offset < known.offset) {
             let since = known.lower_since.unwrap_or(uptime);
             if uptime - since < LOWER_AFTER_MS && !agree(offset, known.offset) {
+                // The heartbeat may only have been delayed, so the peer's known time still counts.
                 peer = Peer { heard_at: uptime, lower_since: Some(since), ..*known };
             }
         }
         self.peers.insert(node, peer);
-        self.decide(uptime, uptime >= STARTUP_MS);
+
+        let remembers_step = uptime >= STARTUP_MS;
+        self.decide(uptime, remembers_step);
     }
 
-    /// Sets the node's time to the median. Of two middle values, the one nearer to the time so far wins.
+    /// Sets the node's time to the median of the local time and the peers' times. Of two middle values, the one nearer
+    /// to the node's time so far wins. With `remembers_step`, a resulting forward step is added to `earlier`.
     fn decide(&mut self, uptime: i64, remembers_step: bool) {
         let mut all: Vec<i64> = self.peers.values().map(|peer| peer.offset).chain([self.local]).collect();
         all.sort_unstable();
         let so_far = if self.unconfirmed_since.is_some() { self.resumed } else { self.offset };
         let middle = &all[(all.len() - 1) / 2..=all.len() / 2];
         let median = middle.iter().copied().min_by_key(|offset| offset.abs_diff(so_far)).unwrap_or(self.local);
+
         let offset = if agree(self.local, median) { self.local } else { median };
-        if remembers_step && offset > self.offset && !agree(offset, self.offset) {
+        let is_forward_step = offset > self.offset && !agree(offset, self.offset);
+        if remembers_step && is_forward_step {
             self.remember(Step { offset: self.offset, at: uptime });
         }
         self.offset = offset;
+
+        // A peer that trusts the same time confirms the downtime.
         if self.peers.values().any(|peer| peer.is_trusted && agree(peer.offset, offset)) {
             self.unconfirmed_since = None;
         }
     }
 
+    /// Adds a forward step to `earlier`. Beyond [`STEPS_MAX`], the two oldest steps merge and keep the lower offset,
+    /// which can delay an expiry but never brings one forward.
     fn remember(&mut self, step: Step) {
         self.earlier.push_back(step);
         if self.earlier.len() > STEPS_MAX
@@ -170,13 +205,16 @@ impl TimeFilter {
         }
     }
 
-    /// How much of the last `age_ms` by the node's time it has not seen pass: forward steps, and downtime.
+    /// How far the node's time has jumped ahead within the last `age_ms` of uptime. An expiry subtracts the result, so
+    /// that a jump ages nothing. The downtime counts as a jump at uptime 0 if it is ignored or unconfirmed.
     pub(super) fn unseen_ms(&self, uptime: i64, age_ms: u64, downtime: Downtime) -> i64 {
         let since = uptime.saturating_sub_unsigned(age_ms);
         let ignores_downtime = downtime == Downtime::Ignored || self.unconfirmed_since.is_some();
         let start = ignores_downtime.then_some(Step { offset: self.resumed, at: 0 });
+
         let recent = self.earlier.iter().copied().chain(start).filter(|step| step.at > since);
-        self.offset - recent.map(|step| step.offset).fold(self.offset, i64::min)
+        let lowest_offset = recent.map(|step| step.offset).fold(self.offset, i64::min);
+        self.offset - lowest_offset
     }
 
     /// The time that the next run resumes from. An unconfirmed time is never saved.
@@ -189,8 +227,8 @@ impl TimeFilter {
         self.earlier.iter().map(|step| [uptime + step.offset, uptime - step.at]).collect()
     }
 
-    /// Takes over the last [`TimeFilter::steps_to_save`] of the previous run. Its saved time includes these steps, so
-    /// without them a restart would age everything by them.
+    /// Restores the last [`TimeFilter::steps_to_save`] of the previous run. The saved time includes these steps, so if
+    /// a restart forgot the steps, all stored data would suddenly age by their size.
     pub(super) fn restore_steps(&mut self, steps: &[[i64; 2]]) {
         for step in steps {
             let [offset, ago] = step.map(|time| time.clamp(0, TIME_MAX_MS));

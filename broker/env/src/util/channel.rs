@@ -13,7 +13,7 @@
 //!
 //! Invariants: messages arrive in the order in which they were sent; each message is received or dropped exactly once;
 //! each free slot is either counted in `free` or a permit of `slots`, so the queue never exceeds the channel's limit;
-//! `free` is zero while a sender is blocked, so no other overtakes it.
+//! `free` is zero while a sender is blocked, so no later sender overtakes a blocked sender.
 
 use std::{
     collections::VecDeque,
@@ -59,8 +59,10 @@ pub enum TrySendError<T> {
 
 struct State<T> {
     queue: VecDeque<T>,
+    /// The waker of the receiver, if the receiver waits for a message.
     waiting: Option<Waker>,
     senders: usize,
+    /// The free slots that a sender can take without the semaphore.
     free: usize,
     /// The senders that wait for a permit.
     blocked: usize,
@@ -77,7 +79,8 @@ impl<T> State<T> {
 
 struct Shared<T> {
     state: Mutex<State<T>>,
-    /// Passes slots to blocked senders, in order. Other messages avoid it, because it has a lock of its own.
+    /// Passes slots to blocked senders, in order. While no sender is blocked, freed slots go to `State::free` instead,
+    /// which avoids the semaphore's own lock.
     slots: Semaphore,
 }
 
@@ -88,7 +91,8 @@ impl<'a, T> Blocked<'a, T> {
     fn new(shared: &'a Shared<T>) -> Self {
         let mut state = shared.state.lock();
         state.blocked += 1;
-        // These became free after the sender found the channel full.
+        // The receiver may have freed slots since the sender found the channel full. The sender waits only on the
+        // semaphore, so it would miss slots that stayed in `free`.
         shared.slots.add_permits(std::mem::take(&mut state.free));
         Self(shared)
     }
@@ -128,6 +132,7 @@ impl<T> Shared<T> {
             return Err(Closed(message));
         }
         state.queue.push_back(message);
+
         let waiting = state.waiting.take();
         drop(state);
         if let Some(waker) = waiting {
@@ -140,12 +145,14 @@ impl<T> Shared<T> {
         if state.is_closed {
             return Err(TrySendError::Closed(message));
         }
+
         if state.free > 0 {
             state.free -= 1;
         } else {
             let Ok(slot) = self.slots.try_acquire() else { return Err(TrySendError::Full(message)) };
             slot.forget();
         }
+
         state.queue.push_back(message);
         Ok(())
     }
@@ -169,6 +176,7 @@ impl<T> Shared<T> {
         if state.queue.is_empty() && state.queue.capacity() > CAPACITY_KEPT {
             state.queue.shrink_to(CAPACITY_KEPT / 4);
         }
+
         match state.blocked {
             0 => state.free += 1,
             _ => self.slots.add_permits(1),
@@ -180,6 +188,7 @@ impl<T> Shared<T> {
         if !state.must_wait() {
             return Poll::Ready(self.pop_from(state).ok());
         }
+
         if !state.waiting.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             state.waiting = Some(context.waker().clone());
         }
@@ -209,6 +218,7 @@ impl<T> Sender<T> {
     pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
         let mut state = self.0.state.lock();
         self.0.try_push(&mut state, message)?;
+
         let waiting = state.waiting.take();
         drop(state);
         if let Some(waker) = waiting {
@@ -217,7 +227,8 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Like [`Sender::try_send`], but returns the waker of a waiting receiver. Any other send still wakes it.
+    /// Like [`Sender::try_send`], but returns the waker of a waiting receiver for the caller to wake. The waker stays
+    /// registered, so a later ordinary send still wakes the receiver.
     ///
     /// # Errors
     /// [`TrySendError`].
@@ -320,7 +331,7 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         self.close();
         let queued = std::mem::take(&mut self.0.state.lock().queue);
-        // Drop them outside the lock, because dropping a message may send one.
+        // Drop the messages outside the lock, because a message's destructor may send on this channel.
         drop(queued);
     }
 }

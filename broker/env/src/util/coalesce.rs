@@ -19,7 +19,7 @@ const BUSY_GAP: Duration = Duration::from_micros(200);
 pub struct WriteCoalescer(Option<Instant>);
 
 impl WriteCoalescer {
-    /// Call before a write. Under load, yields so that other tasks can add to it. Cancel safe.
+    /// Call before a write. Under load, yields so that other tasks can queue frames for the same write. Cancel safe.
     pub async fn yield_under_load(&self) {
         if self.0.is_some_and(|sent| sent.elapsed() < BUSY_GAP) {
             tokio::task::yield_now().await;

@@ -3,7 +3,8 @@
 use std::{borrow::Borrow, ops::Deref};
 
 /// A `T` behind a trait object. The compiler walks all fields of a type again for nearly every future and service that
-/// holds it, which takes minutes for a whole node. Here it walks them once, and each access costs an indirect call.
+/// holds the type, which takes minutes for a whole node. The fields of an erased `T` are walked only once, and each
+/// access costs an indirect call.
 pub struct Erased<T>(Box<dyn Borrow<T> + Send + Sync>);
 
 impl<T: Send + Sync + 'static> Erased<T> {

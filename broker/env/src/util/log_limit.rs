@@ -20,13 +20,14 @@ struct State {
 }
 
 impl LogRateLimiter {
-    /// Counts an occurrence. If a line is due, returns the number of occurrences since the last one.
+    /// Counts an occurrence. If a line is due, returns the number of occurrences since the last line.
     pub fn note(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock();
         state.pending += 1;
         if state.logged.is_some_and(|logged| now.saturating_duration_since(logged) < INTERVAL) {
             return None;
         }
+
         state.logged = Some(now);
         Some(std::mem::take(&mut state.pending))
     }

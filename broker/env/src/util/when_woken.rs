@@ -12,19 +12,20 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-/// Polls a pending future again only after it has woken its task, or has moved to another.
+/// Polls a pending future again only after the future has woken its task, or has moved to another task.
 pub struct WhenWoken<F> {
     future: Pin<Box<F>>,
     wakes: WakeCounter,
 }
 
-/// Counts the wake-ups of one future or stream among those of its task.
+/// Counts the wake-ups that one future or stream causes, apart from the task's other wake-ups.
 #[derive(Default)]
 pub struct WakeCounter {
     relay: Option<(Arc<Relay>, Waker)>,
     is_pending: bool,
 }
 
+/// A waker that counts each wake-up before waking `task`.
 struct Relay {
     wakes: AtomicUsize,
     task: Waker,
@@ -42,7 +43,8 @@ impl Wake for Relay {
 }
 
 impl WakeCounter {
-    /// The wake-ups since the last poll began. `None` unless that was pending, and in this task.
+    /// The number of wake-ups since the last poll began. `None` unless the last poll returned `Pending` and ran in the
+    /// task of `context`.
     pub fn count(&self, context: &Context<'_>) -> Option<usize> {
         let (relay, _) = self.relay.as_ref()?;
         (self.is_pending && relay.task.will_wake(context.waker())).then(|| relay.wakes.load(Ordering::Acquire))
@@ -50,18 +52,22 @@ impl WakeCounter {
 
     /// Calls `poll` with the waker that counts.
     pub fn poll<T>(&mut self, context: &Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
-        let polled = poll(&mut Context::from_waker(self.restart(context.waker())));
+        let counting_waker = self.restart(context.waker());
+        let polled = poll(&mut Context::from_waker(counting_waker));
         self.is_pending = polled.is_pending();
         polled
     }
 
+    /// Resets the count to zero, and returns a counting waker for `task`.
     fn restart(&mut self, task: &Waker) -> &Waker {
         self.relay.take_if(|(relay, _)| !relay.task.will_wake(task));
         let (relay, waker) = self.relay.get_or_insert_with(|| {
             let relay = Arc::new(Relay { wakes: AtomicUsize::new(0), task: task.clone() });
             (relay.clone(), Waker::from(relay))
         });
-        // A swap, so that the poll sees the writes of each waker whose count is cleared.
+
+        // Clearing the count discards wake-ups, so the coming poll must see what was written before each wake-up. A
+        // swap acquires those writes, and a plain store would not.
         relay.wakes.swap(0, Ordering::AcqRel);
         waker
     }
@@ -78,7 +84,7 @@ impl<F> WhenWoken<F> {
         &self.future
     }
 
-    /// The future, for a change such as a timer's reset. The next poll reaches it.
+    /// The inner future, for a change such as a timer's reset. The next poll is passed on even without a wake-up.
     pub fn modify(&mut self) -> Pin<&mut F> {
         self.wakes.is_pending = false;
         self.future.as_mut()
