@@ -1,4 +1,4 @@
-//! Builds a provider's client. That sends no request.
+//! Builds a provider's client, without sending a request.
 
 use std::{path::Path, str::FromStr, sync::Arc, time::Duration};
 
@@ -13,7 +13,8 @@ use object_store::{
 
 use crate::{SystemBuckets, explain};
 
-/// Enough for a connection that the service has closed, or a passing 503. The caller retries the rest.
+/// A few quick retries, for a connection that the service has closed or a brief 503. The caller retries after longer
+/// failures.
 const RETRY: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(50),
@@ -35,7 +36,8 @@ type Login = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>> + Send
 
 pub(crate) struct Client {
     pub(crate) store: Box<dyn ObjectStore>,
-    /// Gets the credentials, which the store then has cached. So a failure to get them can be told from others.
+    /// Fetches the credentials, which `store` then finds cached. This separate step tells a failure to get credentials
+    /// apart from a failed request.
     pub(crate) login: Login,
 }
 
@@ -50,19 +52,21 @@ impl Client {
 }
 
 pub(crate) fn connect(settings: &SystemBuckets, provider: Provider, bucket: &str) -> Result<Client, String> {
-    // It fails only if the process has its provider already.
+    // Installing fails only if the process already has a crypto provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    // The caller limits the time.
+
+    // The caller of each request sets the timeout.
     let mut options = ClientOptions::new().with_timeout_disabled().with_allow_http(settings.uses_http());
     if settings.uses_http() && !settings.allow_http {
-        // The endpoint is on loopback, and `HTTP_PROXY` must not take its traffic elsewhere. The library ignores that
-        // variable only if it has a proxy of its own.
+        // The endpoint is on loopback, and `HTTP_PROXY` must not take unencrypted traffic elsewhere. `object_store`
+        // ignores that variable only if a proxy is configured, so configure a dummy proxy that excludes every host.
         options = options.with_proxy_url("http://127.0.0.1:1").with_proxy_excludes("*,0.0.0.0/0,::/0");
     }
     if let Some(path) = &settings.ca_file {
         let cas = read_cas(path).map_err(|cause| format!("can't use remote.ca_file {}: {cause}", path.display()))?;
         options = cas.into_iter().fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate);
     }
+
     let client = match provider {
         Provider::S3 => s3(settings, bucket, options),
         Provider::Google => google(settings, bucket, options),
@@ -99,24 +103,32 @@ impl SystemBuckets {
 }
 
 fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_store::Result<Client> {
-    // The body of another request needs no signature under TLS or on loopback.
+    // Signing a request's body is needed only if the request may cross a network without TLS.
     let is_exposed = settings.allow_http && settings.uses_http();
     let mut builder = AmazonS3Builder::new().with_client_options(options).with_unsigned_payload(!is_exposed);
-    // The service then refuses an upload that was damaged on its way. With Object Lock it refuses one without.
-    let is_chosen = |(key, _): &(AmazonS3ConfigKey, _)| *key == AmazonS3ConfigKey::Checksum;
-    let keys = settings.keys("AWS_");
-    if !keys.iter().any(is_chosen) {
+
+    // Uploads carry a checksum by default, so that the service refuses an upload that was damaged in transit. A bucket
+    // with Object Lock also refuses any upload without a checksum.
+    let keys = settings.keys::<AmazonS3ConfigKey>("AWS_");
+    let has_checksum_setting = keys.iter().any(|(key, _)| *key == AmazonS3ConfigKey::Checksum);
+    if !has_checksum_setting {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    for (key, value) in keys.into_iter().filter(|pair| !(is_chosen(pair) && pair.1 == NO_CHECKSUM)) {
-        builder = builder.with_config(key, value);
+
+    for (key, value) in keys {
+        let disables_checksum = key == AmazonS3ConfigKey::Checksum && value == NO_CHECKSUM;
+        if !disables_checksum {
+            builder = builder.with_config(key, value);
+        }
     }
+
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }
     if let Some(region) = &settings.region {
         builder = builder.with_region(region);
     }
+
     let store = builder.with_bucket_name(bucket).with_retry(RETRY).build()?;
     Ok(Client::new(store.credentials().clone(), store))
 }
@@ -128,6 +140,7 @@ fn google(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> obj
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_base_url(endpoint.trim_end_matches('/'));
     }
+
     let store = builder.with_bucket_name(bucket).with_retry(RETRY).build()?;
     Ok(Client::new(store.credentials().clone(), store))
 }
@@ -139,12 +152,14 @@ fn azure(settings: &SystemBuckets, container: &str, options: ClientOptions) -> o
     if builder.get_config_value(&AzureConfigKey::UseEmulator).is_some_and(|value| value != "false") {
         tracing::warn!("AZURE_STORAGE_USE_EMULATOR is set: requests to an emulator need no TLS");
     }
+
     if let Some((_, endpoint)) = settings.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
         builder = builder.with_msi_endpoint(endpoint);
     }
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
+
     let store = builder.with_container_name(container).with_retry(RETRY).build()?;
     Ok(Client::new(store.credentials().clone(), store))
 }

@@ -1,5 +1,5 @@
-//! A directory as a bucket. `object_store`'s own keeps the files of killed writers, and takes a
-//! missing directory for an empty one.
+//! A directory as a bucket. The file system backend of `object_store` is not used, because it keeps the files of killed
+//! writers and treats a missing directory as empty.
 //!
 //! The directory must exist and have an entry, such as [`MARKER`]: an empty one may be the mount point of a share that
 //! is not mounted. Names that start with a dot are not objects.
@@ -31,16 +31,18 @@ use crate::{
 const MARKER: &str = ".busbar-bucket";
 /// Where objects are written before they get their names.
 const STAGING: &str = ".staging";
-/// A staged file this old has lost its writer. If not, that writer fails and tries again.
+/// A staged file older than this is removed, because its writer was probably killed. A writer that was only slow fails
+/// and tries again.
 const STAGED_AGE_MAX: Duration = Duration::from_secs(600);
 const THREADS_MAX: usize = 16;
-/// How often a put makes the object's directory, which a deletion may remove while it is empty.
+/// How many times a put tries to create the object's directory and rename the staged file. A concurrent deletion may
+/// remove the still empty directory between the two steps.
 const RENAME_ATTEMPTS: usize = 8;
 
 /// Makes an existing directory a bucket.
 ///
 /// # Errors
-/// It is missing or read-only.
+/// The directory is missing or read-only.
 pub fn mark_directory(root: &Path) -> io::Result<()> {
     File::options().create(true).append(true).open(root.join(MARKER))?;
     File::open(root)?.sync_all()
@@ -68,13 +70,14 @@ impl Directory {
         async move { self.run(read).await }.boxed()
     }
 
-    /// Runs `work` on a thread of its own. A share that hangs must not take the threads that read the node's log.
+    /// Runs `work` on a new thread, so that a hung network share can't use up the threads that read the node's log.
     fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Files) -> Result<T, BucketError> + Send + 'static,
     ) -> Request<'_, T> {
         async move {
             let permit = self.threads.clone().acquire_owned().await;
+
             let files = self.files.clone();
             let (sender, result) = oneshot::channel();
             let thread = std::thread::Builder::new().name("bucket".to_owned()).spawn(move || {
@@ -82,6 +85,7 @@ impl Directory {
                 drop(permit);
             });
             thread.map_err(|error| BucketError::Unavailable(format!("can't start a thread: {error}")))?;
+
             result.await.unwrap_or_else(|_| Err(BucketError::Unavailable("the request's thread failed".to_owned())))
         }
         .boxed()
@@ -127,7 +131,7 @@ impl Bucket for Directory {
     }
 }
 
-/// The blocking side.
+/// The blocking file operations behind a [`Directory`].
 struct Files {
     root: PathBuf,
 }
@@ -169,9 +173,11 @@ impl Files {
                 self.unavailable(&error)
             }
         };
+
         let mut file = File::open(self.object(path)?).map_err(failed)?;
         let range = select(file.metadata().map_err(failed)?.len())?;
         let length = range.end.saturating_sub(range.start);
+
         let mut bytes = Vec::with_capacity(length as usize);
         file.seek(io::SeekFrom::Start(range.start)).map_err(failed)?;
         file.take(length).read_to_end(&mut bytes).map_err(failed)?;
@@ -188,21 +194,31 @@ impl Files {
         let staging = self.root.join(STAGING);
         create_dir(&staging)?;
         remove_stale(&staging)?;
+
         // Nodes may run as different users, so the mode follows the umask.
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
         let staged = tempfile::Builder::new().rand_bytes(16).permissions(mode).tempfile_in(&staging)?;
         let mut writer = BufWriter::with_capacity(32 << 10, staged.as_file());
         chunks.iter().try_for_each(|chunk| writer.write_all(chunk))?;
         writer.into_inner()?.sync_all()?;
+
         let mut staged = staged.into_temp_path();
         let parents = self.parents(path).collect::<Vec<_>>();
-        // Never `create_dir_all`: it would make a root that has gone.
+        // `create_dir_all` would recreate a missing root, and so hide that a share is not mounted.
         let rename =
             || parents.iter().rev().try_for_each(|dir| create_dir(dir)).and_then(|()| fs::rename(&staged, path));
         let is_raced = |result: &io::Result<()>| result.as_ref().is_err_and(|it| it.kind() == ErrorKind::NotFound);
-        (1..RENAME_ATTEMPTS).map(|_| rename()).find(|result| !is_raced(result)).unwrap_or_else(rename)?;
+        let mut renamed = rename();
+        for _ in 1..RENAME_ATTEMPTS {
+            if !is_raced(&renamed) {
+                break;
+            }
+            renamed = rename();
+        }
+        renamed?;
         staged.disable_cleanup(true);
-        // Another writer may have made any of them, and not synced it yet.
+
+        // Sync every parent directory, because another writer may have created one and not synced it yet.
         parents.into_iter().chain([&*self.root]).try_for_each(sync_dir)
     }
 
@@ -210,12 +226,24 @@ impl Files {
         for path in paths {
             fs::remove_file(path).or_else(|error| if listing::is_absent(&error) { Ok(()) } else { Err(error) })?;
         }
+
         for path in paths.chunk_by(|a, b| a.parent() == b.parent()).filter_map(<[_]>::first) {
-            let stays = |dir: &&Path| fs::remove_dir(dir).is_err_and(|error| error.kind() != ErrorKind::NotFound);
+            let remaining_parent = self.remove_empty_parents(path);
             // Erased records must not come back after a power failure.
-            sync_dir(self.parents(path).find(stays).unwrap_or(&self.root))?;
+            sync_dir(remaining_parent)?;
         }
         Ok(())
+    }
+
+    /// Removes the empty directories between `path` and the root. Returns the innermost directory that remains.
+    fn remove_empty_parents<'a>(&'a self, path: &'a Path) -> &'a Path {
+        for dir in self.parents(path) {
+            let removed = fs::remove_dir(dir);
+            if removed.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+                return dir;
+            }
+        }
+        &self.root
     }
 }
 
@@ -223,10 +251,13 @@ fn create_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir(dir).or_else(|error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
 }
 
-/// A directory that is gone was emptied by a deletion.
+/// Syncs `dir`. A missing directory is not an error, because a concurrent deletion removes the directories it empties.
 fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)
-        .map_or_else(|error| if listing::is_absent(&error) { Ok(()) } else { Err(error) }, |it| it.sync_all())
+    match File::open(dir) {
+        Ok(opened) => opened.sync_all(),
+        Err(error) if listing::is_absent(&error) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Removes what killed writers have left. Other nodes do the same, so a file may be gone at any step.

@@ -1,8 +1,8 @@
 //! Messages for failed requests.
 //!
-//! The library's own errors are never shown. They have the request's URL, which may be signed, and the response's body,
-//! in which S3 repeats the key's id and the session token. Only a status, an error code, a region, the service's
-//! message and the cause of a failed connection are taken from them.
+//! The errors of `object_store` are never shown, because they contain the request's URL, which may be signed, and the
+//! response's body, in which S3 repeats the key's id and the session token. Only a status, an error code, a region, the
+//! service's message and the cause of a failed connection are extracted.
 
 use std::{error::Error, iter::successors};
 
@@ -20,7 +20,7 @@ const MESSAGE_WORD_BYTES_MAX: usize = 160;
 pub(crate) struct Failure {
     pub(crate) status: Option<u16>,
     code: Option<String>,
-    /// The service's own words. They may quote a credential.
+    /// The service's error message, which may quote a credential.
     message: Option<String>,
     /// The region that the service expects.
     region: Option<String>,
@@ -40,7 +40,8 @@ fn word_between(text: &str, before: &str, after: &str) -> Option<String> {
     (is_word && (1..=WORD_BYTES_MAX).contains(&word.len())).then(|| word.to_owned())
 }
 
-/// The first line of the `Message` in a response, or of that of one failed deletion among several.
+/// The first line of the service's message: either the response's `Message` element, or the reason that a bulk deletion
+/// gives for a failed key.
 fn message_in(text: &str) -> Option<String> {
     let of_response = || Some(text.split_once("<Message>")?.1.split_once('<')?.0);
     let of_deletion = || Some(text.split_once("failed for key ")?.1.split_once(": ")?.1.split_once(" (code: ")?.0);
@@ -58,12 +59,13 @@ pub(crate) fn secrets(variables: &[(String, String)]) -> Vec<String> {
 impl Failure {
     pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
         if let Some(http) = causes(error).find_map(|cause| cause.downcast_ref::<HttpError>()) {
-            // The library has removed the URL from these.
+            // `object_store` has already removed the URL from an `HttpError`.
             let cause = causes(http).last().map(ToString::to_string).unwrap_or_default();
             let cause = cause.chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect();
             return Self { transport: Some((http.kind(), cause)), ..Self::default() };
         }
-        // The type with the status and the body is private.
+
+        // The error type that holds the status and the body is private to `object_store`, so parse the error's text.
         let text = error.to_string();
         let status = word_between(&text, "status code: ", " ").and_then(|status| status.parse().ok());
         Self {
@@ -76,7 +78,8 @@ impl Failure {
         }
     }
 
-    /// A 404 alone may also come from a wrong bucket, or from a server that is no object store.
+    /// Whether the error code says that the object is missing. The status 404 is not enough: a wrong bucket, or a
+    /// server that is not an object store, returns 404 too.
     pub(crate) fn is_missing_object(&self) -> bool {
         matches!(self.code.as_deref(), Some("NoSuchKey" | "BlobNotFound"))
     }
@@ -103,7 +106,7 @@ fn variables(provider: Provider) -> &'static str {
     }
 }
 
-/// Why a client can't be built. A parser's error may quote a key.
+/// Explains why a client can't be built. The text of `error` is left out, because a parser's error may quote a key.
 pub(crate) fn setup(provider: Provider, error: &object_store::Error) -> String {
     if causes(error).any(|cause| cause.to_string().contains("No CA certificates")) {
         "this system has no CA certificates: install them, or set remote.ca_file".to_owned()
@@ -132,7 +135,9 @@ impl Target {
     fn detail(&self, failure: &Failure) -> String {
         let Some(message) = &failure.message else { return failure.detail() };
         let message = self.secrets.iter().fold(message.clone(), |message, secret| message.replace(secret, "..."));
-        // A role's credentials are in no variable, and a URL's query may be signed.
+
+        // `secrets` has neither a role's credentials nor the signature in a URL's query. So also drop each word that
+        // looks like a token or a query parameter.
         let is_safe = |word: &&str| word.len() <= MESSAGE_WORD_BYTES_MAX && !word.contains('=');
         let words: Vec<&str> = message.split_whitespace().filter(is_safe).collect();
         let shown: String = words.join(" ").chars().take(MESSAGE_CHARS_MAX).collect();
@@ -144,6 +149,7 @@ impl Target {
         let detail = self.detail(failure);
         let variables = variables(self.provider);
         let service = self.endpoint.as_deref().unwrap_or("the service");
+
         match &failure.transport {
             Some((_, cause)) if cause.contains("certificate") => {
                 return format!(
@@ -156,6 +162,7 @@ impl Target {
             Some(_) => return format!("can't reach {service} ({detail}): check remote.endpoint and the network"),
             None => {}
         }
+
         match (failure.code.as_deref().unwrap_or_default(), failure.status, &failure.region) {
             _ if failure.is_missing_bucket() => {
                 format!("the bucket {bucket} does not exist ({detail}): create it, or correct the URL")

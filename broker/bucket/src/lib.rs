@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `connect` | a provider's client, from the settings and the environment variables |
 //! | `service` | the requests to an object store |
-//! | `explain` | the messages for their failures, which have no secret |
+//! | `explain` | the messages for failed requests, without secrets |
 //! | `directory`, `listing` | a directory as a bucket |
 
 mod connect;
@@ -19,11 +19,11 @@ use busbar_env::{Bucket, BucketError, BucketUrl, Buckets};
 
 pub use directory::mark_directory;
 
-/// How to reach object stores. It has no `Debug`, because the variables hold secrets.
+/// How to reach object stores. This type has no `Debug`, because `variables` holds secrets.
 #[derive(Clone, Default)]
 pub struct SystemBuckets {
-    /// The URL of the service, if it is not the provider's own. The caller has checked it: it has no credentials, and is
-    /// `http` only on loopback or with `allow_http`.
+    /// The service's URL, in place of the provider's default. The caller has checked that the URL has no credentials,
+    /// and uses `http` only on loopback or with `allow_http`.
     pub endpoint: Option<String>,
     /// Whether requests may cross a network without TLS.
     pub allow_http: bool,
@@ -31,9 +31,10 @@ pub struct SystemBuckets {
     pub region: Option<String>,
     /// The CAs to trust in place of the system's.
     pub ca_file: Option<PathBuf>,
-    /// The environment variables. Those of the providers are used, and the fields above override them.
+    /// The environment variables. Only the providers' variables configure a client, and the fields above take
+    /// precedence.
     pub variables: Vec<(String, String)>,
-    /// How to reach the directories of other clusters, if that differs.
+    /// How to reach the directories of other clusters. `None` uses the same settings as for this cluster.
     pub source: Option<Box<Self>>,
 }
 
@@ -72,7 +73,7 @@ fn missing() -> BucketError {
     BucketError::Missing("no such object".to_owned())
 }
 
-/// Paths come from manifests too, which are outside input.
+/// An invalid path counts as damage and not as a bug, because paths also come from manifests, which are outside input.
 fn invalid_path(path: &str) -> BucketError {
     BucketError::Damaged(format!("{path:?} is not a valid path"))
 }

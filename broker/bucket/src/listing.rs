@@ -12,7 +12,8 @@ use busbar_env::bucket::{LIST_NAMES_MAX, Listed};
 pub(crate) struct Listing {
     /// Only names that sort after this one are listed.
     after: String,
-    /// The files that are not returned yet, and the directories that are not read yet, which end with a `/`.
+    /// The paths of the files still to return and of the directories still to read. A directory's path ends with `/`,
+    /// and the empty path is the listed directory itself.
     pending: Vec<String>,
 }
 
@@ -53,12 +54,14 @@ pub(crate) fn dirs(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Passes the name of each entry, and whether it is a directory. A directory that is gone has none.
+/// Calls `visitor` with the name of each entry of `dir`, and whether the entry is a directory. A missing `dir` counts
+/// as empty.
 fn visit(dir: &Path, mut visitor: impl FnMut(&str, bool)) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
         Err(error) if is_absent(&error) => return Ok(()),
         entries => entries?,
     };
+
     for entry in entries {
         let (name, kind) = match entry.and_then(|entry| Ok((entry.file_name(), entry.file_type()?))) {
             Err(error) if is_absent(&error) => continue,

@@ -45,7 +45,8 @@ impl Service {
         BucketError::Unavailable(self.target.explain(&Failure::of(error)))
     }
 
-    /// Waits for the head of the response only.
+    /// Sends a GET and waits only for the response's headers, so that the caller can check the length before the body
+    /// is read.
     async fn start_download(&self, path: &str, range: Option<Range<u64>>) -> Result<GetResult, BucketError> {
         let end = range.as_ref().map(|range| range.end);
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
@@ -62,6 +63,7 @@ impl Service {
         let length = (response.range.end - response.range.start) as usize;
         let mut body = response.into_stream();
         let mut bytes = Vec::with_capacity(length);
+
         let wrong_length = || BucketError::Unavailable("the response does not have the length that it states".into());
         while let Some(chunk) = body.try_next().await.map_err(|error| self.unavailable(&error))? {
             if chunk.len() > length - bytes.len() {
@@ -69,6 +71,7 @@ impl Service {
             }
             bytes.extend_from_slice(&chunk);
         }
+
         if bytes.len() == length { Ok(bytes.into()) } else { Err(wrong_length()) }
     }
 }
@@ -76,7 +79,8 @@ impl Service {
 /// `path` relative to `dir`. `None` for the empty object with which some tools mark `dir` itself.
 fn relative(path: &Path, dir: &Path) -> Option<String> {
     let rest = path.as_ref().strip_prefix(dir.as_ref())?;
-    if dir.as_ref().is_empty() { Some(rest) } else { rest.strip_prefix('/') }.map(Into::into)
+    let name = if dir.as_ref().is_empty() { rest } else { rest.strip_prefix('/')? };
+    Some(name.to_owned())
 }
 
 /// Takes a page from one listing of the library, which follows the service's continuation tokens. A new listing after
@@ -120,6 +124,7 @@ impl Bucket for Service {
             if range.is_empty() {
                 return Ok(Bytes::new());
             }
+
             let response = self.start_download(path, Some(range.clone())).await?;
             if response.range == range { self.finish_download(response).await } else { Err(ends_before(range.end)) }
         }
@@ -163,6 +168,7 @@ impl Bucket for Service {
     fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
         async move {
             let paths = paths.iter().map(|path| self.path(path)).collect::<Result<Vec<_>, _>>()?;
+
             let mut results = self.store().await?.delete_stream(stream::iter(paths).map(Ok).boxed());
             while let Some(result) = results.next().await {
                 match result {
