@@ -72,7 +72,7 @@ macro_rules! bodies {
         }
 
         impl $name {
-            /// The API that it belongs to.
+            /// The API that this body belongs to.
             pub const fn api_key(&self) -> ApiKey {
                 match self {
                     $(Self::$api(_) => ApiKey::$api,)*
@@ -191,6 +191,7 @@ impl ApiKey {
     /// compression off.
     pub fn advertised(self) -> ApiVersion {
         let (oldest, max_version) = self.versions().into_inner();
-        ApiVersion { api_key: self.code(), min_version: if self == Self::Produce { 0 } else { oldest }, max_version }
+        let min_version = if self == Self::Produce { 0 } else { oldest };
+        ApiVersion { api_key: self.code(), min_version, max_version }
     }
 }

@@ -11,7 +11,8 @@ pub(crate) trait Field: Sized {
     fn write(&self, writer: &mut Writer);
 }
 
-/// A type that has a null on the wire. Structs use the provided methods: a byte that says whether one follows.
+/// A type that can be null on the wire. Structs use the provided methods, which encode a marker byte: -1 for null, or 1
+/// followed by the struct.
 pub(crate) trait Nullable: Field + Default {
     fn read_nullable(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
         if i8::read(reader)? < 0 { Ok(None) } else { Self::read(reader).map(Some) }
@@ -91,7 +92,8 @@ impl Field for Uuid {
     }
 }
 
-/// The body of `Field` for a type whose null is a length of its own.
+/// Implements the methods of `Field` through `Nullable`, for a type that encodes null as a special length. Reading a
+/// null is an error.
 macro_rules! non_null {
     () => {
         fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -162,11 +164,13 @@ impl<T: Field> Nullable for Vec<T> {
     fn read_nullable(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
         let Some(count) = reader.length()? else { return Ok(None) };
         reader.count_elements(count, size_of::<T>())?;
+
+        // `count` is untrusted, so memory is reserved only as elements are actually read.
         let mut elements = Self::new();
         for read in 0..count {
             let element = T::read(reader)?;
             if read == elements.capacity() {
-                // Doubles, but never beyond the count that the limits were charged for.
+                // Double the capacity, but never beyond `count`, which is all that was counted against the limits.
                 elements.reserve_exact(read.max(4).min(count - read));
             }
             elements.push(element);
@@ -214,6 +218,7 @@ macro_rules! structs {
                 $(if structs!(@untagged $($tag)?) && structs!(@within reader [$versions]) {
                     this.$field = structs!(@read reader $($nullable)?);
                 })*
+
                 reader.tagged_fields(&mut |_tag, _reader| {
                     $(structs!(@if_tagged [$($tag)?] tag {
                         if _tag == tag && structs!(@within _reader [$versions]) {
@@ -229,6 +234,7 @@ macro_rules! structs {
                 $(if structs!(@untagged $($tag)?) && structs!(@within writer [$versions]) {
                     structs!(@write writer (&self.$field) $($nullable)?);
                 })*
+
                 let mut _tagged = Vec::new();
                 $(structs!(@if_tagged [$($tag)?] tag {
                     let default: $type = structs!(@default $($default)?);
@@ -240,6 +246,8 @@ macro_rules! structs {
             }
         }
     )*};
+    // The remaining rules are helpers of the first rule. Most choose code by whether a field's line has an optional
+    // part: `= default`, `tag[..]` or `null[..]`.
     (@default) => { Default::default() };
     (@default $default:expr) => { $default };
     (@untagged) => { true };

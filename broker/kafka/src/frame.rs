@@ -8,11 +8,15 @@ use crate::reader::Reader;
 use crate::writer::Writer;
 use crate::{ApiKey, Chunks, DecodeError, Limits, Request, Response};
 
+/// The `flexible` argument for data that has no compact lengths or tagged fields in any version: the fields of a
+/// [`RequestHeader`], and [`Embedded`] messages.
+const NOT_FLEXIBLE: bool = false;
+
 /// Ties a request's type to its API and to its response's type.
 pub trait ApiRequest: Into<Request> {
     /// The API.
     const KEY: ApiKey;
-    /// What it is answered with.
+    /// The type of the response to this request.
     type Response: Into<Response> + TryFrom<Response, Error = ApiKey>;
 }
 
@@ -32,13 +36,15 @@ pub struct RequestHeader {
 impl RequestHeader {
     /// Takes the header off the front of `frame`. The rest is for [`Request::decode`].
     pub fn decode(frame: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(std::mem::take(frame), 0, false, Limits::default());
+        let bytes = std::mem::take(frame);
+        let mut reader = Reader::new(bytes, 0, NOT_FLEXIBLE, Limits::default());
         let header = Self {
             api_key: Field::read(&mut reader)?,
             api_version: Field::read(&mut reader)?,
             correlation_id: Field::read(&mut reader)?,
             client_id: Field::read(&mut reader)?,
         };
+
         *frame = reader.into_rest();
         Ok(header)
     }
@@ -59,18 +65,21 @@ impl Request {
     pub fn decode(header: &RequestHeader, rest: Bytes, limits: Limits) -> Result<Self, DecodeError> {
         let api = header.api()?;
         let mut reader = Reader::new(rest, header.api_version, api.is_flexible(header.api_version), limits);
+        // In a flexible version, `rest` begins with the header's tagged fields.
         reader.skip_tagged_fields()?;
         Self::read(api, &mut reader)
     }
 
-    /// The frame, with its length.
+    /// Encodes the request as a frame, including the length prefix.
     pub fn encode(&self, version: i16, correlation_id: i32, client_id: Option<&str>) -> Chunks {
         let api = self.api_key();
-        let mut writer = Writer::frame(version, false);
+        let mut writer = Writer::frame(version, NOT_FLEXIBLE);
         api.code().write(&mut writer);
         version.write(&mut writer);
         correlation_id.write(&mut writer);
         client_id.map(str::to_owned).write(&mut writer);
+
+        // The flexible encoding begins only after the client id, with the header's tagged fields.
         writer.flexible = api.is_flexible(version);
         writer.tagged_fields(&[]);
         self.write(&mut writer);
@@ -87,10 +96,12 @@ impl Response {
         if has_tagged_response_header(api) {
             reader.skip_tagged_fields()?;
         }
-        Ok((correlation_id, Self::read(api, &mut reader)?))
+
+        let body = Self::read(api, &mut reader)?;
+        Ok((correlation_id, body))
     }
 
-    /// The frame, with its length.
+    /// Encodes the response as a frame, including the length prefix.
     pub fn encode(&self, version: i16, correlation_id: i32) -> Chunks {
         let api = self.api_key();
         let mut writer = Writer::frame(version, api.is_flexible(version));
@@ -98,6 +109,7 @@ impl Response {
         if has_tagged_response_header(api) {
             writer.tagged_fields(&[]);
         }
+
         self.write(&mut writer);
         writer.finish_frame()
     }
@@ -116,7 +128,7 @@ pub trait Embedded: Sized {
     /// Decodes any version. Newer versions only append fields, so they are read as the newest known one.
     fn decode(bytes: Bytes, limits: Limits) -> Result<Self, DecodeError>;
 
-    /// The version, then the message.
+    /// Encodes `version`, followed by the message in that version.
     fn encode(&self, version: i16) -> Bytes;
 }
 
@@ -124,16 +136,17 @@ macro_rules! embedded {
     ($($message:ty),*) => {$(
         impl Embedded for $message {
             fn decode(bytes: Bytes, limits: Limits) -> Result<Self, DecodeError> {
-                let mut reader = Reader::new(bytes, 0, false, limits);
+                let mut reader = Reader::new(bytes, 0, NOT_FLEXIBLE, limits);
                 reader.version = i16::read(&mut reader)?.min(Self::MAX_VERSION);
                 if reader.version < 0 {
                     return Err(DecodeError::Malformed("a negative version"));
                 }
+
                 Field::read(&mut reader)
             }
 
             fn encode(&self, version: i16) -> Bytes {
-                let mut writer = Writer::new(version, false);
+                let mut writer = Writer::new(version, NOT_FLEXIBLE);
                 version.write(&mut writer);
                 self.write(&mut writer);
                 writer.finish().into_bytes()

@@ -54,6 +54,7 @@ pub enum DecodeError {
 pub(crate) struct Reader {
     rest: Bytes,
     pub(crate) version: i16,
+    /// Whether the message has compact lengths and tagged fields.
     flexible: bool,
     limits: Limits,
     elements: usize,
@@ -101,6 +102,7 @@ impl Reader {
     /// The length of an array or of bytes; `None` for null.
     pub(crate) fn length(&mut self) -> Result<Option<usize>, DecodeError> {
         if self.flexible {
+            // A compact length is stored plus one, and 0 stands for null.
             Ok(self.varint()?.checked_sub(1))
         } else {
             Ok(usize::try_from(i32::from_be_bytes(self.fixed()?)).ok())
@@ -112,18 +114,20 @@ impl Reader {
         if length > self.rest.len() { Err(DecodeError::Truncated) } else { Ok(self.rest.split_to(length)) }
     }
 
-    /// The next bytes, copied, so that keeping them does not keep the frame.
+    /// Copies the next `length` bytes, so that a long-lived field does not keep the whole frame in memory.
     pub(crate) fn copy(&mut self, length: usize) -> Result<Vec<u8>, DecodeError> {
         let bytes = self.slice(length)?;
         self.count_bytes(length)?;
         Ok(bytes.to_vec())
     }
 
-    /// Counts elements against the limits, before the first is read. Each takes at least one byte of the frame.
+    /// Counts `count` elements, of `size` bytes each in memory, against the limits. Call before reading the elements.
     pub(crate) fn count_elements(&mut self, count: usize, size: usize) -> Result<(), DecodeError> {
+        // Each element takes at least one byte of the frame.
         if count > self.rest.len() {
             return Err(DecodeError::Truncated);
         }
+
         self.elements = self.elements.saturating_add(count);
         if self.elements > self.limits.max_elements {
             return Err(DecodeError::TooManyElements(self.limits.max_elements));
@@ -139,7 +143,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Calls `read` for each tagged field, with a reader that ends where the field does. What it leaves is skipped.
+    /// Calls `read` with the tag of each tagged field, and a reader that ends where the field does. Bytes that `read`
+    /// leaves unread are skipped, so an unknown tag is ignored.
     pub(crate) fn tagged_fields(
         &mut self,
         read: &mut dyn FnMut(usize, &mut Self) -> Result<(), DecodeError>,
@@ -147,12 +152,14 @@ impl Reader {
         if !self.flexible {
             return Ok(());
         }
+
         let count = self.varint()?;
         self.count_elements(count, 0)?;
         for _ in 0..count {
             let tag = self.varint()?;
             let length = self.varint()?;
             let field = self.slice(length)?;
+
             let after = std::mem::replace(&mut self.rest, field);
             read(tag, self)?;
             self.rest = after;

@@ -48,7 +48,7 @@ pub type Records = Chunks;
 /// A sequence of bytes in shared pieces. As a [`Buf`], it supports vectored writes.
 #[derive(Clone, Default)]
 pub struct Chunks {
-    /// None is empty.
+    /// Invariant: no chunk is empty, because [`Buf::chunk`] may return an empty slice only at the end.
     chunks: VecDeque<Bytes>,
     len: usize,
 }
@@ -82,7 +82,7 @@ impl Chunks {
         self.chunks.iter()
     }
 
-    /// All bytes in one piece. Copies only if there are several.
+    /// All bytes in one piece. Copies only if there are several chunks.
     pub fn into_bytes(mut self) -> Bytes {
         if self.chunks.len() > 1 { self.copy_to_bytes(self.len) } else { self.chunks.pop_front().unwrap_or_default() }
     }
@@ -107,6 +107,7 @@ impl Buf for Chunks {
     fn advance(&mut self, mut count: usize) {
         assert!(count <= self.len, "advanced past the end");
         self.len -= count;
+
         while let Some(first) = self.chunks.front_mut() {
             if count < first.len() {
                 return first.advance(count);

@@ -8,10 +8,11 @@ const LENGTH_BYTES: usize = 4;
 
 pub(crate) struct Writer {
     pub(crate) version: i16,
+    /// Whether the message has compact lengths and tagged fields.
     pub(crate) flexible: bool,
     /// Everything but the shared chunks.
     own: BytesMut,
-    /// Each shared chunk, with the position in `own` that it comes before.
+    /// The chunks that are sent without a copy, each with the position in `own` at which `finish` inserts the chunk.
     shared: Vec<(usize, Bytes)>,
 }
 
@@ -43,12 +44,12 @@ impl Writer {
         self.own.put_u8(value as u8);
     }
 
-    /// The length of a string; `None` for null.
+    /// Writes the length of a string; `None` for null.
     pub(crate) fn string_length(&mut self, length: Option<usize>) {
         if self.flexible { self.length(length) } else { self.own.put_i16(length.map_or(-1, |length| length as i16)) }
     }
 
-    /// The length of an array or of bytes; `None` for null.
+    /// Writes the length of an array or of bytes; `None` for null.
     pub(crate) fn length(&mut self, length: Option<usize>) {
         if self.flexible {
             self.varint(length.map_or(0, |length| length + 1));
@@ -57,7 +58,7 @@ impl Writer {
         }
     }
 
-    /// The bytes of a tagged field, for `tagged_fields`.
+    /// Encodes a tagged field's value into a separate buffer, because `tagged_fields` must write the length first.
     pub(crate) fn nested(&self, write: &dyn Fn(&mut Self)) -> Bytes {
         let mut nested = Self::new(self.version, self.flexible);
         write(&mut nested);
@@ -77,8 +78,10 @@ impl Writer {
     }
 
     pub(crate) fn finish_frame(mut self) -> Chunks {
-        let length = self.own.len() - LENGTH_BYTES + self.shared.iter().map(|(_, chunk)| chunk.len()).sum::<usize>();
+        let shared_bytes: usize = self.shared.iter().map(|(_, chunk)| chunk.len()).sum();
+        let length = self.own.len() - LENGTH_BYTES + shared_bytes;
         assert!(i32::try_from(length).is_ok(), "a frame of {length} bytes is too long for the protocol");
+
         self.own[..LENGTH_BYTES].copy_from_slice(&(length as i32).to_be_bytes());
         self.finish()
     }

@@ -1,9 +1,9 @@
 //! The messages, one module for each API, under the names of Apache Kafka's schemas.
 //!
-//! A field's line reads `name: Type [versions] null[versions] tag[number] = default`. Versions are given within those
-//! that [`ApiKey::versions`](crate::ApiKey::versions) supports, so `[..]` is all of them. Without `null[..]`, an
-//! `Option` may be null wherever it is present. In a version that lacks a field, it is not written, and is read as its
-//! default.
+//! A field's line reads `name: Type [versions] null[versions] tag[number] = default`. A range covers only versions that
+//! [`ApiKey::versions`](crate::ApiKey::versions) supports, so `[..]` means every supported version. Without `null[..]`,
+//! an `Option` may be null in every version that has the field. In a version that lacks a field, encoding skips the
+//! field and decoding yields the default.
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
