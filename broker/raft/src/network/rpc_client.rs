@@ -52,8 +52,6 @@ use super::{
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes of requests that may wait in a socket. A larger buffer would hide their progress, and delay pings.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// The bytes of responses in flight on a connection. The callee's pings wait behind them, and must return within 5 s.
-const WINDOW_BYTES: u32 = 512 << 10;
 /// A search for peers waits for its slowest call, and a new cluster's bootstrap waits for a search.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ping interval during a call, and the time to respond to a ping. Without pings, the connection to a machine that
@@ -255,8 +253,7 @@ impl RpcClient {
             })?
             .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
-            .initial_connection_window_size(WINDOW_BYTES);
+            .keep_alive_timeout(KEEP_ALIVE);
         let channel = endpoint.connect_with_connector_lazy(connector(&self.net, address));
         Ok(ProgressChannel { channel, stall_timeout: STALL_TIMEOUT })
     }

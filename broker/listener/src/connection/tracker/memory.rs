@@ -123,6 +123,11 @@ impl Reservation {
         self.bytes += bytes;
     }
 
+    /// Keeps the connection from counting as stalled, although no memory was released.
+    pub(crate) fn record_progress(&self) {
+        self.tracked.usage(self.kind).progress_ms.store(self.tracked.tracker.now_ms(), Relaxed);
+    }
+
     /// Grows or shrinks the reservation to `bytes`.
     pub(crate) fn resize(&mut self, bytes: usize) {
         if bytes > self.bytes {

@@ -130,6 +130,7 @@ impl<B> MeteredRequestBody<B> {
             self.unfinished.grow(data.len());
             if self.tracked.allows_slow_messages() && !data.is_empty() {
                 self.is_waiting = false;
+                self.unfinished.record_progress();
             }
         }
     }

@@ -15,7 +15,7 @@ use h2::{RecvStream, server::SendResponse};
 use tonic::{codegen::http::Request, service::Routes};
 
 use super::{
-    keep_alive::KeepAlive,
+    keep_alive::{CLIENT_TIMEOUT, KeepAlive, PEER_TIMEOUT},
     login::{self, Logins},
     renewal,
     router::Router,
@@ -48,10 +48,11 @@ pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u
     };
     let keep_alive = server.keep_alive.clone();
     let pings = server.http.ping_pong();
+    let ping_timeout = if tracked.allows_slow_messages() { PEER_TIMEOUT } else { CLIENT_TIMEOUT };
     tokio::select! {
         biased;
         () = server.run_with_login_deadline() => return,
-        () = WhenWoken::new(keep_alive.timed_out(pings)) => {
+        () = WhenWoken::new(keep_alive.timed_out(pings, ping_timeout)) => {
             return tracing::debug!("closing a connection that ignores pings");
         }
         () = WhenWoken::new(renewal::due(&security, &tracked)) => {}

@@ -11,8 +11,10 @@ use tokio::time::Instant;
 
 /// How long a connection may be silent before a ping. Busbar's client pings after 5 s, which makes this ping needless.
 const INTERVAL: Duration = Duration::from_millis(5_500);
-/// How long a connection has to respond.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client has to respond.
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long another node has to respond. On a slow link, the ping waits behind megabytes of responses.
+pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When a connection is due for a ping. Cheap to clone.
 #[derive(Clone)]
@@ -29,14 +31,14 @@ impl KeepAlive {
     }
 
     /// Resolves when a ping gets no response in time.
-    pub(super) async fn timed_out(&self, mut pings: Option<PingPong>) {
+    pub(super) async fn timed_out(&self, mut pings: Option<PingPong>, timeout: Duration) {
         while let Some(pings) = &mut pings {
             let due = *self.0.lock();
             tokio::time::sleep_until(due).await;
             if due != *self.0.lock() {
                 continue;
             }
-            match tokio::time::timeout(TIMEOUT, pings.ping(Ping::opaque())).await {
+            match tokio::time::timeout(timeout, pings.ping(Ping::opaque())).await {
                 Ok(Ok(_)) => self.record_activity(),
                 // The connection has ended, and reports that itself.
                 Ok(Err(_)) => break,

@@ -26,6 +26,9 @@ const WINDOW_MAX: usize = 16 << 20;
 /// A connection's window holds this many stream windows, so that one stalled stream does not block the others. h2 also
 /// derives its limit on unread small frames from the connection's window, and closes a connection that exceeds it.
 const STREAMS_PER_WINDOW: usize = 4;
+/// With this connection window, h2 lets a stream fill its minimum window with messages as small as acks. h2's memory
+/// for each frame is outside the budget, so a connection that opens in a crowd does not get this window.
+const WINDOW_FOR_SMALL_FRAMES: usize = 2 << 20;
 /// Demand is measured as the bytes read in this time.
 const SAMPLE_MS: u64 = 100;
 /// A smaller sample asks for nothing. h2 returns credit in thirds of a window, so a sender that waits for credit
@@ -119,6 +122,7 @@ impl Readers {
 pub(super) struct ReceiveWindow {
     readers: Arc<Readers>,
     connection_bytes: usize,
+    connection_bytes_min: usize,
     stream_bytes: usize,
     /// Whether the client has yet to acknowledge a smaller stream window.
     is_shrinking: bool,
@@ -135,10 +139,12 @@ impl ReceiveWindow {
             state.sample = Some(Sample::default());
         }
 
+        let connection_bytes_min = if tracked.is_in_crowd() { WINDOW_MIN } else { WINDOW_FOR_SMALL_FRAMES };
         let mut window = Self {
             excess: tracked.reserve(PoolKind::Unfinished, 0),
             readers: Arc::new(Readers { tracked, state: Mutex::new(state) }),
             connection_bytes: WINDOW_MIN,
+            connection_bytes_min,
             stream_bytes: WINDOW_MIN,
             is_shrinking: false,
         };
@@ -205,7 +211,7 @@ impl ReceiveWindow {
 
         // The window falls only as the backlog does, for the reasons at `STREAMS_PER_WINDOW`.
         let for_backlog = (unread * STREAMS_PER_WINDOW).min(self.connection_bytes);
-        let bytes = (self.stream_bytes * STREAMS_PER_WINDOW).max(for_backlog);
+        let bytes = (self.stream_bytes * STREAMS_PER_WINDOW).max(for_backlog).max(self.connection_bytes_min);
         if bytes == self.connection_bytes {
             return false;
         }

@@ -230,8 +230,8 @@ async fn a_new_connection_may_fill_its_window_with_small_messages() {
     let tracker = start_tracker(&Tasks::new());
     let mut client = Client::connect(&tracker).await;
     client.is_read.send_replace(false);
-    for _ in 0..1_000 {
-        client.send(100).await;
+    for _ in 0..3_000 {
+        client.send(30).await;
     }
 
     client.is_read.send_replace(true);
