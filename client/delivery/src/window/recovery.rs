@@ -21,6 +21,8 @@ use crate::planted;
 /// The suspects are split into this many batches. The lookahead follows the rate, so slow consumers get small batches.
 /// More batches would slow the recovery from one crash, and fewer would leave more candidates after a second.
 const BATCHES: u64 = 16;
+/// Bounds the poison candidates that a second crash leaves, however large the application's batches are.
+const BATCH_RECORDS_MAX: usize = 4096;
 
 /// How far a record is suspected of crashing its consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,7 +148,7 @@ impl<R> Window<R> {
         }
 
         let Recovery { suspects_end, batch_records, application_batch, .. } = self.recovery;
-        let records = batch_records.next_multiple_of(application_batch.max(1));
+        let records = batch_records.next_multiple_of(application_batch.max(1)).min(BATCH_RECORDS_MAX);
         self.recovery.batch_end = self.done.missing(first, suspects_end).nth(records).unwrap_or(suspects_end);
         self.recovery.batch_version = self.change();
     }

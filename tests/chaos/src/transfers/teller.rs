@@ -30,7 +30,7 @@ pub async fn run_teller(name: &str, servers: &str) {
 async fn book(name: &str, servers: &str) -> anyhow::Result<()> {
     let client = Client::builder().servers(servers).build().await?;
     let mut producer = client.transactional_producer().id(name).build().await?;
-    // After a kill, the records of the window come one at a time.
+    // After repeated kills, the records of the window come one at a time.
     let group = client.group("tellers").topics([TRANSFERS]).member_name(name).window_records(TRANSFERS_MAX);
     let mut consumer = group.max_deliveries(0).dead_letter(DeadLetterPolicy::Off).build().await?;
     loop {

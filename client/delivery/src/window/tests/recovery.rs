@@ -68,6 +68,17 @@ fn one_crash_costs_sixteen_commits_at_any_rate() {
 }
 
 #[test]
+fn large_batches_of_the_application_leave_a_bounded_number_of_candidates() {
+    let mut second = with_suspects(LOOKAHEAD_MAX);
+    second.window.widen(10_000);
+
+    let commit = run(&mut second, RECORDS, 0).last_commit;
+
+    let state = State::decode(commit.offset, &commit.state).expect("the state decodes");
+    assert_eq!(state.retried_up_to, Offset::new(4096));
+}
+
+#[test]
 fn a_second_crash_isolates_only_the_unfinished_batch() {
     let mut second = with_suspects(640);
     let crashed = run(&mut second, RECORDS, 100);
