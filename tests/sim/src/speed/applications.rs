@@ -1,4 +1,4 @@
-//! The applications whose rates must recover. All have the client's default settings.
+//! The applications whose rates must recover. Their timeouts, backoffs and windows are the client's defaults.
 //!
 //! No timer paces the producers, so any added wait lowers their rates. The member and the worker are slower than the
 //! producer. They therefore have a backlog, and their rates show whether all of their handlers are busy.
@@ -21,10 +21,12 @@ pub(super) const PARTITIONS: u32 = 3;
 pub(super) const LEDGER: &str = "ledger";
 /// The records that the producer sends before it waits for their acknowledgements.
 const BURST: u32 = 15;
+/// Makes each burst one batch, because commits are what a simulation spends its CPU time on.
+const LINGER: Duration = Duration::from_millis(2);
 /// Large enough that log files are closed before the fault, since only those get bad blocks.
-const RECORD_BYTES: usize = 600;
+const RECORD_BYTES: usize = 1_000;
 const HANDLERS: usize = 16;
-const HANDLER_TIME: Duration = Duration::from_millis(200);
+const HANDLER_TIME: Duration = Duration::from_millis(370);
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,11 +69,13 @@ impl Application {
 
 /// Keeps its producer when records fail, because a new producer would forget its backoffs and budgets.
 async fn produce(client: &Client, meter: &Meter) -> anyhow::Result<()> {
-    let producer = client.producer(TOPIC).build().await?;
+    let producer = client.producer(TOPIC).linger(LINGER).build().await?;
+    let mut partition = 0;
     loop {
+        partition = (partition + 1) % PARTITIONS;
         let mut deliveries = Vec::new();
-        for number in 0..BURST {
-            deliveries.push(producer.send(Record::new(vec![b'.'; RECORD_BYTES]).partition(number % PARTITIONS)).await?);
+        for _ in 0..BURST {
+            deliveries.push(producer.send(Record::new(vec![b'.'; RECORD_BYTES]).partition(partition)).await?);
         }
 
         let outcomes = join_all(deliveries).await;

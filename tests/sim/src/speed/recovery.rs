@@ -26,14 +26,14 @@ use crate::{
 
 /// The share of the earlier rate that counts as recovered.
 pub(super) const SHARE: f64 = 0.8;
-const ROUND_TRIP: Duration = Duration::from_millis(60);
+const ROUND_TRIPS: RoundTrips = RoundTrips { client: Duration::from_millis(120), peer: Duration::from_millis(60) };
 const WARM_UP: Duration = Duration::from_secs(2);
 /// A rate is the average over this time.
 const WINDOW: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the rates must have held, with all nodes ready, for a check to end.
 const HOLD: Duration = Duration::from_secs(5);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(90);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 /// Outlasts a failover.
 const SHORT: Duration = Duration::from_secs(4);
 /// Outlasts a member's session.
@@ -153,6 +153,11 @@ fn measure(seed: u64, mishap: Mishap, budget: f64) -> Figures {
     Ok(vec![Figure::new(what, time.as_secs_f64(), "s", AtMost(budget))])
 }
 
+/// Allows for one piece of work that ends just outside the window.
+fn is_low(rate: f64, earlier_rate: f64) -> bool {
+    rate + 1.0 / WINDOW.as_secs_f64() < SHARE * earlier_rate
+}
+
 struct Trial {
     cluster: &'static mut Cluster,
     meters: BTreeMap<Application, Meter>,
@@ -164,7 +169,7 @@ impl Trial {
         cluster.start()?;
         cluster.create_topic(TOPIC, PARTITIONS)?;
         cluster.create_topic(LEDGER, 1)?;
-        cluster.world.network.set_round_trips(RoundTrips { client: ROUND_TRIP, peer: ROUND_TRIP });
+        cluster.world.network.set_round_trips(ROUND_TRIPS);
 
         let mut trial = Self { cluster, meters: BTreeMap::new(), earlier_rates: BTreeMap::new() };
         for application in applications {
@@ -174,7 +179,7 @@ impl Trial {
         trial.cluster.run_for(WARM_UP + WINDOW);
 
         trial.earlier_rates = trial.rates();
-        ensure!(trial.earlier_rates.values().all(|rate| *rate > 0.0), "stalled: {:?}", trial.earlier_rates);
+        ensure!(trial.earlier_rates.values().all(|rate| is_low(0.0, *rate)), "stalled: {:?}", trial.earlier_rates);
         Ok(trial)
     }
 
@@ -257,7 +262,7 @@ impl Trial {
             }
 
             let low =
-                self.rates().into_iter().find(|(application, rate)| *rate < SHARE * self.earlier_rates[application]);
+                self.rates().into_iter().find(|(application, rate)| is_low(*rate, self.earlier_rates[application]));
             if let Some((application, _)) = low
                 && let Some(window_start) = elapsed.checked_sub(WINDOW)
             {
