@@ -9,6 +9,8 @@ use crate::fake::{Cluster, PublishFault};
 
 const RECORDS: usize = 1000;
 const SMALL: usize = 10;
+/// What the fake cluster adds to the latency of each request.
+const LINK_ROUND_TRIP_MS: u64 = 2;
 
 struct Run {
     /// Measured over the second half of the records.
@@ -24,7 +26,7 @@ async fn publish(
     configure: fn(ProducerBuilder) -> ProducerBuilder,
 ) -> Run {
     let (cluster, client) = Cluster::with_topic(1).await;
-    let delays = latencies_ms.iter().map(|ms| PublishFault::Late(Duration::from_millis(*ms)));
+    let delays = latencies_ms.iter().map(|ms| PublishFault::Late(Duration::from_millis(ms - LINK_ROUND_TRIP_MS)));
     cluster.edit(0, |partition| partition.publish_faults.extend(delays.cycle().take(RECORDS)));
     let producer = configure(client.producer("t")).build().await.expect("a producer");
 
