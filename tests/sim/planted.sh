@@ -63,7 +63,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
     isolate-after-one-crash) option=--speed=member-killed ;;
-    keep-first-window) option=--speed=idle-crowd ;;
+    keep-first-window) option=--speed=idle-crowd-after-bursts ;;
     *) option= ;;
     esac
     for from in $firsts; do

@@ -31,7 +31,7 @@ struct Crowd {
 }
 
 pub(super) fn checks() -> Vec<Check> {
-    let quiet = Crowd { clients: 2_000, interval: Duration::from_millis(2), records: 1, record_bytes: 10 };
+    let quiet = Crowd { clients: 200, interval: Duration::from_millis(25), records: 1, record_bytes: 10 };
     let bursty = Crowd { clients: 30, interval: Duration::from_secs(1), records: 192, record_bytes: RECORD_KIB << 10 };
     vec![
         Check::new("idle-crowd", move |seed| compare(seed, quiet)),

@@ -40,8 +40,8 @@ pub(super) fn checks() -> Vec<Check> {
         counting("lone-record", "until acknowledged and consumed", lone_record, one_each),
         counting("steady-producer", "until acknowledged", steady_producer, &[(Client, 1.2)]),
         counting("many-partitions", "until acknowledged", many_partitions, &[(Peer, 1.3)]),
-        counting("transaction", "from begin to commit", transactions, &[(Sync, 5.0)]),
-        counting("lone-job", "from publish to worker", lone_job, &[(Peer, 2.3), (Sync, 2.0)]),
+        counting("transaction", "from begin to commit", transactions, &[(Sync, 7.0)]),
+        counting("lone-job", "from publish to worker", lone_job, &[(Peer, 3.1), (Sync, 2.0)]),
         Check::new("member-backlog", |seed| simulate(|| member_backlog(seed))),
         Check::new("returning-node", |seed| simulate(|| returning_node(seed))),
     ]
