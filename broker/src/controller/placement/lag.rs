@@ -1,6 +1,8 @@
 //! What a leader may conclude from a follower's replication lag.
 
-use busbar_proto::LogIndex;
+use std::collections::BTreeMap;
+
+use busbar_proto::{GroupId, LogIndex};
 
 use crate::{cluster::leaders::REPORT_TIMEOUT, raft::Lag};
 
@@ -23,6 +25,27 @@ pub(crate) fn can_vote(lag: &Lag, end: Option<LogIndex>) -> bool {
     lag.matched >= end && is_responsive(lag)
 }
 
+/// The log index that each group's preferred replica must reach before it leads.
+///
+/// A small lag is not enough. After a restart, the leader searches the replica's log for several round trips before it
+/// sends the missing entries, and a transfer would pause publishes for that time too.
+#[derive(Default)]
+pub(super) struct CatchUps(BTreeMap<GroupId, u64>);
+
+impl CatchUps {
+    /// Whether the replica has all entries that the log had at the first check. A success ends the group's catch-up.
+    pub(super) fn check(&mut self, group: GroupId, lag: &Lag) -> bool {
+        let matched = lag.matched.map_or(0, |index| index.get());
+        let goal = *self.0.entry(group).or_insert(matched + lag.entries);
+
+        let has_caught_up = lag.entries == 0 || matched >= goal;
+        if has_caught_up {
+            self.0.remove(&group);
+        }
+        has_caught_up
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -30,6 +53,16 @@ mod tests {
     use busbar_proto::NodeId;
 
     use super::*;
+
+    #[test]
+    fn a_replica_catches_up_with_the_log_end_of_the_first_check() {
+        let mut catch_ups = CatchUps::default();
+        for (index, entries, expected) in [(10, 5, false), (14, 3, false), (15, 4, true), (19, 1, false), (19, 0, true)]
+        {
+            let lag = Lag { node: NodeId::new(4), matched: Some(LogIndex::new(index)), entries, since_response: None };
+            assert_eq!(catch_ups.check(GroupId::new(7), &lag), expected, "at {index}, {entries} behind");
+        }
+    }
 
     /// openraft treats a learner that is less than 5,000 entries behind as caught up. In a shorter log that is any
     /// learner.

@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{GroupId, NodeId};
+use parking_lot::Mutex;
 
 use super::{
     disk_pressure::DiskPressure,
-    lag::{can_lead, is_responsive},
+    lag::{CatchUps, can_lead, is_responsive},
 };
 use crate::{
     cluster::{LocalNode, LocalReplica, usability::Usability},
@@ -31,11 +32,12 @@ const STOP_STATE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct LeaderBalancer {
     node: Arc<LocalNode>,
     disk_pressure: Arc<DiskPressure>,
+    catch_ups: Mutex<CatchUps>,
 }
 
 impl LeaderBalancer {
     pub(crate) fn new(node: Arc<LocalNode>, disk_pressure: Arc<DiskPressure>) -> Self {
-        Self { node, disk_pressure }
+        Self { node, disk_pressure, catch_ups: Mutex::default() }
     }
 
     /// Transfers leadership where a follower needs a checkpoint that this node has lost.
@@ -99,7 +101,11 @@ impl LeaderBalancer {
                 self.node.leaders.has_stable_free_space(*preferred, now) && self.node.links.is_up(*preferred)
             })
             .peekable();
-        if misplaced.peek().is_none() || (!tick.is_multiple_of(RECOVERY_TICKS) && self.is_recovering()) {
+        if misplaced.peek().is_none() {
+            *self.catch_ups.lock() = CatchUps::default();
+            return;
+        }
+        if !tick.is_multiple_of(RECOVERY_TICKS) && self.is_recovering() {
             return;
         }
         let mut transferred = 0;
@@ -117,7 +123,9 @@ impl LeaderBalancer {
             let lags = replica.group().lags();
             // A replica without a log may need a checkpoint that the preferred replica has lost.
             let all_have_logs = lags.iter().filter(|lag| is_responsive(lag)).all(|lag| lag.matched.is_some());
-            if all_have_logs && lags.iter().any(|lag| lag.node == preferred && can_lead(lag)) {
+            let Some(lag) = lags.iter().find(|lag| lag.node == preferred && can_lead(lag)) else { continue };
+            let is_ready = all_have_logs && self.catch_ups.lock().check(group, lag);
+            if is_ready {
                 transferred += 1;
                 if let Err(error) = replica.group().transfer_leader(preferred).await {
                     tracing::debug!(%error, "transfer to the preferred leader failed");
