@@ -41,7 +41,10 @@ async fn single_node(
     let partitions = options.partitions.cast_signed();
     cluster.client().await?.admin().create_topic(TOPIC, options).await?;
     until_served(&cluster, partitions).await?;
-    let client = connect(&cluster).await?;
+
+    // A node closes a connection without a first request, and a slow test may take long to make one.
+    let mut client = connect(&cluster).await?;
+    describe(&mut client).await?;
     Ok((cluster, client))
 }
 
