@@ -367,9 +367,9 @@ fn a_new_owner_with_a_full_state_makes_progress() {
     for offset in 0..offset {
         assert!(next_owner.window.has_capacity(), "stuck at {offset}");
         next_owner.take(offset..offset + 1);
-        next_owner.deliver();
+        let within_batch = next_owner.deliver();
         next_owner.commit();
-        if let Some((offset, delivery)) = next_owner.deliver() {
+        if let Some((offset, delivery)) = within_batch.or_else(|| next_owner.deliver()) {
             assert!(next_owner.ack(offset, delivery).is_ok());
             done += 1;
         }
