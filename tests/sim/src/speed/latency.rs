@@ -293,7 +293,7 @@ fn returning_node(seed: u64) -> Figures {
     }
 
     let pause = longest.saturating_sub(usual).div_duration_f64(DELAY);
-    Ok(vec![Figure::new("the longest wait beyond the usual one", pause, "P", AtMost(7.0))])
+    Ok(vec![Figure::new("the longest wait beyond the usual one", pause, "P", AtMost(4.0))])
 }
 
 async fn publish_steadily(workload: Workload, topic: &'static str, waits: Waits, meter: Meter) -> anyhow::Result<()> {
