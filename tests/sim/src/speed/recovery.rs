@@ -33,7 +33,7 @@ const WINDOW: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the rates must have held, with all nodes ready, for a check to end.
 const HOLD: Duration = Duration::from_secs(5);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(45);
 /// Outlasts a failover.
 const SHORT: Duration = Duration::from_secs(4);
 /// Outlasts a member's session.
@@ -44,6 +44,10 @@ const PAST_LEASE: Duration = Duration::from_secs(40);
 const BUDGET: f64 = 5.0;
 /// A member that vanishes keeps its partitions for its session of 10 s.
 const TAKEOVER_BUDGET: f64 = 10.0 + BUDGET;
+/// After two crashes on the same records, up to a dozen of each partition are tried alone, in about 0.55 s each.
+const ISOLATION_BUDGET: f64 = TAKEOVER_BUDGET + 20.0;
+/// The time in which a successor finishes its suspects, after which a crash is a first one again.
+const PAST_SUSPECTS: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
 enum Mishap {
@@ -51,8 +55,8 @@ enum Mishap {
     Cluster(Kind, Duration),
     /// The process is killed, and another starts at once.
     Killed(Application),
-    /// The same twice, with a recovery in between.
-    KilledTwice(Application),
+    /// The same twice, with a recovery and this pause in between.
+    KilledTwice(Application, Duration),
     /// The process freezes for good with its connections open, and another starts at once.
     Hung(Application),
     Frozen(Application, Duration),
@@ -64,7 +68,7 @@ impl Mishap {
         match self {
             Self::Cluster(..) => None,
             Self::Killed(victim)
-            | Self::KilledTwice(victim)
+            | Self::KilledTwice(victim, _)
             | Self::Hung(victim)
             | Self::Frozen(victim, _)
             | Self::CutOff(victim, _) => Some(victim),
@@ -85,7 +89,8 @@ pub(super) fn checks() -> Vec<Check> {
 
     let named = [
         ("member-killed", Mishap::Killed(Member), TAKEOVER_BUDGET),
-        ("member-killed-twice", Mishap::KilledTwice(Member), TAKEOVER_BUDGET),
+        ("member-killed-twice", Mishap::KilledTwice(Member, PAST_SUSPECTS), TAKEOVER_BUDGET),
+        ("member-killed-in-batch", Mishap::KilledTwice(Member, Duration::ZERO), ISOLATION_BUDGET),
         ("member-hung", Mishap::Hung(Member), TAKEOVER_BUDGET),
         ("member-frozen", Mishap::Frozen(Member, PAST_SESSION), BUDGET),
         ("member-cut-off", Mishap::CutOff(Member, PAST_SESSION), BUDGET),
@@ -202,9 +207,10 @@ impl Trial {
         match mishap {
             Mishap::Cluster(kind, lasts) => self.inject(kind, lasts)?,
             Mishap::Killed(victim) => drop(self.launch(victim)),
-            Mishap::KilledTwice(victim) => {
+            Mishap::KilledTwice(victim, pause) => {
                 drop(self.launch(victim));
                 self.recover(Duration::ZERO)?;
+                self.cluster.run_for(pause);
                 drop(self.launch(victim));
             }
             Mishap::Hung(victim) => std::mem::forget(self.launch(victim)),
