@@ -96,11 +96,19 @@ impl Replica {
         self.remote_only().contains(&offset)
     }
 
+    /// Whether the bucket may have records below this replica's log start. The topic's setting can't rule that out,
+    /// because a returning node may install a checkpoint before its catalog learns that remote storage was turned on.
+    pub fn may_have_remote_records(&self) -> bool {
+        let has_bucket = !self.set().remote().dir().source().url.is_empty();
+        let (log_start, _) = self.bounds();
+        self.config().remote.is_enabled || (has_bucket && log_start > Offset::ZERO)
+    }
+
     /// The error for an offset outside the bounds. A follower that is catching up may not know yet what is in the bucket.
     pub(super) fn out_of_range(&self, offset: Offset) -> Refusal {
         let (log_start, high_watermark) = self.bounds();
         match self.require_leading() {
-            Err(not_leader) if self.config().remote.is_enabled => not_leader,
+            Err(not_leader) if self.may_have_remote_records() => not_leader,
             _ => out_of_range(offset, log_start, high_watermark),
         }
     }

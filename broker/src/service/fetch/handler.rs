@@ -291,7 +291,7 @@ impl FetchHandler {
         } else if replica.config().may_have_gaps() && replica.group().is_catching_up() {
             // A restored replica may hold a key without the tombstone that followed it.
             return Err(not_leader(replica.group().leadership()));
-        } else if replica.config().remote.is_enabled {
+        } else if replica.may_have_remote_records() {
             // A new replica does not know its log start until it has caught up.
             followers::require_not_lagging(&self.node, &replica)?;
         }

@@ -21,7 +21,7 @@ impl Invariant for MonotonicWatermarks {
             let partition = replica.partition();
             let node = seen.node.id();
             let mut now = replica.bounds();
-            let is_sure = !replica.config().remote.is_enabled || replica.require_leading().is_ok();
+            let is_sure = !replica.may_have_remote_records() || replica.require_leading().is_ok();
             let before = self.0.entry((group, partition, node, seen.run)).or_default();
             if replica.config().may_have_gaps() && replica.group().is_catching_up() {
                 // It serves no reader, and may be copied again.
