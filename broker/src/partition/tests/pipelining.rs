@@ -29,6 +29,8 @@ async fn appended_after(latencies_ms: &[u64]) -> Vec<u64> {
         appended.push(group.log().state().last_mark.unwrap() - before);
     }
 
+    // Paused time stands still while the log is driven, so a timer before the second entry would never fire.
+    tokio::time::resume();
     let first = world.driven(first).await.unwrap().unwrap();
     let second = world.driven(second).await.unwrap().unwrap();
     assert_eq!(second.base_offset.distance_from(first.base_offset), 1);
