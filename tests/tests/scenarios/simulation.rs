@@ -135,7 +135,7 @@ fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
 
 #[test]
 fn transactions_of_every_protocol_are_atomic_and_repeat_exactly() {
-    let run = || simulate("--seed 1 --seconds 20 --pause-ms 300 --transactions --kafka true --compaction --json");
+    let run = || simulate("--seed 4 --seconds 20 --pause-ms 300 --transactions --kafka true --compaction --json");
     let output = run();
     let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
     for protocol in ["native", "kafka_v1", "kafka_v2"] {
