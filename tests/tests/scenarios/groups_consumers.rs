@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, Record, TopicOptions};
 use busbar_tests::{
-    http::Scrape,
+    http::{HTTP_PORT, Scrape},
     process::{FAST_FAILOVER, ProcessCluster},
     topic,
     wait::{eventually, within},
@@ -260,7 +260,7 @@ async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> an
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_metric_and_why_show_that_records_are_tried_alone_after_two_crashes() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, &[]).await?;
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
