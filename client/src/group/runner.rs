@@ -1,7 +1,8 @@
 //! A worker's loop: takes records while there is room, drains on a stop, and leaves the group. A [`Runner`] supplies
 //! what differs between a Rust handler, `busbar sub` and `busbar push`.
 //!
-//! Invariant: a record is taken only when its handling can start.
+//! Invariants: a record is taken only when its handling can start. In a group, every runner gets a key's records in
+//! order, because even with one handler at a time a later record would overtake a retry.
 
 use std::{pin::pin, time::Duration};
 
@@ -39,6 +40,8 @@ pub(super) async fn work(
     drain_timeout: Duration,
     stop: impl Future<Output = ()>,
 ) -> Result<(), GroupError> {
+    consumer.enable_key_order();
+
     let member = consumer.handle().member;
     let env = &member.cluster.env;
     let mut running = Running::new(member.clone());

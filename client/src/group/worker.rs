@@ -148,7 +148,6 @@ impl Worker {
     fn run_boxed(self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let Self { consumer, options } = self;
-            consumer.enable_key_order();
             let tasks = HandlerTasks { handler, options, give_up: CancellationToken::new() };
             Self::run_with(consumer, &tasks, options.drain_timeout, stop).await
         })
