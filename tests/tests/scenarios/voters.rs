@@ -106,6 +106,16 @@ async fn a_partition_serves_without_the_catalog_and_no_restart_brings_back_a_tok
         .await?;
     }
     cluster.kill_together(&[1, 2]).await?;
+    // A node that still counts on node 1 has no reason to warn.
+    eventually(LIMIT, "node 5 has lost both links to node 1", || async {
+        let log = cluster.node(5)?.log();
+        for lane in ["Control", "Bulk"] {
+            let last = |state| log.rfind(&format!("peer link is {state} peer=1 lane={lane}"));
+            ensure!(last("down") > last("up"), "the {lane} lane is up");
+        }
+        Ok(())
+    })
+    .await?;
     cluster.stop(5).await?;
     ensure!(cluster.node(5)?.log().contains("this stop leaves Raft groups without a quorum"));
     cluster.restart(5).await?;
