@@ -22,6 +22,11 @@ const BUSY: usize = 64;
 const LARGE_ENTRY_BYTES: usize = 32 << 10;
 /// A node that proposes more than one entry in this time pipelines no small entries, which bounds their cost in CPU.
 const LIGHT_ENTRY_INTERVAL: Duration = Duration::from_millis(2);
+/// A group is under steady load once this many entries have committed without the group becoming idle.
+const STEADY_ENTRIES: u32 = 8;
+/// Replaces [`LIGHT_ENTRY_INTERVAL`] under steady load, where waiting combines many publishes into one entry. Between
+/// zones, pipelining would then cost 40 % more CPU for 15 % less latency.
+const STEADY_ENTRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Counts the entries in flight on a node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -52,10 +57,18 @@ impl InflightLimiter {
 
     /// How long after its newest entry a shared group without capacity may propose anyway, if its entries take
     /// `round_trip` without queueing. Entries are spread over the round trip, so that a burst can't fill the pipeline.
-    pub(crate) fn pipelining_interval(&self, in_flight: usize, round_trip: Duration) -> Option<Duration> {
+    pub(crate) fn pipelining_interval(
+        &self,
+        in_flight: usize,
+        round_trip: Duration,
+        entries_since_idle: u32,
+    ) -> Option<Duration> {
+        let entry_interval =
+            if entries_since_idle < STEADY_ENTRIES { LIGHT_ENTRY_INTERVAL } else { STEADY_ENTRY_INTERVAL };
+
         // By Little's law, the entries in flight are their rate times the latency.
         let on_node = self.count();
-        let is_light = on_node < BUSY && LIGHT_ENTRY_INTERVAL * (on_node as u32) < round_trip;
+        let is_light = on_node < BUSY && entry_interval * (on_node as u32) < round_trip;
 
         (is_light && in_flight < ENTRIES).then(|| round_trip / ENTRIES as u32)
     }
@@ -97,7 +110,7 @@ mod tests {
     #[test]
     fn only_a_node_with_a_low_rate_of_entries_spreads_them_over_the_round_trip() {
         let inflight = InflightLimiter::default();
-        let interval = |in_flight, ms| inflight.pipelining_interval(in_flight, Duration::from_millis(ms));
+        let interval = |in_flight, ms| inflight.pipelining_interval(in_flight, Duration::from_millis(ms), 0);
         let mut others: Vec<_> = (0..3).map(|_| inflight.acquire()).collect();
         assert_eq!(interval(1, 80), Some(Duration::from_millis(10)));
         assert_eq!(interval(ENTRIES, 80), None, "the pipeline is full");
@@ -105,6 +118,17 @@ mod tests {
 
         others.resize_with(BUSY, || inflight.acquire());
         assert_eq!(interval(1, 1000), None, "the node is busy");
+    }
+
+    #[test]
+    fn steady_load_is_pipelined_between_regions_but_not_between_zones() {
+        let inflight = InflightLimiter::default();
+        let _entry = inflight.acquire();
+        let pipelines = |ms, entries| inflight.pipelining_interval(1, Duration::from_millis(ms), entries).is_some();
+
+        assert!(pipelines(7, 1));
+        assert!(!pipelines(7, STEADY_ENTRIES));
+        assert!(pipelines(60, STEADY_ENTRIES));
     }
 
     #[test]

@@ -100,6 +100,8 @@ struct Speculation {
     sequencers: SlotMap<Slot, Sequencer>,
     /// The time from proposal to outcome. Only a shared group measures it.
     latency: LatencyEstimator,
+    /// The entries that a shared group has committed since no publish was in flight or queued.
+    entries_since_idle: u32,
 }
 
 /// The sequencer's state.
@@ -233,8 +235,10 @@ impl SequencerTask {
         let Role::Leading(speculation) = role else { return None };
         let newest = in_flight.back()?;
         let round_trip = speculation.latency.unloaded_round_trip()?;
+        let interval =
+            self.inflight.pipelining_interval(in_flight.len(), round_trip, speculation.entries_since_idle)?;
 
-        Some(newest.proposed_at + self.inflight.pipelining_interval(in_flight.len(), round_trip)?)
+        Some(newest.proposed_at + interval)
     }
 
     fn update_role(&self, role: &mut Role, leadership: &LeadershipWatch, in_flight: &VecDeque<InFlight>) {
@@ -255,6 +259,7 @@ impl SequencerTask {
                 mark: self.group.mark(),
                 sequencers: SlotMap::default(),
                 latency: LatencyEstimator::default(),
+                entries_since_idle: 0,
             })
         } else if in_flight.is_empty() {
             Role::Preparing
@@ -359,6 +364,9 @@ impl SequencerTask {
         {
             let now = timer_now();
             speculation.latency.record(now - entry.proposed_at, now.into_std());
+
+            let is_idle = in_flight.is_empty() && self.requests.queued() == 0;
+            speculation.entries_since_idle = if is_idle { 0 } else { speculation.entries_since_idle.saturating_add(1) };
         }
 
         let stored = |result: &PartitionApplied| match *result {
