@@ -106,7 +106,11 @@ async fn try_to_connect(cluster: &Cluster, expected: Option<&str>) -> Result<(),
 async fn read_view(cluster: &Cluster, channel: Channel) -> Result<Response<View>, Status> {
     let sent_at = cluster.env.now();
     let response = pool::broker(channel).metadata(v1::MetadataRequest::default()).await?;
-    cluster.observe_broker_time(response.get_ref().time_ms, cluster.env.now().saturating_duration_since(sent_at));
+
+    let latency = cluster.env.now().saturating_duration_since(sent_at);
+    cluster.observe_broker_time(response.get_ref().time_ms, latency);
+    cluster.pool.observe_response(latency);
+
     let cluster_id = response.metadata().get(headers::CLUSTER_ID).and_then(|id| id.to_str().ok()).map(str::to_owned);
     Ok(response.map(|metadata| View { cluster_id, metadata }))
 }

@@ -44,6 +44,8 @@ const DATA_KEEP_ALIVE: KeepAlive =
 /// The two times add up to the second within which a client fails over. These pings are most of an idle client's cost.
 const METADATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_millis(500), timeout: Duration::from_millis(500), while_idle: false };
+/// A distant client waits longer for a ping, but one slow response at the start must not delay every later failover much.
+const METADATA_PING_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// Streams per connection. A broker allows 256 concurrent calls per connection by default, and proxies fewer. Further
 /// calls wait for one to finish, which a stream never does.
@@ -68,15 +70,6 @@ enum Lane {
     Shadow,
 }
 
-impl Lane {
-    const fn keep_alive(self) -> KeepAlive {
-        match self {
-            Self::Data | Self::Shadow => DATA_KEEP_ALIVE,
-            Self::Metadata => METADATA_KEEP_ALIVE,
-        }
-    }
-}
-
 /// A stream's permit on its connection, held for the life of the stream.
 pub(crate) type StreamPermit = Arc<Channel>;
 
@@ -97,6 +90,8 @@ pub(crate) struct Pool {
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
     uses_tls: bool,
+    /// The fastest response while the client connected to the cluster: an upper bound on the round trip.
+    fastest_response: Mutex<Option<Duration>>,
     /// Grows with the number of node addresses and of concurrently open streams.
     connections: Mutex<HashMap<(Address, Lane), Connections>>,
 }
@@ -105,9 +100,34 @@ impl Pool {
     pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
         let dialer = env.dialer();
         let uses_tls = env.uses_tls();
-        let (pin, name, connections) = Default::default();
-        let reachability = Reachability::new(env.clone());
-        Self { pin, tokens: None, name, reachability, connect_timeout, dialer, uses_tls, connections }
+        Self {
+            pin: Arc::default(),
+            tokens: None,
+            name: ClientName::default(),
+            reachability: Reachability::new(env.clone()),
+            connect_timeout,
+            dialer,
+            uses_tls,
+            fastest_response: Mutex::default(),
+            connections: Mutex::default(),
+        }
+    }
+
+    /// Adapts the pings of later metadata connections to the distance of the cluster.
+    pub(super) fn observe_response(&self, latency: Duration) {
+        let mut fastest = self.fastest_response.lock();
+        *fastest = Some(fastest.map_or(latency, |fastest| fastest.min(latency)));
+    }
+
+    fn keep_alive(&self, lane: Lane) -> KeepAlive {
+        if lane != Lane::Metadata {
+            return DATA_KEEP_ALIVE;
+        }
+
+        // With a timeout below the round trip, every ping would break the connection and its group sessions.
+        let round_trip = self.fastest_response.lock().unwrap_or_default();
+        let timeout = (round_trip * 3 / 2).clamp(METADATA_KEEP_ALIVE.timeout, METADATA_PING_TIMEOUT_MAX);
+        KeepAlive { timeout, ..METADATA_KEEP_ALIVE }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
@@ -151,7 +171,7 @@ impl Pool {
         if let Some(permit) = first.chain(more).next() {
             return Ok((Channel::clone(&permit), permit));
         }
-        let permit = Arc::new(self.connect(address, lane.keep_alive())?);
+        let permit = Arc::new(self.connect(address, self.keep_alive(lane))?);
         match connections.first {
             Some(_) => connections.more.push(Arc::downgrade(&permit)),
             None => connections.first = Some(permit.clone()),
@@ -216,6 +236,15 @@ pub(crate) fn groups(channel: Channel) -> GroupsClient<Channel> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_ping_timeout_follows_the_fastest_response() {
+        let pool = Pool::new(Duration::from_secs(1), &Env::system());
+        for (latency_ms, timeout_ms) in [(9000, 2000), (700, 1050), (3000, 1050), (2, 500)] {
+            pool.observe_response(Duration::from_millis(latency_ms));
+            assert_eq!(pool.keep_alive(Lane::Metadata).timeout.as_millis(), timeout_ms);
+        }
+    }
 
     #[tokio::test]
     async fn excess_streams_get_a_connection_that_closes_with_them() {
