@@ -68,6 +68,13 @@ impl Isolation {
         }
     }
 
+    /// Frees the slot of a paused partition, whose waiting suspects would otherwise hold up other topics.
+    pub(super) fn pause<R>(&mut self, window: &Window<R>) {
+        if self.held() == Some(SlotUse::Shared) && !window.has_suspects_in_flight() {
+            self.hold = None;
+        }
+    }
+
     /// Whether the window waits for another partition's isolated delivery.
     pub(super) fn waits_for_other<R>(&self, window: &Window<R>) -> bool {
         self.hold.is_none() && window.slot_use().is_some() && self.slot.try_read().is_err()

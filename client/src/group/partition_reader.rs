@@ -222,7 +222,10 @@ impl PartitionReader {
         match self.dispatcher.gate(&mut self.window, turn, clock) {
             Gate::Pass => {}
             Gate::Duplicate(delivery_id, record, event) => return Next::Record(delivery_id, record, vec![event]),
-            Gate::Paused(until) => return Next::Nothing(self.wake_at(clock).into_iter().chain(until).min()),
+            Gate::Paused(until) => {
+                self.isolation.pause(&self.window);
+                return Next::Nothing(self.wake_at(clock).into_iter().chain(until).min());
+            }
             Gate::ProbeDue => return Next::ProbeDue,
         }
         // Push gives a record up only while others succeed, so neither the window nor the credit may keep them away.

@@ -113,9 +113,14 @@ impl<R> Window<R> {
         recovery.suspects_end = recovery.suspects_end.min(end);
     }
 
+    /// Whether the application is handling a suspect.
+    pub fn has_suspects_in_flight(&self) -> bool {
+        !self.recovery.leased_suspects.is_empty()
+    }
+
     /// How the window needs the member's isolation slot, for its running deliveries or for the next one.
     pub fn slot_use(&self) -> Option<SlotUse> {
-        if !self.recovery.leased_suspects.is_empty() {
+        if self.has_suspects_in_flight() {
             return Some(SlotUse::Shared);
         }
         if self.has_candidate_due() || self.recovery.isolation_outcome > self.durable {

@@ -23,6 +23,7 @@ use crate::{
     group::control::{
         DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, GroupBreaker, Settlement, TopicControl, Turn,
     },
+    group::isolation::{Isolation, IsolationSlot},
     resilience::{breaker::BreakerState, budget::RetryBudget},
 };
 
@@ -74,6 +75,28 @@ impl Fixture {
         self.clock.unix_ms += time.as_millis() as i64;
         self.clock.shared_ms += time.as_millis() as i64;
     }
+}
+
+#[test]
+fn a_paused_partition_holds_the_isolation_slot_only_for_suspects_in_flight() {
+    let inherited = State { delivered_up_to: Offset::new(RECORDS), ..State::default() };
+    let mut fixture = Fixture::fresh(policy());
+    fixture.window = Window::new(policy(), Offset::ZERO, inherited, 0);
+    assert!(fixture.take_of_key(0, None));
+
+    let slot = IsolationSlot::default();
+    let mut isolation = Isolation::new(slot.clone(), "g".to_owned(), "t".into(), PartitionId::new(0));
+    let held = isolation.acquire(&fixture.window);
+    assert_eq!(fixture.window.deliver(&fixture.clock, held), None, "the batch is not committed");
+    assert!(slot.try_write().is_err());
+    isolation.pause(&fixture.window);
+    assert!(slot.try_write().is_ok());
+
+    fixture.commit();
+    let held = isolation.acquire(&fixture.window);
+    assert!(fixture.window.deliver(&fixture.clock, held).is_some());
+    isolation.pause(&fixture.window);
+    assert!(slot.try_write().is_err());
 }
 
 #[derive(Clone, Copy, Debug)]
