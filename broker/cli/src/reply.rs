@@ -6,7 +6,7 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use busbar_client::{Client, ErrorCode, Reason, Record, ReplyError, Request, Responder, ResponderError, StartAt};
+use busbar_client::{Client, ErrorCode, Reason, Record, Request, Responder, ResponderError, StartAt};
 use busbar_proto::{GroupName, NamePattern, TopicName};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -22,8 +22,8 @@ use crate::{
 /// Delay before a failed read is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Lease time for storing the reply, on top of the command's timeout.
-const LEASE_MARGIN: Duration = Duration::from_secs(30);
+/// The time for storing the reply, on top of the command's timeout.
+const REPLY_MARGIN: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -83,8 +83,8 @@ async fn build(args: &Args) -> anyhow::Result<Responder> {
         builder = builder.partitions([partition]);
     }
     if let Some(group) = &args.group {
-        // The lease outlasts the command, so that no other member gets the request meanwhile.
-        builder = builder.group_with(group.as_str(), |options| options.lease(args.timeout + LEASE_MARGIN));
+        // A request's lease is renewed for this long, so that no other member gets the request meanwhile.
+        builder = builder.group_with(group.as_str(), |options| options.rebalance_timeout(args.timeout + REPLY_MARGIN));
     }
     Ok(builder.build().await?)
 }
@@ -121,19 +121,11 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSig
 async fn handle(exec: &Exec, request: &Request) {
     let position =
         || format!("the request at {}/{}, offset {}", request.topic(), request.partition(), request.offset());
-    let sent = match result(exec.run(request, None).await) {
-        Ok(reply) => request.reply(reply).await,
-        Err(failure) => {
-            output::diagnose(format_args!("{}: {failure}", position()));
-            request.fail(&failure).await
-        }
+    let handling = async {
+        let exited = exec.run(request, None).await;
+        result(exited).inspect_err(|failure| output::diagnose(format_args!("{}: {failure}", position())))
     };
-    let delivered = match sent {
-        Ok(delivery) => delivery.await.map(drop).map_err(|error| error.to_string()),
-        Err(ReplyError::Closed) => Ok(()),
-        Err(error) => Err(error.to_string()),
-    };
-    if let Err(error) = delivered {
+    if let Err(error) = Box::pin(request.serve(handling)).await {
         output::diagnose(format_args!("error: {}: {error}", position()));
     }
 }

@@ -23,7 +23,7 @@ pub(super) async fn collect(
     widen_windows(&member, records_max.min(RECORDS_MAX));
     let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
     // Otherwise a lease would expire, or a rebalance take a record, before the application has seen it.
-    let wait = wait.min(first.settings().lease / 2).min(member.options.revoke_timeouts.settle / 2);
+    let wait = wait.min(first.renewal().lease() / 2).min(member.options.revoke_timeouts.settle / 2);
     let deadline = member.cluster.env.now() + wait;
     let mut batch = Collected(vec![first]);
     while batch.0.len() < records_max {
@@ -43,7 +43,7 @@ pub(super) async fn collect(
     }
     for record in &batch.0 {
         // If it is lost, settling it says so.
-        let _ = record.extend(record.settings().lease);
+        let _ = record.extend(record.renewal().lease());
     }
     Ok(std::mem::take(&mut batch.0))
 }

@@ -172,7 +172,8 @@ impl GroupConsumer {
     ///
     /// All handlers run on the caller's task. Their leases are renewed for the
     /// [rebalance timeout](crate::GroupBuilder::rebalance_timeout), unless a policy sets the lease. Dropping the future
-    /// gives the unsettled records back, which uses up no delivery.
+    /// gives the unsettled records back, which uses up no delivery. A panic ends only its own handler, and is logged and
+    /// counted. A handler is not cancelled when its lease ends, because it may have settled its record.
     ///
     /// # Errors
     /// As [`Self::next`], after the running handlers have finished. Calling it again resumes.

@@ -10,6 +10,8 @@ use busbar_delivery::{
     window::DlqEntry,
 };
 use busbar_proto::{Reason, policy::PolicyRef};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
 
 use super::partition_reader::BufferedRecord;
 use crate::{
@@ -60,7 +62,10 @@ pub enum DeadLetterPolicy {
 pub(super) struct DlqProducers {
     group: String,
     /// Keyed by source topic. Empty if the policy is `Off`.
-    producers: BTreeMap<String, Producer>,
+    producers: BTreeMap<String, Mutex<Producer>>,
+    policy: DeadLetterPolicy,
+    /// Held while a producer is replaced, because all dead letters in flight meet a deletion together.
+    reopening: tokio::sync::Mutex<()>,
     /// The member is a worker of a queue that stores dead letters itself.
     is_stored_by_queue: bool,
 }
@@ -81,24 +86,45 @@ impl DlqProducers {
                 DeadLetterPolicy::Topic(name) => name.clone(),
             };
             dead_letter_topic::check_unread(topics, &name)?;
-            let created_if_missing = *policy == DeadLetterPolicy::Default;
-            let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).addressed().build().await {
-                Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
-                    dead_letter_topic::create(cluster, topic, &name).await?;
-                    ProducerBuilder::new(cluster.clone(), name).addressed().build().await?
-                }
-                built => built?,
-            };
-            if !created_if_missing {
-                companion_topic::register(cluster, topic, producer.topic()).await;
-            }
-            producers.insert(topic.clone(), producer);
+            let producer = open_producer(cluster, topic, &name, policy).await?;
+            producers.insert(topic.clone(), Mutex::new(producer));
         }
-        Ok(Self { group: group.to_owned(), producers, is_stored_by_queue: false })
+        let reopening = tokio::sync::Mutex::default();
+        Ok(Self { group: group.to_owned(), producers, policy: policy.clone(), reopening, is_stored_by_queue: false })
     }
 
     pub(super) fn of_queue(group: &str, has_dead_letters: bool) -> Self {
-        Self { group: group.to_owned(), producers: BTreeMap::new(), is_stored_by_queue: has_dead_letters }
+        Self {
+            group: group.to_owned(),
+            producers: BTreeMap::new(),
+            policy: DeadLetterPolicy::Off,
+            reopening: tokio::sync::Mutex::default(),
+            is_stored_by_queue: has_dead_letters,
+        }
+    }
+
+    /// Replaces the producer for `topic` if its dead-letter topic was deleted, by the rules of [`Self::open`].
+    pub(super) async fn reopen(&self, cluster: &Arc<Cluster>, topic: &str) -> Result<(), ClientError> {
+        let Some(slot) = self.producers.get(topic) else { return Ok(()) };
+        let _reopening = self.reopening.lock().await;
+        let current = slot.lock().clone();
+        if current.topic_deleted().now_or_never().is_none() {
+            return Ok(());
+        }
+
+        let producer = open_producer(cluster, topic, current.topic(), &self.policy).await?;
+        *slot.lock() = producer;
+        tracing::warn!(
+            group = self.group,
+            topic = current.topic(),
+            "the dead-letter topic was deleted with its dead letters, and has been created again"
+        );
+        Ok(())
+    }
+
+    /// Whether the member creates a missing dead-letter topic.
+    pub(super) fn creates_topics(&self) -> bool {
+        self.policy == DeadLetterPolicy::Default
     }
 
     /// Whether a record of `topic` that is given up is kept.
@@ -107,8 +133,8 @@ impl DlqProducers {
     }
 
     /// Returns the producer for the dead letters of `topic`; `None` if the policy is `Off`.
-    pub(super) fn producer(&self, topic: &str) -> Option<&Producer> {
-        self.producers.get(topic)
+    pub(super) fn producer(&self, topic: &str) -> Option<Producer> {
+        self.producers.get(topic).map(|slot| slot.lock().clone())
     }
 
     /// The largest batch of `topic` that fits into a dead letter; 0 if the policy is `Off`.
@@ -117,7 +143,8 @@ impl DlqProducers {
     }
 
     pub(super) async fn close(&self) {
-        for producer in self.producers.values() {
+        for slot in self.producers.values() {
+            let producer = slot.lock().clone();
             // If a dead letter is not delivered, its source record is not done and will be redelivered.
             let _ = producer.close().await;
         }
@@ -149,5 +176,29 @@ impl DlqProducers {
         };
         metadata.append_to(&mut letter.headers);
         letter
+    }
+}
+
+/// Opens a producer for `name`, the dead-letter topic of `source`. Only a default topic is created, because the
+/// settings of a chosen one are not known.
+async fn open_producer(
+    cluster: &Arc<Cluster>,
+    source: &str,
+    name: &str,
+    policy: &DeadLetterPolicy,
+) -> Result<Producer, ClientError> {
+    let build = || ProducerBuilder::new(cluster.clone(), name.to_owned()).addressed().build();
+    if *policy != DeadLetterPolicy::Default {
+        let producer = build().await?;
+        companion_topic::register(cluster, source, name).await;
+        return Ok(producer);
+    }
+
+    match build().await {
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
+            dead_letter_topic::create(cluster, source, name).await?;
+            build().await
+        }
+        built => built,
     }
 }

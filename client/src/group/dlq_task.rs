@@ -2,7 +2,7 @@
 //!
 //! A record is done at its origin only once its dead letter is acknowledged. If the consumer stops in between, the
 //! record gets a second dead letter. If the dead letter is denied, the member fails, and the record is left to the
-//! partition's next owner.
+//! partition's next owner. The same holds if the dead-letter topic was deleted and the member can't create it again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,10 +14,9 @@ use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{
-    assigned_partition::AssignedPartition, control::DeliveryAction, error::GroupError, member::Member,
-    partition_reader::BufferedRecord,
+    assigned_partition::AssignedPartition, control::DeliveryAction, member::Member, partition_reader::BufferedRecord,
 };
-use crate::error::{DeliveryError, SendError};
+use crate::error::{ClientError, DeliveryError, SendError};
 
 /// The limit on dead letters in flight per member.
 const IN_FLIGHT_MAX: usize = 256;
@@ -57,14 +56,14 @@ impl DlqTask {
         };
         let found = owned.with_window(|window| window.dlq_entry(offset).map(letter));
         let Some((mut letter, batch_records, policy)) = found.flatten() else { return };
-        let Some(producer) = self.member.dlq.producer(&owned.topic) else {
-            self.member.counters.dropped.add(1);
-            return self.dead_lettered(&owned, offset);
-        };
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         // A batch is stored whole or not at all.
         let mut parts = OMIT_ORDER.into_iter().filter(|_| batch_records.is_none());
         while !owned.is_closed() {
+            let Some(producer) = self.member.dlq.producer(&owned.topic) else {
+                self.member.counters.dropped.add(1);
+                return self.dead_lettered(&owned, offset);
+            };
             let error = match producer.send(letter.clone()).await {
                 Ok(delivery) => match delivery.await {
                     Ok(_) => {
@@ -99,7 +98,14 @@ impl DlqTask {
                     add_key(&owned.topic, owned.claim.partition, offset, &mut letter.key, &mut letter.headers);
                     continue;
                 }
-                Err(error @ SendError::TopicGone { .. }) => return self.member.fail(self.topic_gone_error(&error)),
+                Err(SendError::TopicGone { topic }) => match self.reopen(&owned.topic).await {
+                    Ok(()) => format!("topic {topic:?} was deleted"),
+                    Err(ClientError::Refused(mut refusal)) if self.needs_operator(&refusal) => {
+                        refusal.message = format!("the dead-letter topic {topic:?} was deleted: {}", refusal.message);
+                        return self.member.fail_refused(refusal);
+                    }
+                    Err(error) => error.to_string(),
+                },
                 Err(error) => error.to_string(),
             };
             tracing::warn!(topic = %owned.topic, %offset, error, "dead letter not stored yet");
@@ -113,11 +119,14 @@ impl DlqTask {
         self.member.wake_committer.notify_one();
     }
 
-    fn topic_gone_error(&self, error: &SendError) -> GroupError {
-        let text = format!("the dead-letter topic was deleted: {error}");
-        GroupError::Refused {
-            group: self.member.options.group.clone(),
-            refusal: Refusal::new(Reason::UnknownTopic, text),
-        }
+    /// Boxed, so that this rare step does not enlarge every dead letter in flight.
+    async fn reopen(&self, source: &str) -> Result<(), ClientError> {
+        Box::pin(self.member.dlq.reopen(&self.member.cluster, source)).await
+    }
+
+    /// Whether no retry can replace a deleted dead-letter topic. For a default topic, `UnknownTopic` means that a node
+    /// lags or that the source was deleted too, and neither ends a member.
+    fn needs_operator(&self, refusal: &Refusal) -> bool {
+        refusal.denies_access() || (refusal.reason == Reason::UnknownTopic && !self.member.dlq.creates_topics())
     }
 }

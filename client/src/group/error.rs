@@ -147,6 +147,17 @@ pub enum SettleError {
         /// The delivery's number, from 1.
         delivery: u32,
     },
+    /// No broker confirmed the member's session or the queue's lease in time, so another member may have the record.
+    /// Only [`Received::keep_leased`](crate::Received::keep_leased) reports this.
+    #[error("offset {offset} of partition {partition} of {topic:?}: no broker has confirmed the lease in time")]
+    Unconfirmed {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: u32,
+        /// The record's offset.
+        offset: u64,
+    },
 }
 
 impl SettleError {

@@ -97,7 +97,7 @@ impl Inspector {
                 inspection.push_failure.clone_from(&status.failure);
             }
             let producer = self.member.dlq.producer(&owned.topic);
-            inspection.dead_letter_topic = Some(producer.map_or("", |producer| producer.topic()).to_owned());
+            inspection.dead_letter_topic = Some(producer.as_ref().map_or("", |producer| producer.topic()).to_owned());
             Some(inspection)
         });
         answer

@@ -6,6 +6,7 @@
 //! | `builder`, `consumer`, `received`, `stats`, `progress`, `removed`, `error` | the public API |
 //! | `worker`, `handler`, `handle`, `assignment_event` | the same: running handlers; their types; steering from outside |
 //! | `runner`, `running`, `renewal`, `batches` | a worker's loop; the handlers that run at one time; their leases; collecting a batch |
+//! | `contained` | turns a handler's panic into a failure |
 //! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
@@ -35,6 +36,7 @@ mod callback;
 mod canary;
 mod committer;
 mod consumer;
+mod contained;
 mod control;
 mod dead_letter;
 mod dedup;
@@ -64,7 +66,6 @@ mod stats;
 pub(crate) mod test_delivery;
 mod worker;
 
-pub(crate) use self::pending_acks::PendingAcks;
 pub use self::{
     assignment_event::{AssignmentChange, AssignmentEvent},
     builder::GroupBuilder,
@@ -83,3 +84,4 @@ pub use self::{
     stats::GroupStats,
     worker::{Worker, WorkerBuilder},
 };
+pub(crate) use self::{contained::Contained, pending_acks::PendingAcks};

@@ -333,13 +333,18 @@ impl Received {
     /// an operator has set it as a timeout.
     ///
     /// # Errors
-    /// The limit is reached, or the lease is lost. Pass `work` by reference to go on with it then.
+    /// The limit is reached, the lease is lost, or the member is cut off from the brokers for so long that another may
+    /// have the record. Pass `work` by reference to go on with it then.
     pub async fn keep_leased<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
         self.renewal().during(limit, work).await
     }
 
-    pub(super) fn renewal(&self) -> Renewal {
+    pub(crate) fn renewal(&self) -> Renewal {
         Renewal { record: self.record.clone(), member: self.member.clone(), source: self.source.clone() }
+    }
+
+    pub(crate) fn count_panic(&self) {
+        self.member.counters.panicked.add(1);
     }
 
     pub(super) fn job(&self) -> Job {
@@ -353,7 +358,7 @@ impl Received {
     }
 
     /// Gives the record back because its handling was cancelled.
-    pub(super) fn give_back(mut self) {
+    pub(crate) fn give_back(mut self) {
         self.settled = true;
         self.cancel();
     }

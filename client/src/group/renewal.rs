@@ -1,8 +1,12 @@
 //! Keeps a record's lease while the application works on it.
+//!
+//! A lease is the time to notice a crash, so a renewal adds one lease, however long the work may take.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use super::{error::SettleError, member::Member, received::Source};
+use tokio::time::Instant;
+
+use super::{error::SettleError, handler::HandlerError, member::Member, received::Source};
 use crate::{consumer::ConsumedRecord, runtime::env::FAR};
 
 /// A lease is renewed this often in its time, so that one renewal may be late.
@@ -22,7 +26,7 @@ pub enum LeaseEnd {
 }
 
 /// The lease of one delivery, apart from the right to settle it.
-pub(super) struct Renewal {
+pub(crate) struct Renewal {
     pub(super) record: Arc<ConsumedRecord>,
     pub(super) member: Arc<Member>,
     pub(super) source: Source,
@@ -30,21 +34,85 @@ pub(super) struct Renewal {
 
 impl Renewal {
     /// See [`Received::keep_leased`](crate::Received::keep_leased).
-    pub(super) async fn during<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
+    pub(crate) async fn during<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
         tokio::select! {
             biased;
             done = work => Ok(done),
             end = self.renew(limit) => Err(end),
+            error = self.cut_off() => Err(LeaseEnd::Lost(error)),
         }
     }
 
-    /// Runs `work` to its end. A policy's lease is left to expire, and any other after `limit`.
-    pub(super) async fn beside(self, limit: Duration, work: impl Future<Output = ()>) {
+    /// Runs `work` to its end. A policy's lease is left to expire, and any other after [`Self::default_limit`]. Renewal
+    /// continues while the member is cut off, or a member that reconnects would start the record a second time.
+    pub(super) async fn beside<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let has_policy = self.source.settings(&self.member, &self.record).lease_policy.is_some();
-        if has_policy || self.during(limit, &mut work).await.is_err() {
-            work.await;
+        if has_policy {
+            return work.await;
         }
+
+        tokio::select! {
+            biased;
+            done = &mut work => done,
+            _ = self.renew(self.default_limit()) => work.await,
+        }
+    }
+
+    /// The limit for runners without a handler timeout: as long as a rebalance waits, and at least one lease.
+    pub(crate) fn default_limit(&self) -> Duration {
+        self.member.options.revoke_timeouts.renewed.max(self.lease())
+    }
+
+    /// The length of this delivery's lease. A queue's setting may have changed since the worker joined, so only the
+    /// broker's grant counts there.
+    pub(super) fn lease(&self) -> Duration {
+        match &self.source {
+            Source::Queue(lease) => lease.granted,
+            source => source.settings(&self.member, &self.record).lease,
+        }
+    }
+
+    /// Reports that `end` has cancelled the handler. Returns the delivery's failure, or `None` if the record is not at
+    /// fault and is to be given back.
+    pub(crate) fn report_cancelled(&self, end: LeaseEnd) -> Option<HandlerError> {
+        match end {
+            LeaseEnd::Limit(limit) => {
+                self.member.counters.timed_out.add(1);
+                Some(HandlerError::retry(format!("its handler was cancelled after {limit:?}")))
+            }
+            LeaseEnd::Lost(error) => {
+                tracing::warn!(%error, "a handler is cancelled, because its record is delivered again");
+                None
+            }
+        }
+    }
+
+    /// When the brokers may give the record to another member, unless they respond again first.
+    fn confirmed_until(&self) -> Option<Instant> {
+        match &self.source {
+            Source::Window(..) => self.member.membership.lock().expires_at,
+            Source::Queue(lease) => lease.confirmed_until(),
+            #[cfg(feature = "testing")]
+            Source::Test(_) => None,
+        }
+    }
+
+    /// Waits until the brokers have been silent for too long. An extension can't tell, because it returns at once.
+    async fn cut_off(&self) -> SettleError {
+        while let Some(until) = self.confirmed_until() {
+            if until <= self.member.cluster.env.now() {
+                let topic = self.record.topic().to_owned();
+                return SettleError::Unconfirmed {
+                    topic,
+                    partition: self.record.partition(),
+                    offset: self.record.offset(),
+                };
+            }
+            tokio::time::sleep_until(until).await;
+        }
+        // The record is settled or its partition is gone, which the next extension reports.
+        std::future::pending().await
     }
 
     async fn renew(&self, limit: Duration) -> LeaseEnd {
@@ -52,9 +120,14 @@ impl Renewal {
         let limit = if settings.lease_policy.is_some() { settings.lease } else { limit };
         let env = &self.member.cluster.env;
         let end = env.now() + limit.min(FAR);
+
+        // A record that was leased ahead has spent a part of its lease in the worker's buffer.
+        let lease = self.lease();
+        let unspent =
+            self.confirmed_until().map_or(lease, |until| lease.min(until.saturating_duration_since(env.now())));
         // A rebalance waits only for a lease that was renewed within the revoke timeout.
-        let mut wait = (settings.lease / RENEWALS_PER_LEASE).min(self.member.options.revoke_timeouts.settle / 2);
-        let extension = settings.lease.max(EXTENSION_MIN);
+        let mut wait = (unspent / RENEWALS_PER_LEASE).min(self.member.options.revoke_timeouts.settle / 2);
+        let extension = lease.max(EXTENSION_MIN);
         loop {
             tokio::time::sleep_until(end.min(env.now() + wait)).await;
             let left = end.saturating_duration_since(env.now());

@@ -4,7 +4,10 @@ use std::sync::{Arc, atomic::Ordering};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 
-use super::{consumer::GroupConsumer, error::GroupError, member::Member, received::Received};
+use super::{
+    consumer::GroupConsumer, contained::Contained, error::GroupError, member::Member, received::Received,
+    renewal::Renewal,
+};
 
 /// Dropping it cancels the handlers. That is not their records' fault, so it uses up no delivery.
 pub(super) struct Running<F> {
@@ -52,7 +55,6 @@ pub(super) async fn for_each<F: Future<Output = ()>>(
 ) -> Result<(), GroupError> {
     consumer.enable_key_order();
     let member = consumer.handle().member;
-    let renewal_time = member.options.revoke_timeouts.renewed;
     let mut running = Running::new(member);
     let ended = loop {
         let has_room = running.count() < limit;
@@ -62,11 +64,24 @@ pub(super) async fn for_each<F: Future<Output = ()>>(
             next = consumer.next(), if has_room => next,
         };
         match next {
-            Ok(Some(record)) => running.push(record.renewal().beside(renewal_time, handle(record))),
+            Ok(Some(record)) => {
+                let renewal = record.renewal();
+                running.push(supervise(renewal, Contained::call(|| handle(record))));
+            }
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),
         }
     };
     running.finish().await;
     ended
+}
+
+/// Runs a handler that owns its record. A panic drops the record, which nacks it.
+async fn supervise(renewal: Renewal, handling: Contained<impl Future<Output = ()>>) {
+    if let Err(error) = renewal.beside(handling.finish()).await {
+        let Renewal { member, record, .. } = renewal;
+        member.counters.panicked.add(1);
+        let position = format!("{}/{}/{}", record.topic(), record.partition(), record.offset());
+        tracing::warn!(group = member.options.group, record = position, %error, "a delivery has failed");
+    }
 }

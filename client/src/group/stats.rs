@@ -33,9 +33,9 @@ pub struct GroupStats {
     pub expired: u64,
     /// Deliveries that were cancelled, as by a stop. They use up no delivery.
     pub cancelled: u64,
-    /// A worker's handlers that panicked. They also count in `nacked`.
+    /// Handlers that panicked. They also count in `nacked`, except in a responder, which sends a failure reply.
     pub panicked: u64,
-    /// A worker's handlers that ran out of time. They also count in `nacked`.
+    /// Handlers that ran out of time. They also count in `nacked`.
     pub timed_out: u64,
     /// Records stored as dead letters.
     pub dead_lettered: u64,

@@ -6,18 +6,17 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
-use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::{
     builder::GroupBuilder,
     consumer::GroupConsumer,
+    contained::Contained,
     error::GroupError,
     handle::GroupHandle,
     handler::{FromJob, HandlerError, Job},
     received::Received,
-    renewal::LeaseEnd,
     runner::{self, Runner},
 };
 use crate::{
@@ -214,41 +213,29 @@ async fn run_handler(
     give_up: &CancellationToken,
 ) -> Result<Ending, HandlerError> {
     let job = record.job();
-    // The call is inside the task, because decoding and a closure's own code can panic too.
-    let mut task = spawn_handler(async move { handler(job).await }.in_current_span());
+    // The call is inside the task, so that decoding does not hold up the worker's loop.
+    let handling = async move { Contained::call(|| handler(job)).finish().await };
+    let mut task = spawn_handler(handling.in_current_span());
     let cause = match give_up.run_until_cancelled(record.keep_leased(timeout, &mut task)).await {
-        Some(Ok(ended)) => return result_of(record, ended),
+        Some(Ok(Ok(ended))) => return result_of(record, ended),
+        // The runtime is ending.
+        Some(Ok(Err(_))) => return Ok(Ending::Cancelled),
         Some(Err(lease_end)) => Some(lease_end),
         None => None,
     };
     task.abort();
     match tokio::time::timeout(CANCEL_TIMEOUT, task).await {
         // It has finished just in time.
-        Ok(Ok(result)) => return result.map(|()| Ending::Handled),
+        Ok(Ok(ended)) => return result_of(record, ended),
         Ok(Err(_)) => {}
         Err(_) => tracing::error!(record = record.position(), "a handler blocks its thread, and can't be cancelled"),
     }
-    match cause {
-        Some(LeaseEnd::Limit(limit)) => {
-            record.member.counters.timed_out.add(1);
-            Err(HandlerError::retry(format!("its handler was cancelled after {limit:?}")))
-        }
-        Some(LeaseEnd::Lost(error)) => {
-            tracing::warn!(%error, "a handler is cancelled, because its record is delivered again");
-            Ok(Ending::Cancelled)
-        }
-        None => Ok(Ending::Cancelled),
-    }
+    let failure = cause.and_then(|end| record.renewal().report_cancelled(end));
+    failure.map_or(Ok(Ending::Cancelled), Err)
 }
 
-fn result_of(record: &Received, ended: Result<Result<(), HandlerError>, JoinError>) -> Result<Ending, HandlerError> {
-    match ended.map_err(JoinError::try_into_panic) {
-        Ok(result) => result.map(|()| Ending::Handled),
-        Err(Ok(panic)) => {
-            record.member.counters.panicked.add(1);
-            Err(HandlerError::of_panic(&*panic))
-        }
-        // The runtime is ending.
-        Err(Err(_)) => Ok(Ending::Cancelled),
-    }
+/// The outer error of `ended` is the handler's panic.
+fn result_of(record: &Received, ended: Result<Result<(), HandlerError>, HandlerError>) -> Result<Ending, HandlerError> {
+    let result = ended.inspect_err(|_| record.count_panic())?;
+    result.map(|()| Ending::Handled)
 }

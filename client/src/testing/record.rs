@@ -1,17 +1,17 @@
 //! A record for a handler's unit test.
 
-use std::{panic::AssertUnwindSafe, sync::Arc};
+use std::sync::Arc;
 
 use busbar_proto::{
     Offset, PartitionId,
     batch::{self, BatchBuilder, BatchOptions, ProducerState},
     filter::{DigestBuilder, DigestNames},
 };
-use futures::FutureExt as _;
 
 use super::TestBroker;
 use crate::{
-    ConsumedRecord, FromJob, HandlerError, Job, Received, Record, Settle, group::test_delivery::TestDelivery,
+    ConsumedRecord, FromJob, HandlerError, Job, Received, Record, Settle,
+    group::{Contained, test_delivery::TestDelivery},
     record::push_record,
 };
 
@@ -91,8 +91,7 @@ impl TestRecord {
         F: Future<Output = Result<(), HandlerError>>,
     {
         let job = self.job();
-        let handled = async move { handler(A::from_job(&job)?).await };
-        AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))
+        Contained::call(|| async move { handler(A::from_job(&job)?).await }).finish().await?
     }
 
     /// Calls a function that settles its record itself. Returns its output, and how it has settled the record; `None` if

@@ -194,6 +194,7 @@ async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
         }
         let stats = consumer.stats();
         assert_eq!((stats.acked, stats.nacked, stats.dropped), (200, 0, 0), "{stats:?}");
+        assert_eq!(stats.panicked, 0);
         assert!(stats.fault_delays > 20, "{stats:?}");
         assert!(stats.fault_aborts > 20, "{stats:?}");
         assert!(stats.fault_duplicates > 20, "{stats:?}");

@@ -480,5 +480,6 @@ async fn concurrent_keys_keep_their_order_and_a_poison_record_blocks_only_its_ke
         assert_eq!(*numbers, want, "key {key}");
     }
     assert!(most.load(Ordering::SeqCst) > 3, "handlers run concurrently");
+    assert_eq!(consumer.stats().panicked, 0);
     assert_eq!(consumer.stats().dropped, 1);
 }

@@ -1,11 +1,14 @@
 //! Tests of responders in a group. Each request is handled by one of them, and is acknowledged once its reply is
 //! stored.
 
-use std::{convert::Infallible, time::Duration};
+use std::{cell::Cell, convert::Infallible, time::Duration};
 
-use busbar_client::{Client, ClientError, Reason, Record, ReplyError, Request, Requester, Responder, StartAt};
+use busbar_client::{
+    Client, ClientError, Reason, Record, ReplyError, Request, RequestError, Requester, Responder, StartAt,
+};
 use futures::future::join_all;
-use tokio::sync::Notify;
+use serde_json::json;
+use tokio::{sync::Notify, time::sleep};
 
 use crate::{
     fake::{Cluster, PublishFault},
@@ -99,6 +102,69 @@ async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     let (ended, reply, ()) = soon("a reply", all).await;
     assert_eq!(&reply.expect("a reply").value()[..], b"x");
     assert!(ended.is_err(), "there is nothing more to read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_or_an_oversized_reply_fails_one_request_with_and_without_a_group() {
+    let (_cluster, client) = Cluster::with_topic(1).await;
+    let requester = requester(&client).await;
+    for builder in [client.responder("t"), client.responder("t").group("responders")] {
+        let mut responder = builder.build().await.expect("a responder");
+        let calls = Cell::new(0);
+        let handler = |request: Request| {
+            calls.set(calls.get() + 1);
+            assert_ne!(request.value(), "early", "a secret");
+            async move {
+                assert_ne!(request.value(), "late", "a secret");
+                let bytes = if request.value() == "large" { 16 << 20 } else { 1 };
+                Ok::<_, Infallible>(Record::new(vec![0_u8; bytes]))
+            }
+        };
+        let asking = async {
+            for (value, cause) in [("early", "panicked"), ("late", "panicked"), ("large", "too large")] {
+                let result = requester.request(value, LONG).await;
+                let Err(RequestError::Failed { message, .. }) = result else { panic!("{value}: no failure reply") };
+                assert!(message.contains(cause), "{message}");
+                assert!(!message.contains("secret"), "{message}");
+            }
+            requester.request("good", LONG).await.expect("a reply");
+            // A redelivery would come within this time.
+            sleep(LONG).await;
+        };
+
+        tokio::select! {
+            ended = responder.serve(4, handler) => panic!("{ended:?}"),
+            () = asking => {}
+        }
+        assert_eq!(calls.get(), 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_request_keeps_its_lease_unless_a_policy_limits_its_time() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let builder = client.responder("t").group_with("responders", |group| group.lease(Duration::from_secs(1)));
+    let mut responder = builder.build().await.expect("a responder");
+    let group = responder.group().expect("a group").handle();
+    let requester = requester(&client).await;
+    // The cell shows that `serve` can be spawned with a handler that is not `Sync`.
+    let calls = Cell::new(0);
+    let slow_at_first = move |request: Request| {
+        calls.set(calls.get() + 1);
+        let call = calls.get();
+        async move {
+            if request.attempt() == 1 {
+                sleep(Duration::from_secs(5)).await;
+            }
+            Ok::<_, Infallible>(Record::new(format!("call {call}")))
+        }
+    };
+    tokio::spawn(async move { responder.serve(4, slow_at_first).await });
+    assert_eq!(requester.request("x", LONG).await.expect("a reply").value(), "call 1");
+
+    cluster.set_policies([json!({"name": "p", "groups": ["responders"], "redelivery": {"lease": "2s"}})]).await;
+    assert_eq!(requester.request("x", LONG).await.expect("a reply").value(), "call 3");
+    assert_eq!(group.stats().timed_out, 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,8 @@ use std::{
 };
 
 use busbar_client::{
-    AssignmentChange, GroupBuilder, GroupError, GroupHandle, HandlerError, Job, Record, WorkerBuilder,
+    AssignmentChange, Client, DeadLetterPolicy, GroupBuilder, GroupError, GroupHandle, HandlerError, Job, Record,
+    WorkerBuilder,
 };
 use futures::StreamExt as _;
 use tokio::{task::JoinHandle, time::sleep};
@@ -142,6 +143,99 @@ async fn for_each_concurrent_renews_leases() {
     soon("the work", consumer.for_each_concurrent(8, slow)).await.unwrap();
     let stats = consumer.stats();
     assert_eq!((stats.delivered, stats.acked, stats.expired), (1, 1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_for_each_concurrent_fails_only_its_own_delivery() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 1, 2);
+    let mut consumer = joined(member(&client)).await;
+    let panics_once = async |record: busbar_client::Received| {
+        assert_ne!((record.offset(), record.attempt()), (0, 1), "a bug");
+        record.done();
+    };
+
+    tokio::select! {
+        ended = consumer.for_each_concurrent(8, panics_once) => panic!("{ended:?}"),
+        () = until("both are done", || committed(&cluster, 0) == Some(2)) => {}
+    }
+    let stats = consumer.stats();
+    assert_eq!([stats.panicked, stats.nacked, stats.acked], [1, 1, 2]);
+}
+
+fn queue_member(client: &Client) -> GroupBuilder {
+    client.group("q").topics(["t"]).queue()
+}
+
+async fn set_queue_lease(client: &Client, lease: Duration) {
+    let setting = ("share.record.lock.duration.ms".to_owned(), Some(lease.as_millis().to_string()));
+    client.queue("q").configure(vec![setting]).await.expect("a valid lease");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_renews_by_the_lease_that_the_queue_granted() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let journal = Journal::default();
+    let started = journal.work(worker(queue_member(&client)), 8 * SECOND).await;
+    set_queue_lease(&client, 2 * SECOND).await;
+    sleep(2 * SECOND).await;
+
+    cluster.fill(0, 1, 1);
+    until("the job is done", || started.handle.stats().acked == 1).await;
+    assert_eq!(journal.lines(), ["begin 0 #1", "end 0 #1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_long_loss_of_the_brokers_cancels_a_handler() {
+    let group_member = |client: &Client| member(client).session_timeout(9 * SECOND);
+    let members: [fn(&Client) -> GroupBuilder; 2] = [group_member, queue_member];
+    for member in members {
+        let (cluster, client) = Cluster::with_topic(1).await;
+        set_queue_lease(&client, 9 * SECOND).await;
+        cluster.fill(0, 1, 1);
+        let journal = Journal::default();
+        let started = journal.work(worker(member(&client)), HOUR).await;
+        until("a handler runs", || !journal.lines().is_empty()).await;
+
+        for (outage, cancelled) in [(3 * SECOND, 0), (10 * SECOND, 1)] {
+            (1..=2).for_each(|node| cluster.kill(node));
+            sleep(outage).await;
+            assert_eq!(started.handle.stats().cancelled, cancelled, "{outage:?}");
+
+            (1..=2).for_each(|node| cluster.restart(node));
+            sleep(15 * SECOND).await;
+            assert_eq!(journal.lines().len() as u64, 1 + cancelled, "{outage:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_default_dead_letter_topic_is_created_again() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let builder = worker(member(&client).dead_letter(DeadLetterPolicy::Default));
+    let started = start(builder, async |_| Err(HandlerError::reject("wrong"))).await;
+
+    for round in 1..=2 {
+        client.admin().delete_topic("t.dlq").await.expect("the topic exists");
+        cluster.fill(0, 1, 3);
+        until("the dead letters are stored", || committed(&cluster, 0) == Some(3 * round)).await;
+        assert_eq!(cluster.values_by_partition("t.dlq").concat().len(), 3);
+    }
+    started.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_chosen_dead_letter_topic_ends_the_worker_and_keeps_the_record() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("lost", 1);
+    let builder = worker(member(&client).dead_letter(DeadLetterPolicy::Topic("lost".to_owned())));
+    let started = start(builder, async |_| Err(HandlerError::reject("wrong"))).await;
+
+    client.admin().delete_topic("lost").await.expect("the topic exists");
+    cluster.fill(0, 1, 1);
+    let error = soon("the worker ends", started.task).await.expect("no panic").expect_err("the topic is missing");
+    assert!(error.to_string().contains("\"lost\" was deleted"), "{error}");
+    assert_eq!(committed(&cluster, 0), Some(0));
 }
 
 #[tokio::test(start_paused = true)]

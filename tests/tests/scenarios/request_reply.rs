@@ -96,7 +96,11 @@ async fn commands(servers: &str) -> anyhow::Result<()> {
     let unknown = request(servers, &["--reply-topic", "nowhere", "x"]).await?;
     assert!(unknown.code == Some(1), "{unknown:?}");
     assert!(unknown.stderr.contains("nowhere"), "{unknown:?}");
-    Ok(())
+
+    let replying = Replying::start(servers, &["--exec", "head -c 2000000 /dev/urandom"]).await?;
+    let oversized = request(servers, &["x"]).await?;
+    assert!(oversized.stderr.contains("the reply is too large"), "{oversized:?}");
+    replying.stop().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

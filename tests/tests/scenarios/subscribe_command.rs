@@ -114,6 +114,20 @@ async fn a_command_gets_the_records_of_a_key_in_order_through_a_retry() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_command_is_killed_when_its_lease_is_lost() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    busbar.text(&["group", "set", "g", "--lease", "1s", "--set", "share.renew.acknowledge.enable=false"]).await?;
+
+    let mut sub = busbar.start(&["sub", "t", "--group", "g", "--queue", "--exec", "sleep 600"])?;
+    sub.wait_for_stderr("a command was killed").await?;
+
+    // A command that still ran would keep the output open.
+    sub.signal(Signal::TERM)?;
+    sub.wait().await?.success()?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

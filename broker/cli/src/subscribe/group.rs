@@ -48,7 +48,7 @@ pub(super) struct GroupArgs {
     /// variables. Exit code 0 acknowledges the record; any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group")]
     pub(super) exec: Option<String>,
-    /// How long a rebalance waits for a running command before another member gets its record too [default: 5m]
+    /// How long a rebalance waits for a running command before that is killed and its record moves [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
     rebalance_timeout: Option<Duration>,
 }

@@ -1,7 +1,6 @@
 //! What the worker of `sub --group` does with a record: prints it or runs its command, one at a time, and settles it.
 
 use std::{
-    pin::pin,
     sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -54,17 +53,22 @@ impl<'a> Handler<'a> {
     /// Returns whether the record counts for `--count`. A late settlement is not an error: the record is redelivered to
     /// this or another member. A command that can't be started is one, because it would fail for every record.
     async fn process(&self, record: Received) -> anyhow::Result<bool> {
-        let failure = match &self.exec {
+        let outcome = match &self.exec {
             Some(exec) => run_command(exec, &record).await?,
             None => {
                 record::print(&record, self.args.output)?;
-                None
+                Outcome::Succeeded
             }
         };
-        let has_succeeded = failure.is_none();
-        let settled = match failure {
-            None => record.ack(),
-            Some(reason) => record.nack_because(None, reason),
+        let has_succeeded = matches!(outcome, Outcome::Succeeded);
+        let settled = match outcome {
+            Outcome::Succeeded => record.ack(),
+            Outcome::Failed(reason) => record.nack_because(None, reason),
+            Outcome::Lost => {
+                // The loss is reported already, and the record is delivered again even if the release is too late.
+                let _ = record.release(Duration::ZERO, "its command was killed, because its lease was lost");
+                return Ok(false);
+            }
         };
         if let Err(late) = &settled {
             diagnose(format_args!("{late}"));
@@ -99,21 +103,36 @@ impl Runner for Handler<'_> {
     }
 }
 
-/// Runs the command while the record's lease lasts. Returns why it failed, if it did.
-async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<String>> {
-    let mut run = pin!(exec.run(record, Some(record.attempt())));
+enum Outcome {
+    Succeeded,
+    Failed(String),
+    /// Another member may have the record, which is not the record's fault.
+    Lost,
+}
+
+/// Runs the command, and kills it when the record's lease ends. A command that went on would run beside the next
+/// owner's commands for the same key.
+async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Outcome> {
     let policy = record.settings().lease_policy.clone();
-    let exited = match (record.keep_leased(Duration::MAX, &mut run).await, policy) {
-        (Ok(exited), _) => exited,
-        (Err(LeaseEnd::Limit(lease)), Some(policy)) => {
-            let lease = humantime::format_duration(lease);
-            let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
-            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
-            return Ok(Some(reason));
+    match record.keep_leased(Duration::MAX, exec.run(record, Some(record.attempt()))).await {
+        Ok(exited) => {
+            let status = exited?.status;
+            Ok(if status.success() {
+                Outcome::Succeeded
+            } else {
+                Outcome::Failed(format!("its command ended with {status}"))
+            })
         }
-        // Another member has the record. Killing the command could leave its work half done.
-        (Err(_), _) => run.await,
-    };
-    let status = exited?.status;
-    Ok((!status.success()).then(|| format!("its command ended with {status}")))
+        Err(LeaseEnd::Limit(lease)) => {
+            let lease = humantime::format_duration(lease);
+            let origin = policy.map(|policy| format!(" ({policy})")).unwrap_or_default();
+            let reason = format!("its command was killed when its lease of {lease} ran out{origin}");
+            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
+            Ok(Outcome::Failed(reason))
+        }
+        Err(LeaseEnd::Lost(error)) => {
+            diagnose(format_args!("notice: a command was killed, because its record is delivered again: {error}"));
+            Ok(Outcome::Lost)
+        }
+    }
 }

@@ -61,6 +61,8 @@ pub(super) struct Lease {
     worker: Arc<QueueWorker>,
     id: u64,
     pub(super) receipt: Receipt,
+    /// The length of the lease that the broker granted.
+    pub(super) granted: Duration,
     pub(super) attempt: u32,
     pub(super) deliveries: u32,
     pub(super) last_failure: Option<Arc<str>>,
@@ -117,7 +119,8 @@ impl QueueWorker {
         let attempt = leased.attempt;
         let deliveries = leased.deliveries;
         let last_failure = leased.last_failure.map(Arc::from);
-        let lease = Lease { worker: self.clone(), id, receipt, attempt, deliveries, last_failure };
+        let lease =
+            Lease { worker: self.clone(), id, receipt, granted: leased.lease, attempt, deliveries, last_failure };
         Ok(Received::leased(Arc::new(leased.record), self.member.clone(), lease, events))
     }
 
@@ -236,6 +239,11 @@ impl Lease {
         let is_running = self.worker.state.lock().extend(self.id, now + by.min(WAIT_MAX), now);
         self.worker.wake_driver.notify_one();
         if is_running { Ok(()) } else { Err(self.expired(record)) }
+    }
+
+    /// When the worker must assume that the lease has ended; `None` once the record is settled.
+    pub(super) fn confirmed_until(&self) -> Option<Instant> {
+        self.worker.state.lock().confirmed_until(self.id)
     }
 
     fn require_open(&self, record: &ConsumedRecord) -> Result<(), SettleError> {

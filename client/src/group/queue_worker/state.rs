@@ -15,6 +15,9 @@ use crate::queue::{LeasedRecord, Receipt, Settle, Settled};
 
 /// A record that was leased ahead is released if the application has not taken it by then.
 const AHEAD_TIMEOUT: Duration = Duration::from_millis(500);
+/// The least time that an extension gets for its response. Otherwise a slow commit would cancel every handler of a
+/// queue with a very short lease.
+const RESPONSE_TIME_MIN: Duration = Duration::from_secs(2);
 /// Bounds on how many records are leased to choose a probe from.
 const PROBE_CHOICE_MIN: usize = 32;
 const PROBE_CHOICE_MAX: usize = 1_000;
@@ -36,6 +39,8 @@ struct Held {
     /// An extension is not sent before this, because most records are settled by then. `None` while one is in flight,
     /// or after the lease has ended.
     renew_at: Option<Instant>,
+    /// When the response to the extension in flight is overdue.
+    response_due: Option<Instant>,
     is_lost: bool,
 }
 
@@ -151,8 +156,8 @@ impl State {
         let is_isolated = leased.is_isolated;
         let until = arrived_at + leased.lease;
         let renew_at = Some(arrived_at + leased.lease / 3);
-        self.held
-            .insert(self.last_number, Held { receipt, is_isolated, until, wanted: until, renew_at, is_lost: false });
+        let held = Held { receipt, is_isolated, until, wanted: until, renew_at, response_due: None, is_lost: false };
+        self.held.insert(self.last_number, held);
         Some((self.last_number, leased))
     }
 
@@ -207,6 +212,12 @@ impl State {
         true
     }
 
+    /// When a held record's lease must be assumed to have ended, unless the broker confirms an extension first.
+    pub(super) fn confirmed_until(&self, id: u64) -> Option<Instant> {
+        let held = self.held.get(&id)?;
+        Some(held.response_due.map_or(held.until, |due| due.max(held.until)))
+    }
+
     /// The extensions that are due, and when the next one is.
     pub(super) fn renewals(&mut self, now: Instant) -> (Vec<Renewal>, Option<Instant>) {
         let mut due = Vec::new();
@@ -214,6 +225,7 @@ impl State {
         self.extended.retain(|&id| {
             let Some(held) = self.held.get_mut(&id).filter(|held| held.wanted > held.until) else { return false };
             if held.renew_at.take_if(|at| *at <= now).is_some() {
+                held.response_due = Some(now + RESPONSE_TIME_MIN);
                 due.push(Renewal { id, receipt: held.receipt.clone(), until: held.wanted });
             }
             next = next.into_iter().chain(held.renew_at).min();
@@ -225,6 +237,7 @@ impl State {
     /// Records the result of an extension; `None` if it is to be sent again.
     pub(super) fn renewed(&mut self, renewal: &Renewal, result: Option<Settled>, now: Instant) {
         let Some(held) = self.held.get_mut(&renewal.id) else { return };
+        held.response_due = None;
         match result {
             Some(Settled::Applied) => {
                 held.until = renewal.until;

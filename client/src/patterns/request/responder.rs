@@ -3,8 +3,9 @@
 //! Invariants: only the holder of a [`Request`] replies to it, and dropping it sends no reply. With a group, a request
 //! is acknowledged only once its reply is stored, and is redelivered if it is dropped without a reply.
 
-use std::{fmt::Display, future::Future, ops::Deref, sync::Arc, time::SystemTime};
+use std::{fmt::Display, future::Future, ops::Deref, pin::pin, sync::Arc, time::SystemTime};
 
+use busbar_proto::Reason;
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 
@@ -14,12 +15,15 @@ use super::{
 };
 use crate::{
     consumer::{ConsumedRecord, Consumer},
-    error::DeliveryError,
-    group::{GroupConsumer, Received},
+    error::{DeliveryError, SendError},
+    group::{Contained, GroupConsumer, LeaseEnd, Received, SettleError},
     producer::Delivery,
     record::Record,
     resilience::RETRY_BACKOFF,
 };
+
+/// The failure reply after a panic. The panic's own message is only logged, because it was not written for requesters.
+const PANIC_REPLY: &str = "its handler panicked";
 
 /// Reads the requests of a topic and replies to them. Without a group, every responder gets every request. Responders
 /// in one group ([`ResponderBuilder::group`](super::ResponderBuilder::group)) share the requests, and each request goes
@@ -112,16 +116,29 @@ impl Request {
 
     /// The number of this delivery, from 1. It is higher if a group redelivered the request.
     pub fn attempt(&self) -> u32 {
-        let unsettled = self.unsettled.as_ref().map(|unsettled| unsettled.lock());
-        unsettled.and_then(|unsettled| unsettled.as_ref().map(Received::attempt)).unwrap_or(1)
+        self.with_unsettled(Received::attempt).unwrap_or(1)
+    }
+
+    /// Handles the request as [`Responder::serve`] does, for `busbar reply`. The error says why the requester does not
+    /// get the handler's result. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn serve<E: Display>(&self, handling: impl Future<Output = Result<Record, E>>) -> Result<(), String> {
+        supervise(self, Contained::call(|| handling)).await
+    }
+
+    fn with_unsettled<T>(&self, access: impl FnOnce(&Received) -> T) -> Option<T> {
+        self.unsettled.as_ref()?.lock().as_ref().map(access)
+    }
+
+    fn take_unsettled(&self) -> Option<Received> {
+        self.unsettled.as_ref()?.lock().take()
     }
 
     /// Settles a group's request according to the outcome of its reply.
     fn settle(&self, sent: &Result<Delivery, ReplyError>) {
-        let Some(unsettled) = &self.unsettled else { return };
         let settled = match sent {
             Ok(delivery) => {
-                let Some(received) = unsettled.lock().take() else { return };
+                let Some(received) = self.take_unsettled() else { return };
                 let delivery = delivery.another();
                 return self.replier.settle(async move {
                     match delivery.await {
@@ -131,7 +148,7 @@ impl Request {
                 });
             }
             Err(error) if error.is_permanent() => {
-                let Some(received) = unsettled.lock().take() else { return };
+                let Some(received) = self.take_unsettled() else { return };
                 received.reject(error.to_string())
             }
             // The caller may retry the reply. If it drops the request instead, the request is redelivered.
@@ -193,8 +210,12 @@ impl Responder {
     }
 
     /// Replies to every request with the result of `handler`, up to `concurrency` at a time, until the topic can no
-    /// longer be read. An error becomes a failure reply. Replies are sent in the order in which they are ready. Each
-    /// request is handled as by [`ConsumedRecord::process`].
+    /// longer be read. An error, a panic or a reply that is too large becomes a failure reply. Replies are sent in the
+    /// order in which they are ready. Each request is handled as by [`ConsumedRecord::process`].
+    ///
+    /// With a group, a request's lease is renewed for the [rebalance timeout](crate::GroupBuilder::rebalance_timeout),
+    /// or for a policy's lease. After that, or when the responder is cut off from the brokers, the handler is cancelled
+    /// and the request is delivered again.
     ///
     /// Not cancel safe: requests that are being handled get no reply.
     ///
@@ -229,8 +250,8 @@ impl Responder {
             match next {
                 Ok(Some(request)) => {
                     backoff.reset();
-                    let handling = handler(request.clone());
-                    handled.push(handle_and_reply(request, handling));
+                    let handling = Contained::call(|| handler(request.clone()));
+                    handled.push(supervise_and_log(request, handling));
                 }
                 Ok(None) => break Ok(()),
                 Err(error) if error.is_final() => break Err(error),
@@ -302,28 +323,102 @@ impl Responder {
     }
 }
 
-/// Handles a request and replies within its processing span, then waits for the reply's outcome.
-async fn handle_and_reply<E: Display>(request: Request, handling: impl Future<Output = Result<Record, E>>) {
+async fn supervise_and_log<E: Display>(request: Request, handling: Contained<impl Future<Output = Result<Record, E>>>) {
+    if let Err(error) = supervise(&request, handling).await {
+        let topic = request.topic();
+        let partition = request.partition();
+        let offset = request.offset();
+        tracing::warn!(topic, partition, offset, error, "a request has failed");
+    }
+}
+
+/// Runs [`handle_and_reply`], with a group under the request's lease.
+async fn supervise<E: Display>(
+    request: &Request,
+    handling: Contained<impl Future<Output = Result<Record, E>>>,
+) -> Result<(), String> {
+    let mut work = pin!(handle_and_reply(request, handling));
+    let Some(renewal) = request.with_unsettled(Received::renewal) else { return work.await };
+    let end = match renewal.during(renewal.default_limit(), &mut work).await {
+        Ok(result) => return result,
+        // The topic may be deleted, so that no other responder gets the request, and the requester still waits.
+        Err(LeaseEnd::Lost(SettleError::Revoked { .. })) => return work.await,
+        Err(end) => end,
+    };
+    // A reply that is on its way settles the request.
+    let Some(received) = request.take_unsettled() else { return work.await };
+
+    let problem = format!("its handler was cancelled: {end}");
+    match renewal.report_cancelled(end) {
+        Some(failure) => received.finish(Err(failure)),
+        None => received.give_back(),
+    }
+    Err(problem)
+}
+
+/// Handles a request and replies within its processing span, then waits for the reply's outcome. The error says why the
+/// requester does not get the handler's result.
+async fn handle_and_reply<E: Display>(
+    request: &Request,
+    handling: Contained<impl Future<Output = Result<Record, E>>>,
+) -> Result<(), String> {
     let mut sent = None;
     let processing = async {
-        let handled = handling.await;
+        let handled = match handling.finish().await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(error) => {
+                request.with_unsettled(Received::count_panic);
+                let topic = request.topic();
+                let partition = request.partition();
+                let offset = request.offset();
+                tracing::warn!(topic, partition, offset, %error, "a request gets a failure reply");
+                Err(PANIC_REPLY.to_owned())
+            }
+        };
         sent = Some(match &handled {
             Ok(reply) => request.reply(reply.clone()).await,
-            Err(error) => request.fail(&error.to_string()).await,
+            Err(message) => request.fail(message).await,
         });
         handled.map(drop)
     };
     // An error is reported both to the requester and in the trace.
     let _ = request.process(processing).await;
-    let topic = request.topic();
-    let partition = request.partition();
-    let offset = request.offset();
-    let delivered = match sent {
-        Some(Ok(delivery)) => delivery.await,
-        Some(Err(error)) => return tracing::warn!(topic, partition, offset, %error, "a reply was not sent"),
-        None => return,
+
+    let Some(sent) = sent else { return Ok(()) };
+    match stored(sent).await {
+        Err(too_large @ Unstored::TooLarge(_)) => {
+            let message = too_large.to_string();
+            stored(request.fail(&message).await).await.map_err(|error| error.to_string())?;
+            Err(message)
+        }
+        outcome => outcome.map_err(|error| error.to_string()),
+    }
+}
+
+/// Why a reply is not stored.
+#[derive(Debug, thiserror::Error)]
+enum Unstored {
+    #[error("the reply is too large: {0}")]
+    TooLarge(String),
+    #[error("the reply was not sent: {0}")]
+    Unsent(ReplyError),
+    #[error("the reply was not delivered: {0}")]
+    Undelivered(DeliveryError),
+}
+
+/// Waits for the outcome of a reply.
+async fn stored(sent: Result<Delivery, ReplyError>) -> Result<(), Unstored> {
+    let delivery = match sent {
+        Ok(delivery) => delivery,
+        Err(ReplyError::Send(error @ SendError::TooLarge { .. })) => return Err(Unstored::TooLarge(error.to_string())),
+        Err(error) => return Err(Unstored::Unsent(error)),
     };
-    if let Err(error) = delivered {
-        tracing::warn!(topic, partition, offset, %error, "a reply was not delivered");
+    match delivery.await {
+        Ok(_) => Ok(()),
+        // The topic's limit has just been lowered.
+        Err(DeliveryError::Rejected { refusal, .. }) if refusal.reason == Reason::BatchTooLarge => {
+            Err(Unstored::TooLarge(refusal.message))
+        }
+        Err(error) => Err(Unstored::Undelivered(error)),
     }
 }
