@@ -1,15 +1,18 @@
 //! Administration of topics, placement, nodes and groups. Any node accepts a request and forwards changes itself. A
 //! change whose connection broke is never retried here, because it may have been applied; the error says so.
 
-use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
 use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use crate::{
     acls::Acls,
     cluster::{Call, Cluster, Repeat, channel::Channel, growth, rpc::Rpc},
+    data_loss::LossWarning,
     error::ClientError,
+    group::GroupProgress,
     placement::Placement,
     why::RecordQuery,
 };
@@ -435,6 +438,9 @@ impl Admin {
     /// Sets offsets of a consumer group atomically. Without `force`, the group must have no members. With `force`, the
     /// members lose their claims and restart at these offsets.
     ///
+    /// A reset past unfinished records logs a warning first. [`GroupProgress::skipped_by_reset`] counts such records
+    /// without a change.
+    ///
     /// # Errors
     /// The group or a topic does not exist, or the group has members.
     pub async fn reset_group(
@@ -444,7 +450,27 @@ impl Admin {
         force: bool,
     ) -> Result<(), ClientError> {
         let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
+        self.warn_of_skipped_records(&request).await;
         self.change("reset the consumer group", request).await.map(drop)
+    }
+
+    fn warn_of_skipped_records<'a>(&'a self, reset: &'a v1::ResetGroupRequest) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // The reset reports its own error. If the reset succeeds after all, the coordinator logs what was skipped.
+            let Ok(group) = self.describe_group(&reset.group).await else { return };
+
+            let offsets: BTreeMap<_, _> =
+                reset.entries.iter().map(|entry| ((&entry.topic_id, entry.partition), entry.offset)).collect();
+            let skipped = group.partitions.iter().filter_map(|partition| {
+                let offset = offsets.get(&(&partition.topic_id, partition.partition))?;
+                Some(GroupProgress::skipped_by_reset(partition, *offset))
+            });
+
+            let records = skipped.fold(0, u64::saturating_add);
+            if records > 0 {
+                LossWarning::Reset { group: &reset.group, records }.log();
+            }
+        })
     }
 
     /// Deletes a consumer group without members, and its offsets.

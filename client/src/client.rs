@@ -99,6 +99,9 @@ impl Client {
     /// Creates a topic unless it exists, and returns whether it has. An existing one keeps its settings. In a cluster of
     /// one node it gets one replica, so that the same program runs on a laptop.
     ///
+    /// A cluster that is still forming does not count as one node. The call waits for the peers that the node expects,
+    /// and during [`ClientBuilder::wait_for_cluster`] also for the servers that the client lists.
+    ///
     /// # Errors
     /// As [`Admin::create_topic`].
     pub async fn ensure_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<bool, ClientError> {

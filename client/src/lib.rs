@@ -112,6 +112,7 @@ mod cluster;
 mod companion_topic;
 mod consumer;
 mod context;
+mod data_loss;
 mod dead_letter_topic;
 #[doc(hidden)]
 pub mod decompression;
@@ -165,6 +166,8 @@ pub use busbar_proto::{
 
 #[doc(hidden)]
 pub use self::consumer::fetch_budget::FetchBudget;
+#[doc(hidden)]
+pub use self::data_loss::LossWarning;
 pub use self::{
     acls::{Acls, Permission},
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},

@@ -7,8 +7,9 @@ use futures::future::BoxFuture;
 
 use crate::{
     admin::{Admin, TopicOptions},
-    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
+    cluster::{Call, Cluster, Repeat, nodes_request, rpc::Rpc as _},
     error::ClientError,
+    resilience::RETRY_BACKOFF,
 };
 
 pub(crate) async fn metadata(cluster: &Cluster, topic: &str) -> Result<v1::MetadataResponse, ClientError> {
@@ -26,29 +27,68 @@ pub(crate) async fn exists(cluster: &Cluster, name: &str) -> Result<bool, Client
     }
 }
 
-/// Returns false if another client has been faster.
+/// Returns false if another client has been faster. While the client waits for its cluster, the call also waits for
+/// nodes that are down or have not joined yet.
 pub(crate) async fn create(cluster: &Arc<Cluster>, name: &str, options: TopicOptions) -> Result<bool, ClientError> {
-    match Admin::new(cluster.clone()).create_topic(name, options).await {
-        Err(error) if error.reason() == Some(Reason::TopicExists) => Ok(false),
-        created => created.map(|_| true),
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        let error = match Admin::new(cluster.clone()).create_topic(name, options).await {
+            Ok(_) => return Ok(true),
+            Err(error) if error.reason() == Some(Reason::TopicExists) => return Ok(false),
+            Err(error) => error,
+        };
+
+        let is_about_nodes = error.reason() == Some(Reason::FailedPrecondition) && error.error_code().is_none();
+        if !is_about_nodes || cluster.env.now() >= cluster.waits_until {
+            return Err(error);
+        }
+        // The first node of a cluster that others join can't know that they are coming, but the application lists them.
+        let nodes = count_nodes(cluster).await?;
+        let is_complete = nodes >= cluster.listed_servers();
+        if is_complete && nodes < options.replicas as usize {
+            return Err(error);
+        }
+
+        if backoff.failures() == 0 {
+            tracing::warn!(topic = name, %error, "waiting for the nodes of a new topic");
+        }
+        let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
+        tokio::time::sleep_until(resume.min(cluster.waits_until)).await;
     }
+}
+
+/// Asks a broker, because the client's own list may date from before the cluster was formed.
+async fn count_nodes(cluster: &Cluster) -> Result<usize, ClientError> {
+    let call = Call { what: "list the nodes", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+    let request = nodes_request();
+    let response = cluster.call(call, |channel| request.send(channel)).await?;
+    Ok(response.nodes.len())
 }
 
 /// See [`Client::ensure_topic`](crate::Client::ensure_topic).
 pub(crate) fn ensure(
     cluster: &Arc<Cluster>,
     name: String,
-    mut options: TopicOptions,
+    options: TopicOptions,
 ) -> BoxFuture<'_, Result<bool, ClientError>> {
     Box::pin(async move {
         if exists(cluster, &name).await? {
             return Ok(false);
         }
-        // Only a single node is taken for a laptop. A cluster of two may be one that is still forming.
-        if cluster.members().len() == 1 && options.replicas > 1 {
-            tracing::info!(topic = name, "the topic gets one replica, because the cluster has one node");
-            options.replicas = 1;
+
+        // The wanted replicas are tried first, because only the broker knows whether it expects peers. A broker that
+        // does refuses with a retryable reason.
+        let created = create(cluster, &name, options).await;
+        let is_refused = created.as_ref().is_err_and(|error| error.reason() == Some(Reason::FailedPrecondition));
+        if !is_refused || options.replicas <= 1 || count_nodes(cluster).await? != 1 {
+            return created;
         }
-        create(cluster, &name, options).await
+
+        if cluster.listed_servers() > 1 {
+            tracing::warn!(topic = name, "the topic gets one replica, because no other listed server has joined");
+        } else {
+            tracing::info!(topic = name, "the topic gets one replica, because the cluster has one node");
+        }
+        create(cluster, &name, TopicOptions { replicas: 1, ..options }).await
     })
 }

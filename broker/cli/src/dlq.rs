@@ -249,7 +249,12 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::waiting() };
     let selection = args.selection.narrow(selection);
     let dead = args.common.server.connect().await?.dead_letters(args.selection.topic.as_str());
+    output::report_data_loss();
     let done = Replay::run(&dead, selection, args.to.as_ref().map(ToString::to_string), args.dry_run).await?;
+    if done.dry_run {
+        done.warnings.iter().for_each(|warning| output::diagnose(format_args!("warning: {warning}")));
+    }
+
     let one = args.selection.offset;
     ensure!(
         one.is_none() || done.replayed + done.left_out + done.homeless + done.unverified > 0,
@@ -268,6 +273,7 @@ fn replayed_text(done: &Replay) -> String {
     }
     for (count, what) in [
         (done.taken_up, "of them were resumed from an interrupted replay"),
+        (done.compacted, "of them are for compacted topics"),
         (done.left_out, "can't be replayed: they are too large, truncated or undecodable, or lack a required key"),
         (done.homeless, "came from deleted topics: replay them to another topic with --to"),
         (done.unverified, "have no matching original record: if you trust them, name the topic with --to"),

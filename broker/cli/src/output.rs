@@ -56,6 +56,14 @@ pub(crate) fn diagnose(text: impl fmt::Display) {
     progress::suspend(|| drop(writeln!(io::stderr().lock(), "{text}")));
 }
 
+/// Prints the client's warnings that an action will discard or overwrite records, as they arise. Call it at most once.
+pub(crate) fn report_data_loss() {
+    let message = tracing_subscriber::fmt::format::debug_fn(|line, _, text| write!(line, "warning: {text:?}"));
+    let log = tracing_subscriber::fmt().without_time().with_level(false).with_target(false).with_ansi(false);
+    let log = log.log_internal_errors(false).fmt_fields(message).with_writer(io::stderr);
+    log.with_env_filter("busbar_client::data_loss=warn").init();
+}
+
 /// A mistake in the arguments or the user's configuration that clap can't find. The command exits with 2.
 #[derive(Debug)]
 pub(crate) struct UsageError(String);

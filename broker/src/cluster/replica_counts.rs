@@ -1,4 +1,4 @@
-//! The number of replicas of a new topic that states none.
+//! The number of replicas of a new topic that states none, and the wait for the initial nodes that a new topic needs.
 //!
 //! Invariant: the default depends on which nodes belong to the cluster, and not on which are running. A topic keeps its
 //! number of replicas long after an outage or a slow start.
@@ -19,7 +19,7 @@ pub(crate) fn default_replicas(local: &LocalNode) -> u32 {
     let members = catalog_members(local);
     local.catalog.read(|catalog| {
         let registered = catalog.nodes().iter().filter(|node| !node.draining).count();
-        let expected = registered + awaited_nodes(catalog, &members).len();
+        let expected = registered + awaited_nodes(catalog, &members, REPLICAS_DEFAULT).len();
         expected.clamp(1, REPLICAS_DEFAULT) as u32
     })
 }
@@ -34,15 +34,21 @@ pub(crate) async fn wait_for_default_replicas(local: &LocalNode) -> Result<u32, 
         local.catalog.catch_up().await;
     }
 
+    wait_for_initial_nodes(local, REPLICAS_DEFAULT).await?;
+    Ok(local.catalog.read(|catalog| catalog.nodes().default_replicas(&[])))
+}
+
+/// Waits briefly until there are nodes for this many `replicas`, or no further node is expected.
+pub(crate) async fn wait_for_initial_nodes(local: &LocalNode, replicas: usize) -> Result<(), Refusal> {
     let members = catalog_members(local);
-    local.catalog.wait_until(REGISTRATION_WAIT, |catalog| awaited_nodes(catalog, &members).is_empty()).await;
+    local.catalog.wait_until(REGISTRATION_WAIT, |catalog| awaited_nodes(catalog, &members, replicas).is_empty()).await;
 
     local.catalog.read(|catalog| {
-        let awaited = awaited_nodes(catalog, &members);
-        let Some(late) = awaited.first() else { return Ok(catalog.nodes().default_replicas(&[])) };
+        let awaited = awaited_nodes(catalog, &members, replicas);
+        let Some(late) = awaited.first() else { return Ok(()) };
         let message = format!(
-            "the default number of replicas needs initial node {late}, which has never started: start that node, \
-             drain and remove it, or state the topic's replicas"
+            "the topic's replicas need initial node {late}, which has never started: start that node, drain and \
+             remove it, or state fewer replicas"
         );
         // Clients retry for this reason, so a deployment succeeds once the node is up.
         Err(Refusal::new(Reason::NoLeader, message))
@@ -66,10 +72,10 @@ fn catalog_members(local: &LocalNode) -> Vec<NodeId> {
     voters.union(&learners).copied().collect()
 }
 
-/// The members whose registration would raise the default.
-fn awaited_nodes(catalog: &Catalog, members: &[NodeId]) -> Vec<NodeId> {
+/// The members whose registration a topic with this many `replicas` waits for.
+fn awaited_nodes(catalog: &Catalog, members: &[NodeId], replicas: usize) -> Vec<NodeId> {
     let nodes = catalog.nodes();
-    if nodes.default_replicas(&[]) as usize == REPLICAS_DEFAULT {
+    if nodes.iter().filter(|node| !node.draining).count() >= replicas {
         return Vec::new();
     }
 

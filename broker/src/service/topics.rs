@@ -130,6 +130,9 @@ impl TopicHandler {
         if wanted.config.replicas == 0 {
             let default = wait_for_default_replicas(&self.node).await?;
             wanted.config.replicas = self.unstated_replicas(name, default);
+        } else if self.node.catalog.read(|catalog| catalog.topics().by_name(name.as_str()).is_none()) {
+            // The catalog's refusal is final, so a client would take a forming cluster for a small one.
+            replica_counts::wait_for_initial_nodes(&self.node, wanted.config.replicas as usize).await?;
         }
         Ok(wanted)
     }

@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 
 use busbar_client::{
-    Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, Permission, ReplayReport,
-    Staleness,
+    Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, LossWarning, Permission,
+    ReplayReport, Staleness,
 };
-use busbar_proto::{
-    TopicName,
-    limits::{GROUP_NAME_BYTES_MAX, TOPICS_MAX},
-};
+use busbar_proto::limits::GROUP_NAME_BYTES_MAX;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -163,6 +160,10 @@ pub struct Replay {
     /// Records that are not dead letters.
     pub others: u64,
     pub to: Vec<ReplayTarget>,
+    /// Of those replayed, the ones for compacted topics. Each overwrites any newer value or deletion of its key.
+    pub compacted: u64,
+    /// What the replay overwrites, for people.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -182,33 +183,15 @@ impl Replay {
         to: Option<String>,
         dry_run: bool,
     ) -> Result<Self, DeadLetterError> {
-        let report = if dry_run { count(dead, selection, to).await? } else { dead.replay(selection, to).await? };
+        let report = if dry_run { dead.plan_replay(selection, to).await? } else { dead.replay(selection, to).await? };
         let topic = dead.topic().to_owned();
         let replayed = report.replayed();
+        let compacted = report.compacted.iter().filter_map(|topic| report.to.get(topic)).sum();
+        let warnings =
+            report.compacted.iter().map(|topic| LossWarning::CompactedReplay { topic }.to_string()).collect();
+
         let ReplayReport { to, taken_up, left_out, homeless, unverified, others, .. } = report;
         let to = to.into_iter().map(|(topic, letters)| ReplayTarget { topic, letters }).collect();
-        Ok(Self { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to })
+        Ok(Self { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to, compacted, warnings })
     }
-}
-
-async fn count(
-    dead: &DeadLetters,
-    selection: DeadLetterFilter,
-    to: Option<String>,
-) -> Result<ReplayReport, DeadLetterError> {
-    let mut letters = dead.read(selection).await?;
-    let mut report = ReplayReport::default();
-    while let Some(letter) = letters.next().await? {
-        let target = to.as_ref().unwrap_or(&letter.metadata().topic);
-        // A forged dead letter may name anything as its topic.
-        let may_exist =
-            target.parse::<TopicName>().is_ok() && (report.to.len() < TOPICS_MAX || report.to.contains_key(target));
-        match (letter.metadata().is_replayable(), may_exist) {
-            (false, _) => report.left_out += 1,
-            (true, false) => report.homeless += 1,
-            (true, true) => *report.to.entry(target.clone()).or_default() += 1,
-        }
-    }
-    report.others = letters.non_dead_letters();
-    Ok(report)
 }

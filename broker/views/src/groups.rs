@@ -6,7 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use busbar_client::{Admin, ClientError, GroupProgress, RemovedRecords, StartAt};
+use busbar_client::{Admin, ClientError, GroupProgress, LossWarning, RemovedRecords, StartAt};
 use busbar_proto::{Reason, Refusal, TopicId, ops, v1};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
@@ -309,6 +309,12 @@ impl fmt::Display for Canary {
 pub struct Reset {
     pub group: String,
     pub offsets: Vec<ResetOffset>,
+    /// Whether the offsets are only planned.
+    pub dry_run: bool,
+    /// An upper bound of the unfinished records below the new offsets, such as scheduled jobs. The group won't get them.
+    pub skipped: u64,
+    /// What the reset discards, for people.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -318,6 +324,8 @@ pub struct ResetOffset {
     pub offset: u64,
     #[serde(skip)]
     topic_id: bytes::Bytes,
+    #[serde(skip)]
+    skipped: u64,
 }
 
 impl Reset {
@@ -338,21 +346,27 @@ impl Reset {
             return Err(Refusal::new(Reason::UnknownPartition, message).into());
         }
         let lookups: Vec<_> = partitions.into_iter().map(|partition| resolve(admin, to, partition)).collect();
-        Ok(Self { group: group.to_owned(), offsets: stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await? })
+        let offsets: Vec<ResetOffset> = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
+
+        let skipped = offsets.iter().map(|to| to.skipped).fold(0, u64::saturating_add);
+        let warning = (skipped > 0).then(|| LossWarning::Reset { group, records: skipped }.to_string());
+        Ok(Self { group: group.to_owned(), offsets, dry_run: true, skipped, warnings: Vec::from_iter(warning) })
     }
 
     /// Sets all the offsets, or none.
     ///
     /// # Errors
     /// Those of [`Admin::reset_group`].
-    pub async fn apply(&self, admin: &Admin, force: bool) -> Result<(), ClientError> {
+    pub async fn apply(&mut self, admin: &Admin, force: bool) -> Result<(), ClientError> {
         let entry = |to: &ResetOffset| v1::reset_group_request::Entry {
             topic_id: to.topic_id.clone(),
             partition: to.partition,
             offset: to.offset,
         };
         let entries = self.offsets.iter().map(entry).collect();
-        admin.reset_group(&self.group, entries, force).await
+        admin.reset_group(&self.group, entries, force).await?;
+        self.dry_run = false;
+        Ok(())
     }
 }
 
@@ -361,7 +375,8 @@ async fn resolve(
     position: StartAt,
     state: v1::describe_group_response::Partition,
 ) -> Result<ResetOffset, ClientError> {
-    let v1::describe_group_response::Partition { topic_id, topic, partition, log_start, high_watermark, .. } = state;
+    let v1::describe_group_response::Partition { topic_id, topic, partition, log_start, high_watermark, .. } =
+        state.clone();
     let silent =
         || Refusal::new(Reason::NoLeader, format!("the leader of {topic}/{partition} does not respond: try again"));
     let (start, end) = log_start.zip(high_watermark).ok_or_else(silent)?;
@@ -379,7 +394,7 @@ async fn resolve(
         }
         StartAt::Time(time_ms) => admin.offset_at(id, partition, time_ms).await?.min(end).max(start),
     };
-    Ok(ResetOffset { topic, partition, offset, topic_id })
+    Ok(ResetOffset { topic, partition, offset, topic_id, skipped: GroupProgress::skipped_by_reset(&state, offset) })
 }
 
 #[cfg(test)]

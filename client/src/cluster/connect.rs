@@ -57,7 +57,7 @@ where
     let mut backoff = RETRY_BACKOFF;
     loop {
         let error = match step().await {
-            Err(error) if (error.is_retryable() || lacks_nodes(&error)) && cluster.env.now() < deadline => error,
+            Err(error) if error.is_retryable() && cluster.env.now() < deadline => error,
             result => return result,
         };
         if backoff.failures() == 0 {
@@ -66,12 +66,6 @@ where
         let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
         tokio::time::sleep_until(resume.min(deadline)).await;
     }
-}
-
-/// Whether a topic was refused because nodes for its replicas are down. That refusal has no code of its own.
-fn lacks_nodes(error: &ClientError) -> bool {
-    let ClientError::Refused(Refusal { reason: Reason::FailedPrecondition, message, .. }) = error else { return false };
-    message.contains("nodes for its replicas") && message.contains(" unreachable)")
 }
 
 async fn try_to_connect(cluster: &Cluster, expected: Option<&str>) -> Result<(), ClientError> {

@@ -50,6 +50,12 @@ use crate::{
 /// none would lose the cluster when its nodes move one by one.
 const NODES_MAX_AGE: Duration = Duration::from_secs(5);
 
+/// A request for the list of nodes alone.
+pub(crate) fn nodes_request() -> v1::MetadataRequest {
+    // No topic can have these names. No name would return all topics, and a single one an error.
+    v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] }
+}
+
 /// Shared by all parts of a client.
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -173,8 +179,7 @@ impl Cluster {
         }
         let nodes = self.nodes.clone();
         self.tasks.spawn(Kind::NodeRefresh, async move {
-            // No topic can have these names. No name would return all topics, and a single one an error.
-            let request = v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
+            let request = nodes_request();
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, request.send(channel)).await;
             if let Ok(Ok(response)) = response {
                 nodes.lock().update(&response.get_ref().nodes);
@@ -211,6 +216,17 @@ impl Cluster {
     pub(crate) fn members(&self) -> Vec<Address> {
         let nodes = self.nodes.lock();
         if nodes.by_id.is_empty() { self.bootstrap.clone() } else { nodes.by_id.values().cloned().collect() }
+    }
+
+    /// How many different servers the application has listed.
+    pub(crate) fn listed_servers(&self) -> usize {
+        BTreeSet::from_iter(&self.bootstrap).len()
+    }
+
+    /// The retention time of a topic that this client reads or writes.
+    pub(crate) fn retention_of(&self, topic: &str) -> Option<Duration> {
+        let watch = self.topics.lock().get(topic)?;
+        watch.view.borrow().retention
     }
 
     pub(crate) fn prefer(&self, address: &Address) {

@@ -4,6 +4,8 @@
 //! Invariant: the partition count, a partition's epoch and the version of the settings never decrease, so stale
 //! metadata never replaces newer metadata.
 
+use std::time::Duration;
+
 use busbar_proto::{NodeId, PartitionId, TopicId, limits, v1};
 
 /// The latest known metadata of one topic.
@@ -13,6 +15,8 @@ pub(crate) struct TopicView {
     pub(crate) batch_bytes_max: usize,
     /// The topic is compacted, so each record needs a key.
     pub(crate) compacted: bool,
+    /// `None` if records are not removed by age.
+    pub(crate) retention: Option<Duration>,
     /// The version of the settings: how often they were changed.
     changes: u64,
     /// By partition number.
@@ -61,7 +65,8 @@ impl TopicView {
         let leaders = vec![Leader::default(); topic.partitions.len()];
         let replicas = vec![Vec::new(); topic.partitions.len()];
         let batch_bytes_max = limits::BATCH_BYTES_DEFAULT as usize;
-        let mut view = Self { id, batch_bytes_max, compacted: false, changes: 0, leaders, replicas, gone: false };
+        let mut view =
+            Self { id, batch_bytes_max, compacted: false, retention: None, changes: 0, leaders, replicas, gone: false };
         view.merge(topic);
         Some(view)
     }
@@ -117,6 +122,8 @@ impl TopicView {
                 self.batch_bytes_max = config.max_batch_bytes.min(limits::LARGE_BATCH_BYTES_MAX) as usize;
             }
             self.compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
+            let removes_by_age = config.retention_ms > 0 && config.cleanup() != v1::Cleanup::Compact;
+            self.retention = removes_by_age.then(|| Duration::from_millis(config.retention_ms));
         }
         let count = topic.partitions.len().clamp(self.leaders.len(), limits::PARTITIONS_PER_TOPIC_MAX as usize);
         self.leaders.resize(count, Leader::default());

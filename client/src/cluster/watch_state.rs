@@ -30,6 +30,11 @@ impl WatchRegistry {
         state.follows(id).then_some((state, running))
     }
 
+    pub(super) fn get(&self, name: &str) -> Option<Arc<WatchState>> {
+        let (state, _) = self.by_name.get(name)?;
+        state.upgrade()
+    }
+
     /// The names of the first `limit` watched topics, in alphabetical order.
     pub(super) fn first_names(&self, limit: usize) -> Vec<String> {
         let running = self.by_name.iter().filter(|(_, (_, running))| running.strong_count() > 0);

@@ -23,6 +23,7 @@ use super::{
     queue_worker,
     removed::RemovedRecords,
     session::Session,
+    start_offsets,
     worker::WorkerBuilder,
 };
 use crate::{
@@ -362,10 +363,13 @@ impl GroupBuilder {
     }
 
     /// Joins the group. Returns once the coordinator has accepted the member; partitions are assigned afterwards.
+    /// With [`StartAt::Latest`] or [`StartAt::Time`], the call also waits until the group has an offset in every
+    /// partition, so the group gets every record that is published afterwards.
     ///
     /// # Errors
     /// An option is out of range, the filter does not parse, a topic does not exist (the broker suggests the closest
     /// name), the dead-letter topic does not exist, the group refuses the member, or no broker responds.
+    /// With `Latest` or `Time`: a partition has no offset after the request timeout, for example without a leader.
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
         connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
@@ -410,12 +414,14 @@ impl GroupBuilder {
                     return Err(ClientError::Timeout { what, waited: timeout, last });
                 }
             }
-            drop(watches);
             if member.options.version.is_some() {
                 // A canary must know that it is one before its first delivery.
                 let mut reporter = Reporter::new(member.clone());
                 reporter.report().await;
                 member.tasks.spawn(Kind::GroupOutcomes, reporter.run());
+            }
+            if member.options.from.needs_leader() {
+                start_offsets::wait_until_committed(&consumer, &member, &watches).await?;
             }
             Ok(consumer)
         })

@@ -30,7 +30,7 @@ use super::{
     running, session,
     stats::GroupStats,
 };
-use crate::{consumer::Item, context, error::ClientError, resilience::breaker::BreakerState};
+use crate::{consumer::Item, context, resilience::breaker::BreakerState};
 
 /// How many records one partition delivers before the next partition is polled.
 const RECORDS_PER_ROUND: u32 = 64;
@@ -225,7 +225,7 @@ impl GroupConsumer {
         context::spans::committing(&options.topics, &options.group, self.commit_now()).await
     }
 
-    fn commit_now(&self) -> BoxFuture<'_, Result<(), GroupError>> {
+    pub(super) fn commit_now(&self) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             if let Some(worker) = &self.worker {
                 return worker.commit().await;
@@ -349,33 +349,6 @@ impl GroupConsumer {
             let last = "the coordinator did not respond".to_owned();
             Err(GroupError::Uncommitted { group: member.options.group.clone(), waited, last })
         })
-    }
-
-    /// Waits until all partitions of the first assignment are open and their start offsets are committed. Records
-    /// published after that are read by this member, or by its successor after a crash. Cancel safe.
-    ///
-    /// # Errors
-    /// The member has left its group, or a partition's leader did not report the start offset in time.
-    pub(crate) async fn wait_until_open(&self) -> Result<(), ClientError> {
-        let member = &self.member;
-        let timeout = member.cluster.request_timeout;
-        let all_open = || {
-            let is_open = |owned: &Arc<AssignedPartition>| owned.with_window(|_| ()).is_some();
-            member.partitions_version.load(Ordering::Acquire) > 0 && member.partitions().iter().all(is_open)
-        };
-        let committed = async {
-            self.member.wait_until(all_open).await?;
-            self.commit_now().await
-        };
-        match tokio::time::timeout(timeout, committed).await {
-            Ok(started) => Ok(started?),
-            Err(_) => {
-                let what = format!("start reading the partitions of group {:?}", member.options.group);
-                let last =
-                    "a leader or the coordinator did not respond; `busbar cluster status` shows leaders".to_owned();
-                Err(ClientError::Timeout { what, waited: timeout, last })
-            }
-        }
     }
 
     /// Polls the partitions round-robin for a record.

@@ -12,7 +12,7 @@
 //! | `session` | task: the stream to the coordinator |
 //! | `canary`, `activity` | task: reports the outcomes and stalls of a member that names a version |
 //! | `failures` | task: reports failed deliveries and dead letters, for operators |
-//! | `opener` | task: starts reading newly assigned partitions |
+//! | `opener`, `start_offsets` | task: starts reading newly assigned partitions; the wait for their first commit |
 //! | `committer` | task: commits, and releases revoked partitions |
 //! | `pending_acks` | the acknowledgements of a transaction that is committing |
 //! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy and producers |
@@ -61,6 +61,7 @@ mod renewal;
 mod runner;
 mod running;
 mod session;
+mod start_offsets;
 mod stats;
 #[cfg(feature = "testing")]
 pub(crate) mod test_delivery;

@@ -38,9 +38,17 @@ impl GroupProgress {
         let report =
             |truncated| RemovedRecords::new(&partition.topic, PartitionId::new(partition.partition), truncated);
         Self {
-            lag: partition.high_watermark.map(|end| state.unfinished_within(start, Offset::new(end))),
+            lag: partition.high_watermark.map(|end| state.unfinished_within(start, start.max(Offset::new(end)))),
             removed: Some(truncated).filter(|truncated| truncated.records > 0).map(report),
         }
+    }
+
+    /// How many unfinished records a reset of the partition to `offset` skips. Even a rewind can skip some: a delayed
+    /// record waits while later ones are done. The result is an upper bound, because an offset may hold no record.
+    pub fn skipped_by_reset(partition: &Partition, offset: u64) -> u64 {
+        let end = partition.high_watermark.map_or(offset, |end| end.min(offset));
+        let passed = Partition { high_watermark: Some(end), ..partition.clone() };
+        Self::of(&passed).lag.unwrap_or(0)
     }
 }
 
@@ -59,6 +67,10 @@ mod tests {
         state.done.insert(at(11), at(50));
         state.delayed.push(DelayedRange { start: at(20), end: at(30), released_before_ms: 0, due_ms: 9, waiting: 3 });
         let committed = Some(v1::Committed { offset: 10, state: state.encode(at(10)), record_time_ms: 0 });
+        let whole = Partition { committed: committed.clone(), high_watermark: Some(60), ..Default::default() };
+        let skipped = [0, 10, 15, 40, 55, 99].map(|offset| GroupProgress::skipped_by_reset(&whole, offset));
+        assert_eq!(skipped, [0, 0, 1, 4, 9, 14]);
+
         for (log_start, lag, removed) in
             [(0, 14, None), (10, 14, None), (15, 13, Some(1)), (40, 10, Some(4)), (60, 0, Some(14))]
         {

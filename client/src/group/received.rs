@@ -397,6 +397,15 @@ impl Received {
     }
 
     fn apply(&self, settlement: Settlement) -> Result<(), SettleError> {
+        if let Settlement::Nack { after: Some(delay), .. }
+        | Settlement::NackUncounted { after: Some(delay), .. }
+        | Settlement::NackPastBreaker { after: Some(delay), .. }
+        | Settlement::Release { after: delay, .. } = &settlement
+        {
+            let retention = self.member.cluster.retention_of(self.topic());
+            self.member.counters.long_delays.check(self.topic(), retention, *delay);
+        }
+
         match &self.source {
             Source::Window(owned, delivery_id) => self.member.settle(owned, *delivery_id, settlement),
             Source::Queue(lease) => lease.settle(&self.record, settlement),

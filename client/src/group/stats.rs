@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use crate::data_loss::LongDelays;
+
 /// The counters of a group consumer.
 ///
 /// ```no_run
@@ -55,6 +57,8 @@ pub struct GroupStats {
     /// Records that retention removed before they were read; see
     /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
     pub skipped: u64,
+    /// Nacks and releases whose delay is longer than the topic's retention, which will remove the record first.
+    pub delayed_beyond_retention: u64,
     /// Settlements that came too late and had no effect.
     pub stale: u64,
     /// Partitions assigned to this member.
@@ -93,6 +97,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub(super) struct Counters {
             $(pub(super) $name: Counter,)*
+            pub(super) long_delays: LongDelays,
             paused_us: Counter,
             paused_max_us: AtomicU64,
         }
@@ -101,6 +106,7 @@ macro_rules! counters {
             pub(super) fn read(&self) -> GroupStats {
                 GroupStats {
                     $($name: self.$name.get(),)*
+                    delayed_beyond_retention: self.long_delays.count(),
                     paused: Duration::from_micros(self.paused_us.get()),
                     paused_max: Duration::from_micros(self.paused_max_us.load(Ordering::Relaxed)),
                 }

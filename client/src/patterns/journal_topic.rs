@@ -7,9 +7,10 @@ use tokio::time::Instant;
 
 use super::scan;
 use crate::{
-    admin::{Admin, Cleanup, Durability, TopicOptions},
+    admin::{Cleanup, Durability, TopicOptions},
     cluster::Cluster,
     error::ClientError,
+    missing_topic,
     resilience::RETRY_BACKOFF,
 };
 
@@ -29,11 +30,7 @@ pub(super) async fn create(
         cleanup,
         ..TopicOptions::default()
     };
-    match Admin::new(cluster.clone()).create_topic(journal, options).await {
-        // `TopicExists` means that another process created it first.
-        Err(error) if error.reason() != Some(Reason::TopicExists) => Err(error),
-        _ => Ok(()),
-    }
+    missing_topic::create(cluster, journal, options).await.map(drop)
 }
 
 /// Retries `UnknownTopic` for a while, because nodes learn of a new topic at different times.

@@ -44,6 +44,16 @@ const STICKY_BATCHES: u64 = 3;
 const SPLIT_BACKLOG_BYTES: u64 = 512 << 10;
 const SPLIT_LINGER: Duration = Duration::from_millis(20);
 
+/// Counts and logs a record that retention will remove before it is due. Shadow copies may be lost by design.
+pub(super) fn check_delay(core: &Core, record: &Record) {
+    if core.options.role != Role::Shadow
+        && let Some(delay) = record.delay(|| core.cluster.time_ms_unless_wrong())
+    {
+        let retention = core.topic.view().retention;
+        core.counters.long_delays.check(&core.topic.name, retention, delay);
+    }
+}
+
 /// One record on its way into a partition's queue.
 pub(super) struct Enqueue<'a> {
     pub(super) core: &'a Arc<Core>,
@@ -236,6 +246,7 @@ impl Enqueue<'_> {
             // The space is released with the record's outcome.
             space.forget();
             self.core.counters.taken();
+            check_delay(self.core, self.record);
         }
         Ok(delivery)
     }

@@ -59,7 +59,9 @@ use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
 use busbar_proto::{PartitionId, ProducerId, TopicId};
 use futures::future::BoxFuture;
 
-pub(crate) use self::{batcher::fits_compressed, policy::Role, routing::REPLY_HEADERS, window::Identity};
+pub(crate) use self::{
+    batcher::fits_compressed, identity::Named, policy::Role, routing::REPLY_HEADERS, window::Identity,
+};
 pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
@@ -325,6 +327,14 @@ impl Producer {
     /// The topic that the producer publishes to.
     pub fn topic(&self) -> &str {
         &self.handle.core.topic.name
+    }
+
+    /// Whether the retention time of [`Self::topic`] would remove this record before it is due. Sending such a record
+    /// succeeds, logs a warning and counts in [`ProducerStats::delayed_beyond_retention`].
+    pub fn is_delayed_beyond_retention(&self, record: &Record) -> bool {
+        let core = &self.handle.core;
+        let Some(delay) = record.delay(|| core.cluster.time_ms_unless_wrong()) else { return false };
+        core.topic.view().retention.is_some_and(|retention| crate::data_loss::outlasts(delay, retention))
     }
 
     /// Waits until the topic is deleted, even if another topic then has its name. The producer accepts no records from

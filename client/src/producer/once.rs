@@ -19,7 +19,7 @@ use futures::{StreamExt as _, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 use twox_hash::XxHash3_128;
 
-use super::{core::Core, growth};
+use super::{core::Core, enqueue::check_delay, growth};
 use crate::{
     cluster::pool,
     record::{Record, push_record},
@@ -79,6 +79,8 @@ pub(super) fn send<'a>(
                 &indexes.iter().map(|&index| &records[index]).collect::<Vec<_>>(),
             )?);
         }
+        records.iter().for_each(|record| check_delay(core, record));
+
         let deadline = core.cluster.env.now() + core.options.delivery_timeout;
         let delivered = stream::iter(requests).map(|request| deliver(core, request, deadline)).buffered(IN_FLIGHT_MAX);
         let mut outcomes = BTreeMap::new();

@@ -6,6 +6,7 @@ use std::{
 };
 
 use crate::{
+    data_loss::LongDelays,
     producer::{completion::Stored, outcome::FinishedBatch},
     resilience::broker_health::BlockReason,
 };
@@ -52,6 +53,8 @@ pub struct ProducerStats {
     pub shadowed: u64,
     /// Copies that were dropped, because the shadow topic was too slow or could not be used.
     pub shadows_dropped: u64,
+    /// Accepted records that their topic's retention will remove before they are due.
+    pub delayed_beyond_retention: u64,
 }
 
 impl ProducerStats {
@@ -74,6 +77,7 @@ pub(crate) struct Counters {
     retries_held: AtomicU64,
     breakers_opened: AtomicU64,
     waited_us: AtomicU64,
+    pub(super) long_delays: LongDelays,
 }
 
 impl Counters {
@@ -130,6 +134,7 @@ impl Counters {
             buffered_bytes,
             parked_bytes,
             waited: Duration::from_micros(read(&self.waited_us)),
+            delayed_beyond_retention: self.long_delays.count(),
             ..ProducerStats::default()
         }
     }

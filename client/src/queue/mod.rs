@@ -31,14 +31,16 @@ pub use self::{
     types::{LeasedRecord, PullOptions, Settle, Settled},
 };
 use crate::{
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc, watch::TopicWatch},
+    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc, staleness::Staleness, watch::TopicWatch},
     consumer::StartAt,
+    data_loss::LongDelays,
     dead_letter_topic,
     error::ClientError,
     resilience::RETRY_BACKOFF,
 };
 
 pub(crate) const DEAD_LETTER_SETTING: &str = "errors.deadletterqueue.topic.name";
+pub(crate) const START_SETTING: &str = "share.auto.offset.reset";
 pub(crate) const DEFAULT_DEAD_LETTERS: &str = "{topic}.dlq";
 
 /// A queue: a group whose records the partitions' leaders lease to any number of workers. This handle holds no session,
@@ -71,12 +73,16 @@ struct Shared {
     topics: Mutex<BTreeMap<String, Arc<TopicWatch>>>,
     /// Chooses the leader that a pull asks first.
     rotation: AtomicUsize,
+    long_delays: LongDelays,
 }
 
 impl Queue {
     pub(crate) fn new(cluster: Arc<Cluster>, name: String) -> Self {
         let rotation = AtomicUsize::new(cluster.env.random() as usize);
-        Self { cluster, shared: Arc::new(Shared { name, topics: Mutex::default(), rotation }) }
+        Self {
+            cluster,
+            shared: Arc::new(Shared { name, topics: Mutex::default(), rotation, long_delays: LongDelays::default() }),
+        }
     }
 
     /// The name of its group.
@@ -116,11 +122,39 @@ impl Queue {
         for topic in topics {
             watches.push(self.watch(topic).await?);
         }
+        self.open_with_retries(&watches, &request).await
+    }
+
+    /// Makes sure that the queue has an offset in each partition, for a start position that moves with time. A partition
+    /// that has an offset needs no leader, so workers can join a running queue during an outage.
+    pub(crate) async fn require_start_offsets(
+        &self,
+        topics: &[Arc<TopicWatch>],
+        request: &ops::LeaseRequest,
+    ) -> Result<(), ClientError> {
+        // After an error here, the leaders decide.
+        let started = Staleness::allow(self.describe()).await.unwrap_or_default().partitions;
+        let has_offsets = |topic: &Arc<TopicWatch>| {
+            let count = started.iter().filter(|partition| *partition.topic == *topic.name).count();
+            count >= topic.view().partitions() as usize
+        };
+        if topics.iter().all(has_offsets) {
+            return Ok(());
+        }
+
+        self.open_with_retries(topics, request).await
+    }
+
+    async fn open_with_retries(
+        &self,
+        watches: &[Arc<TopicWatch>],
+        request: &ops::LeaseRequest,
+    ) -> Result<(), ClientError> {
         let env = &self.cluster.env;
         let deadline = env.now() + self.cluster.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         loop {
-            match self.open_partitions(&watches, &request, settle::FIRST_TIMEOUT).await {
+            match self.open_partitions(watches, request, settle::FIRST_TIMEOUT).await {
                 Err(error) if exchange::is_transient(&error) && env.now() < deadline => {
                     watches.iter().for_each(|topic| topic.request_refresh());
                     tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;

@@ -71,8 +71,12 @@ pub(super) fn pull<'a>(
             topics.push(queue.watch(name).await?);
         }
         // A pull may reach only one leader, and the queue would not count the records of the others.
-        if is_first && exchange::by_leader(&topics).len() > 1 {
-            let _ = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
+        let is_moving_start = options.start.needs_leader();
+        if is_first && (is_moving_start || exchange::by_leader(&topics).len() > 1) {
+            let opened = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
+            if opened.is_err() && is_moving_start {
+                queue.require_start_offsets(&topics, &request).await?;
+            }
         }
         let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
         let (outcomes, received) = mpsc::channel(1);

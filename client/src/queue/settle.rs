@@ -50,6 +50,15 @@ pub(crate) fn of_partition(key: PartitionKey, settlements: Vec<ops::Settlement>)
 pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_, Vec<Result<Settled, ClientError>>> {
     let mut partitions: BTreeMap<PartitionKey, Vec<(usize, ops::Settlement)>> = BTreeMap::new();
     for (index, (receipt, settle)) in all.iter().enumerate() {
+        if let Settle::Nack { after: Some(delay), .. }
+        | Settle::NackUncounted { after: Some(delay), .. }
+        | Settle::Release { after: delay } = settle
+            && let Some(topic) = queue.known_watch(receipt.topic)
+        {
+            let retention = topic.view().retention;
+            queue.shared.long_delays.check(&topic.name, retention, *delay);
+        }
+
         partitions.entry(receipt.key()).or_default().push((index, wire_settlement(receipt, settle)));
     }
     let mut calls = Vec::new();

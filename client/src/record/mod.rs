@@ -7,7 +7,7 @@ mod null_header;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use busbar_delivery::times::{DELIVER_AT, EXPIRES_AT};
+use busbar_delivery::times::{self, DELIVER_AT, EXPIRES_AT};
 use bytes::Bytes;
 
 pub use self::consumed::ConsumedRecord;
@@ -190,6 +190,17 @@ impl Record {
             let time = time.map(|time| (name.to_owned(), Bytes::from(time.unix_ms(now_ms).to_string())));
             self.headers.extend(time);
         }
+    }
+
+    /// The time until the record is due, by its field or its header. `None` if the record is not delayed.
+    pub(crate) fn delay(&self, now_ms: impl FnOnce() -> i64) -> Option<Duration> {
+        let due = self.deliver_at.or_else(|| {
+            let (_, text) = self.headers.iter().rfind(|(name, _)| name == DELIVER_AT)?;
+            times::parse(text).map(ScheduleTime::AtMs)
+        })?;
+
+        let now_ms = now_ms();
+        u64::try_from(due.unix_ms(now_ms).saturating_sub(now_ms)).ok().map(Duration::from_millis)
     }
 
     /// The most bytes that the record takes in a batch.

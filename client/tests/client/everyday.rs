@@ -148,26 +148,6 @@ async fn the_wait_for_a_cluster_covers_what_is_built_after_connecting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_topic_waits_for_nodes_that_are_down_and_not_for_nodes_that_do_not_exist() {
-    let cluster = Cluster::start(1);
-    let client = cluster.builder().wait_for_cluster(120 * SECOND).build().await.unwrap();
-    let refuse = |nodes: &str| {
-        let message = format!("topic 't' needs 3 nodes for its replicas, but there are {nodes}: add nodes");
-        let refusal = busbar_client::Refusal::new(Reason::FailedPrecondition, message);
-        cluster.edit_all(|state| state.creation_refusal = Some(refusal));
-    };
-    refuse("2");
-    soon("an error", client.ensure_topic("t", TopicOptions::default())).await.expect_err("the cluster is too small");
-    refuse("2 (of 3, 1 unreachable)");
-    let recover = async {
-        sleep(30 * SECOND).await;
-        cluster.edit_all(|state| state.creation_refusal = None);
-    };
-    let (created, ()) = tokio::join!(client.ensure_topic("t", TopicOptions::default()), recover);
-    assert!(created.expect("the third node is back"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_node_that_runs_and_does_not_answer_is_not_said_to_need_a_start() {
     let cluster = Cluster::start(1);
     let client = cluster.builder().request_timeout(SECOND).build().await.unwrap();

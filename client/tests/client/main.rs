@@ -11,6 +11,7 @@ mod chaos;
 mod connecting;
 mod consumer;
 mod credentials;
+mod data_loss;
 mod dead_letters;
 mod deadlines;
 mod delivery;
@@ -41,6 +42,7 @@ mod requests;
 mod resilience;
 mod responders;
 mod send_slots;
+mod starting;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
 #[cfg(feature = "testing")]

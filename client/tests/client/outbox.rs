@@ -198,6 +198,38 @@ async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_newer_relay_goes_on_after_the_older_has_taken_its_topic() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let outbox = MemoryOutbox::new();
+    let start = async || {
+        let builder = client.outbox_relay(NAME, outbox.clone()).poll_interval(Duration::from_secs(3600));
+        let mut relay = builder.build().expect("options");
+        let handle = relay.handle();
+        let task = tokio::spawn(async move { relay.run().await });
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        (handle, task)
+    };
+    let (older, older_task) = start().await;
+    let (newer, newer_task) = start().await;
+
+    for (number, instance) in [&newer, &older, &newer].into_iter().enumerate() {
+        push(&outbox, number);
+        instance.notify();
+        until("the row is relayed", || outbox.is_empty()).await;
+    }
+
+    push(&outbox, 3);
+    older.notify();
+    let ended = soon("the older relay ends", older_task).await.expect("no panic");
+    assert!(matches!(ended, Err(RelayError::Fenced { .. })), "{ended:?}");
+
+    newer.notify();
+    until("the last row is relayed", || outbox.is_empty()).await;
+    assert!(!newer_task.is_finished());
+    assert_eq!(cluster.values(0), numbers(4));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_undeliverable_row_is_reported_and_blocks_later_rows() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for (bad, want) in

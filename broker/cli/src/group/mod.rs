@@ -79,6 +79,9 @@ struct ResetArgs {
     /// Reset even if the group has members; they restart at the new position
     #[arg(long)]
     force: bool,
+    /// Show the new offsets and the unfinished records that they skip, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -218,14 +221,19 @@ async fn reset(args: ResetArgs) -> anyhow::Result<()> {
         (args.topic.is_empty() || args.topic.iter().any(|wanted| wanted.as_str() == topic))
             && args.partition.is_none_or(|only| only == partition)
     };
-    let done = Reset::plan(&admin, args.group.as_str(), args.to, is_selected).await?;
-    done.apply(&admin, args.force).await?;
+    let mut done = Reset::plan(&admin, args.group.as_str(), args.to, is_selected).await?;
+    done.warnings.iter().for_each(|warning| diagnose(format_args!("warning: {warning}")));
+    if !args.dry_run {
+        done.apply(&admin, args.force).await?;
+    }
+
     args.common.output.print(&done, |reset| {
         let mut table = Table::new(["partition", "offset"]);
         for to in &reset.offsets {
             table.row([format!("{}/{}", to.topic, to.partition), to.offset.to_string()]);
         }
-        format!("reset {}\n{table}", reset.group)
+        let verb = if reset.dry_run { "would reset" } else { "reset" };
+        format!("{verb} {}\n{table}", reset.group)
     })?;
     Ok(())
 }

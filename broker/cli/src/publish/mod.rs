@@ -41,6 +41,7 @@ use crate::{
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     args.check()?;
+    output::report_data_loss();
     let has_source = args.messages.is_empty() && !args.tombstone;
     let source = has_source.then(|| Source::open(args.file.as_deref())).transpose()?;
     let client = args.server.connect().await?;

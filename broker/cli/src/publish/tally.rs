@@ -3,7 +3,7 @@
 //! Invariant: every failed line is named on stderr. Failures with one cause share a message, which is printed at the
 //! next [`Tally::report`].
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{collections::BTreeMap, num::NonZeroU64, ops::RangeInclusive};
 
 use busbar_client::{PolicyEffect, Producer};
 use serde::Serialize;
@@ -30,6 +30,9 @@ pub(super) struct Summary {
     split: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     policies: Vec<PolicySummary>,
+    /// The records that retention will remove before they are due.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delayed_beyond_retention: Option<NonZeroU64>,
 }
 
 /// One way in which a policy acted.
@@ -59,6 +62,7 @@ impl Summary {
             records,
         };
         self.retries = producer.stats().retries;
+        self.delayed_beyond_retention = NonZeroU64::new(producer.stats().delayed_beyond_retention);
         self.policies = producer.policy_effects().into_iter().map(summary).collect();
     }
 
@@ -72,6 +76,9 @@ impl Summary {
             self.failed,
             self.seconds
         );
+        if let Some(records) = self.delayed_beyond_retention {
+            text += &format!("\n{} delayed beyond the retention", count(records.get(), "record"));
+        }
         for (topic, records) in &self.split {
             text += &format!("\n{} went to topic {topic}", count(*records, "record"));
         }

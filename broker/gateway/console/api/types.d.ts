@@ -288,6 +288,7 @@ export interface Replay {
   homeless: number;
   unverified: number;
   to: { topic: string; letters: number }[];
+  warnings: string[];
 }
 
 export interface PolicyVersion {

@@ -139,7 +139,7 @@ struct ResetOptions {
     /// Reset even if the group has members. They restart at the new position.
     #[serde(default)]
     force: bool,
-    /// Only return the offsets.
+    /// Only return the offsets, and what the reset would skip.
     #[serde(default)]
     dry_run: bool,
 }
@@ -160,7 +160,7 @@ async fn reset_group(
             && options.partition.is_none_or(|only| only == partition)
     };
     let admin = caller.client().admin();
-    let reset = Reset::plan(&admin, &path.group, to, is_selected).await?;
+    let mut reset = Reset::plan(&admin, &path.group, to, is_selected).await?;
     if !options.dry_run {
         reset.apply(&admin, options.force).await?;
     }

@@ -41,11 +41,21 @@ struct Stored {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     duplicate: Option<bool>,
+    /// Only if true: the topic's retention will remove the record before its `busbar-deliver-at`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    delayed_beyond_retention: Option<bool>,
 }
 
 impl From<Delivered> for Stored {
     fn from(done: Delivered) -> Self {
-        Self { topic: done.topic().to_owned(), partition: done.partition, offset: done.offset, duplicate: None }
+        Self {
+            topic: done.topic().to_owned(),
+            partition: done.partition,
+            offset: done.offset,
+            duplicate: None,
+            delayed_beyond_retention: None,
+        }
     }
 }
 
@@ -149,7 +159,7 @@ pub(crate) async fn publish(
     let idempotency_key = idempotency_key.map(|key| bind(caller.identity().principal(), &key, &input.records));
     let mut may_reopen = true;
     loop {
-        let outcomes = match &idempotency_key {
+        let mut outcomes = match &idempotency_key {
             // Boxed, because it would enlarge the future of every publish.
             Some(key) => Box::pin(publisher.send_once(key.as_ref(), &input.records)).await,
             None if is_atomic => Box::pin(publisher.send_atomically(caller.client(), &input.records)).await,
@@ -164,6 +174,7 @@ pub(crate) async fn publish(
                 continue;
             }
         }
+        publisher.mark_long_delays(&input.records, &mut outcomes);
         return respond(outcomes, input.is_list).map(|published| Json(published).into_response());
     }
 }
@@ -230,7 +241,13 @@ mod tests {
 
     #[test]
     fn a_failed_list_says_which_records_may_be_stored() {
-        let stored = Ok(Stored { topic: "t".to_owned(), partition: 0, offset: 4, duplicate: None });
+        let stored = Ok(Stored {
+            topic: "t".to_owned(),
+            partition: 0,
+            offset: 4,
+            duplicate: None,
+            delayed_beyond_retention: None,
+        });
         let [full, unknown] = [Reason::DiskFull, Reason::OutcomeUnknown].map(|reason| Err(Problem::new(reason, "")));
         let problem = |outcomes| serde_json::to_value(respond(outcomes, true).err()).unwrap();
         let none = problem(vec![full.clone(), full.clone()]);

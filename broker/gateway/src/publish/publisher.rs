@@ -122,6 +122,18 @@ impl Publisher {
         outcomes
     }
 
+    /// Marks the stored records that retention will remove before they are due.
+    pub(super) fn mark_long_delays(&self, records: &[Record], outcomes: &mut Outcomes) {
+        for (record, outcome) in records.iter().zip(outcomes) {
+            // The target of a split has its own retention, of which the producer warns in the log.
+            if let Ok(stored) = outcome
+                && stored.topic == self.producer.topic()
+            {
+                stored.delayed_beyond_retention = self.producer.is_delayed_beyond_retention(record).then_some(true);
+            }
+        }
+    }
+
     async fn lingering(&self, deadline: Instant) -> Option<&Producer> {
         let open = || Box::pin(self.builder.clone().linger(LINGER).build());
         timeout_at(deadline, self.lingering.get_or_try_init(open)).await.ok()?.ok()
@@ -141,6 +153,7 @@ impl Publisher {
             partition: done.partition,
             offset: done.offset,
             duplicate: Some(done.duplicate),
+            delayed_beyond_retention: None,
         };
         let outcomes = sent.unwrap_or_else(|refusal| vec![Err(refusal); records.len()]);
         outcomes.into_iter().map(|outcome| outcome.map(stored).map_err(Problem::from)).collect()

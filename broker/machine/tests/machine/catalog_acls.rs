@@ -146,6 +146,16 @@ fn a_relays_name_stays_with_the_principal_that_claimed_it() {
 }
 
 #[test]
+fn only_a_publisher_records_the_start_of_a_relay() {
+    let mut catalog = with_rules(["allow a publish t", "allow b publish u", "allow c subscribe t"]);
+    let _ = apply(&mut catalog, claim("r.", "a", 1, false)).unwrap();
+
+    assert_decides(&catalog, "a", &[Producer("r.")], &[Producer("r")]);
+    assert_decides(&catalog, "b", &[Producer("s.")], &[Producer("r.")]);
+    assert_decides(&catalog, "c", &[], &[Producer("s.")]);
+}
+
+#[test]
 fn commands_are_idempotent_and_ids_are_not_reused() {
     let mut catalog = Catalog::new();
     for command in [add("allow a publish t u t"), remove(1), add("allow a publish t"), remove(1)] {

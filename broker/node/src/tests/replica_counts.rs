@@ -192,7 +192,10 @@ async fn a_late_initial_node_does_not_lower_the_default() {
     let node = cluster.first();
     let context = CONTEXT;
     let creation = node.broker().topics.create(&context, "t".parse().unwrap(), 1, TopicConfig::default());
-    let (created, applied) = tokio::join!(creation, apply(node, "topics: {t: {}}", ""));
+    let three = TopicConfig { replicas: 3, ..TopicConfig::default() };
+    let stating = node.broker().topics.create(&context, "three".parse().unwrap(), 1, three);
+    let (created, stated, applied) = tokio::join!(creation, stating, apply(node, "topics: {t: {}}", ""));
+    assert!(stated.unwrap_err().reason.is_retryable());
     assert!(created.unwrap_err().reason.is_retryable());
     assert!(applied.unwrap_err().contains("initial node 3"));
     apply(node, "topics: {stated: {replicas: 2}}", "").await.unwrap();

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -229,7 +229,14 @@ impl LedGroups {
         let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
         let topics = topics.ok_or_else(no_leader)?;
         let command = Command::Reset { group: group.clone(), entries: entries.clone(), force: *force, topics };
-        shard.propose(&command).await.map(drop)
+        let records = lag::skipped_by_reset(&self.node, &shard, group, entries);
+        shard.propose(&command).await.map(drop)?;
+
+        if records > 0 {
+            tracing::warn!(%group, records, "a reset has skipped records that the group had not finished");
+            self.node.metrics.reset_skipped_records.fetch_add(records, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     pub(crate) async fn delete(&self, group: &GroupName) -> Result<(), Refusal> {

@@ -1,14 +1,15 @@
 //! The offsets up to which a group's lag counts.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use busbar_delivery::{queue_state, state::State};
-use busbar_machine::group::PartitionKey;
-use busbar_proto::{Offset, PartitionId, TopicId, v1::describe_group_response::Partition};
+use busbar_machine::group::{PartitionKey, ResetEntry};
+use busbar_proto::{GroupName, Offset, PartitionId, TopicId, v1::describe_group_response::Partition};
 use futures::future::join_all;
 
 use crate::{
     cluster::LocalNode,
+    groups::Shard,
     partition::readable_end::{self, LagBounds},
 };
 
@@ -44,6 +45,25 @@ pub(super) async fn exclude_unreadable(node: &LocalNode, partitions: &mut [Parti
             committed.state = state.encode(offset);
         }
     }
+}
+
+/// An upper bound of the unfinished records that a reset skips, in the partitions that the group has started.
+pub(super) fn skipped_by_reset(node: &LocalNode, shard: &Shard, group: &GroupName, entries: &[ResetEntry]) -> u64 {
+    // A request may repeat a partition, and a queue's state takes long to decode.
+    let by_partition: BTreeMap<_, _> = entries.iter().map(|entry| (entry.key, entry)).collect();
+    let skipped = by_partition.into_values().filter_map(|entry| {
+        let committed = shard.read().group(group)?.partitions().get(&entry.key)?.committed.clone()?;
+        let mut start = committed.offset;
+        let mut end = entry.offset;
+        if let Some(known) = bounds(node, entry.key) {
+            start = start.max(known.log_start);
+            end = end.min(known.readable_end);
+        }
+
+        let state = || State::decode(committed.offset, &committed.state).unwrap_or_default();
+        (start < end).then(|| state().unfinished_within(start, end))
+    });
+    skipped.fold(0, u64::saturating_add)
 }
 
 fn key_of(partition: &Partition) -> Option<PartitionKey> {

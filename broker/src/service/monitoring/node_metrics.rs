@@ -99,6 +99,8 @@ fn export_storage(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_tail_cache_bytes", "Bytes of recent entries in memory.", stats.cache_bytes);
     let help = "Erasure runs that left deleted records on the disk.";
     out.counter("busbar_incomplete_erasures_total", help, node.metrics.incomplete_erasures.load(Relaxed));
+    let help = "Unfinished records that resets of groups and queues have skipped.";
+    out.counter("busbar_reset_skipped_records_total", help, node.metrics.reset_skipped_records.load(Relaxed));
     let sent = node.metrics.sendfile_bytes.load(Relaxed);
     out.counter(
         "busbar_sendfile_bytes_total",

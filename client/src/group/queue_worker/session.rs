@@ -17,7 +17,7 @@ use crate::{
         dead_letter::DlqProducers,
         member::{Member, Options},
     },
-    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, exchange, settle::FIRST_TIMEOUT},
+    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, START_SETTING, exchange, settle::FIRST_TIMEOUT},
     runtime::task::Kind,
 };
 
@@ -69,9 +69,20 @@ pub(in crate::group) async fn join(
         worker.leave().await;
         return Err(error);
     }
-    // A partition whose leader does not respond starts with the first lease.
+
     let topics = worker.topics.lock().clone();
-    let _ = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
+    let opened = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
+    // A queue that starts at the earliest record misses nothing if a partition opens only with the first lease.
+    let start = settings.iter().find_map(|(name, value)| value.as_ref().filter(|_| name == START_SETTING));
+    let is_moving_start = start.map_or(member.options.from.needs_leader(), |start| start != "earliest");
+    if opened.is_err()
+        && is_moving_start
+        && let Err(error) = worker.queue.require_start_offsets(&topics, &request).await
+    {
+        worker.leave().await;
+        return Err(error);
+    }
+
     topics.iter().for_each(|topic| member.warn_when_deleted(topic));
     member.counters.joins.add(1);
     member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));

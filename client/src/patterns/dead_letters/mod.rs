@@ -5,11 +5,12 @@
 //! | `record` | one dead letter and its metadata |
 //! | `reader` | reads the dead letters that a topic holds now |
 //! | `journal` | the record of past replays (pure) |
-//! | `replay` | republishes each dead letter once |
+//! | `replay`, `dry_run` | republishes each dead letter once; counts what a replay would publish |
 //! | `originals` | finds forged dead letters |
 //! | `routing` | the partition that a dead letter is replayed to, and which ones an interrupted replay stored |
 //! | `error` | the error type |
 
+mod dry_run;
 mod error;
 mod journal;
 mod originals;

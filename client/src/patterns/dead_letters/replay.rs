@@ -27,6 +27,7 @@ use crate::{
     TopicLineage,
     admin::Cleanup,
     companion_topic,
+    data_loss::LossWarning,
     error::ClientError,
     patterns::{
         access,
@@ -60,6 +61,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ReplayReport {
     /// The number of replayed dead letters, by target topic.
     pub to: BTreeMap<String, u64>,
+    /// The targets that are compacted. There, a replayed record overwrites any newer value or deletion of its key.
+    pub compacted: BTreeSet<String>,
     /// How many of the replayed dead letters came from an earlier, unfinished replay.
     pub taken_up: u64,
     /// Dead letters that cannot be replayed: their value was omitted when they were stored, or the target topic does
@@ -87,6 +90,9 @@ impl DeadLetters {
     /// Each record is published as it was originally, with an added header `busbar-dlq-replayed` that holds the dead
     /// letter's location. The dead letters stay in their topic. The replay is recorded in the topic `<topic>.replays`,
     /// which is created if it is missing.
+    ///
+    /// A warning is logged before the first record for a [compacted](ReplayReport::compacted) topic.
+    /// [`Self::plan_replay`] names such topics without a change.
     ///
     /// If a replay is interrupted at any point, the next one first finishes its work, whatever the filter, and
     /// publishes no dead letter twice. That holds as long as the last published record still exists and is at most a
@@ -336,6 +342,10 @@ impl<'a> Replay<'a> {
         if letters.is_empty() {
             return Ok(());
         }
+        if self.producer(to).await?.is_compacted() && self.report.compacted.insert(to.to_owned()) {
+            LossWarning::CompactedReplay { topic: to }.log();
+        }
+
         let producer = self.producer(to).await?;
         let mut stored = Positions::start(producer.topic_id());
         let targets: Vec<u32> = letters.iter().map(|letter| partition_of(letter, to, partitions)).collect();

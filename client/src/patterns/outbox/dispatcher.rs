@@ -263,18 +263,18 @@ fn opened<'a>(topics: &'a mut BTreeMap<Arc<str>, TopicProgress>, topic: &str) ->
 }
 
 /// Retries calls to unavailable brokers with backoff and without a deadline.
-struct BrokerRetry<'a> {
+pub(super) struct BrokerRetry<'a> {
     cluster: &'a Cluster,
     backoff: Backoff,
 }
 
 impl<'a> BrokerRetry<'a> {
-    fn new(cluster: &'a Cluster) -> Self {
+    pub(super) fn new(cluster: &'a Cluster) -> Self {
         Self { cluster, backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(5)) }
     }
 
     /// Backs off after a retryable error, and returns any other error.
-    async fn back_off(&mut self, error: ClientError) -> Result<(), ClientError> {
+    pub(super) async fn back_off(&mut self, error: ClientError) -> Result<(), ClientError> {
         if !error.is_retryable() {
             return Err(error);
         }

@@ -20,6 +20,7 @@
 //! | `store`, `memory` | the trait that the application's database implements; an in-memory store |
 //! | `relay` | the loop that fetches rows, waits and stops |
 //! | `dispatcher` | groups rows into deliveries, and sends those that are not stored |
+//! | `succession` | decides which of two relays goes on |
 //! | `progress` | one topic: its partition counts, and the rows stored in each partition |
 //! | `content` | what makes a row and a record the same event |
 //! | `builder`, `error` | options and errors |
@@ -32,6 +33,7 @@ mod memory;
 mod progress;
 mod relay;
 mod store;
+mod succession;
 
 pub use self::{
     builder::RelayBuilder,

@@ -24,8 +24,13 @@ use super::{
     error::RelayError,
     progress::ResumeCheck,
     store::{OutboxRow, OutboxStore},
+    succession::StartClaim,
 };
 use crate::cluster::Cluster;
+
+/// How often a relay takes its topics back without finishing a row. Some other producer that keeps claiming the same
+/// names must not hold the relay in a loop.
+const TAKEBACKS_MAX: u32 = 8;
 
 /// A relay's configuration.
 #[derive(Clone, Debug)]
@@ -39,7 +44,7 @@ pub(super) struct Options {
 
 /// Publishes the rows of an outbox. Each row is stored once, and rows with the same key (and so the same partition) are
 /// stored in order, despite crashes. One relay per name is active at a time: a newer one fences the older, which fails
-/// with [`RelayError::Fenced`] at its next row.
+/// with [`RelayError::Fenced`] at its next row for a topic that the newer one has taken.
 ///
 /// The relay runs inside [`Relay::run`] and has no task of its own. The outbox provides the backpressure: at most one
 /// fetch of rows is in memory, and the rest waits in the database.
@@ -65,6 +70,8 @@ pub struct Relay<S> {
     store: S,
     options: Options,
     shared: Arc<Shared>,
+    /// Kept between runs, so that an old relay does not become the newest by retrying after a store error.
+    claim: Option<StartClaim>,
 }
 
 /// The state that a relay shares with its handles.
@@ -138,7 +145,7 @@ impl<S> fmt::Debug for Relay<S> {
 
 impl<S: OutboxStore> Relay<S> {
     pub(super) fn new(cluster: Arc<Cluster>, store: S, options: Options) -> Self {
-        Self { cluster, store, options, shared: Arc::default() }
+        Self { cluster, store, options, shared: Arc::default(), claim: None }
     }
 
     /// Returns a handle that notifies or stops the relay.
@@ -172,7 +179,36 @@ impl<S: OutboxStore> Relay<S> {
     }
 
     async fn work(&mut self) -> Result<(), RelayError> {
-        let mut dispatcher = Dispatcher::new(self.cluster.clone(), self.options.name.clone());
+        if self.claim.is_none() {
+            let claiming = StartClaim::acquire(&self.cluster, &self.options.name);
+            self.claim = self.shared.stop.run_until_cancelled(claiming).await.flatten();
+        }
+
+        let mut takebacks = 0;
+        loop {
+            let done_before = self.shared.done_up_to.load(Ordering::Relaxed);
+            let mut dispatcher = Dispatcher::new(self.cluster.clone(), self.options.name.clone());
+            let ended = self.relay_rows(&mut dispatcher).await;
+            let Err(RelayError::Fenced { relay, topic }) = &ended else { return ended };
+
+            if self.shared.done_up_to.load(Ordering::Relaxed) > done_before {
+                takebacks = 0;
+            }
+            let Some(claim) = &self.claim else { return ended };
+            if takebacks == TAKEBACKS_MAX || !claim.is_newest(&self.cluster).await {
+                // An application that runs a fenced relay again wants that relay to take over.
+                self.claim = None;
+                return ended;
+            }
+
+            // The next dispatcher finds out which rows are stored, as after a crash.
+            tracing::warn!(relay, topic, "an older relay has taken a topic; this relay takes the topic back");
+            takebacks += 1;
+            dispatcher.flush_shadows().await;
+        }
+    }
+
+    async fn relay_rows(&mut self, dispatcher: &mut Dispatcher) -> Result<(), RelayError> {
         while !self.shared.stop.is_cancelled() {
             let rows = self.fetch(0, self.options.rows_max).await?;
             if rows.is_empty() {

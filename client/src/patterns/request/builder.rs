@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     admin::TopicOptions,
-    cluster::Cluster,
+    cluster::{Cluster, connect},
     consumer::{ConsumerBuilder, StartAt},
     error::ClientError,
     group::{DeadLetterPolicy, GroupBuilder},
@@ -90,7 +90,7 @@ impl RequesterBuilder {
     /// # Errors
     /// An option is out of range, a topic does not exist, no broker responds, or the reply partition has no leader.
     pub async fn build(self) -> Result<Requester, ClientError> {
-        self.start().await
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
 
     fn start(self) -> BoxFuture<'static, Result<Requester, ClientError>> {
@@ -267,7 +267,6 @@ impl ResponderBuilder {
                 group = group.credit_bytes(credit_bytes);
             }
             let consumer = group.build().await?;
-            consumer.wait_until_open().await?;
             Ok(Responder::new(Source::Group(Box::new(consumer)), replier))
         })
     }

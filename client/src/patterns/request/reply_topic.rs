@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{Reason, v1};
 
 use crate::{
-    admin::{Admin, Durability, TopicOptions},
+    admin::{Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, pool, watch::TopicWatch},
     error::ClientError,
+    missing_topic,
     patterns::access,
     resilience::RETRY_BACKOFF,
 };
@@ -51,11 +52,7 @@ pub(super) async fn find_or_create(
         Some(options) => options,
         None => options_like(&topic_metadata(cluster, request_topic).await?),
     };
-    match Admin::new(cluster.clone()).create_topic(name, options).await {
-        // `TopicExists` means that another requester created it first.
-        Err(error) if error.reason() != Some(Reason::TopicExists) => return Err(error),
-        _ => {}
-    }
+    missing_topic::create(cluster, name, options).await?;
     // Nodes learn of the new topic at different times.
     let deadline = cluster.env.now() + cluster.request_timeout;
     let mut backoff = RETRY_BACKOFF;

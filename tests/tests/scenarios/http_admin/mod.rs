@@ -1,6 +1,7 @@
 //! Administration over HTTP, with curl: each resource, the rates behind the console, and the rights that each path needs.
 
 mod access;
+mod data_loss;
 mod resources;
 mod traffic;
 

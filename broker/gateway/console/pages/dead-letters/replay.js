@@ -66,11 +66,12 @@ export function openReplay(topic, letters, onReplayed, signal) {
 }
 
 /** @param {Replay} outcome */
-function planView({ to, replayed, taken_up: takenUp, left_out: leftOut, homeless, unverified }) {
+function planView({ to, replayed, taken_up: takenUp, left_out: leftOut, homeless, unverified, warnings }) {
   const skipped = (/** @type {number} */ letters, /** @type {string} */ why) =>
     letters > 0 && notice("warning", `${plural(letters, "dead letter")} will be left out: ${why}`);
   return [
     facts(to.map(({ topic, letters }) => [`To ${topic}`, plural(letters, "record")])),
+    ...warnings.map((warning) => notice("bad", `The ${warning}.`)),
     replayed + takenUp === 0 && notice("neutral", "There is nothing to replay."),
     takenUp > 0 && notice("neutral", `This also finishes an interrupted replay of ${plural(takenUp, "dead letter")}.`),
     skipped(leftOut, "truncated, or refused by the topic."),

@@ -66,30 +66,28 @@ export function openReset(group, onReset) {
       // Only members that the user is warned of are interrupted.
       force: group.members.length > 0,
     };
-    const { offsets } = await api.resetGroup(group.group, { ...reset, dry_run: true });
+    const plan = await api.resetGroup(group.group, { ...reset, dry_run: true });
     const partitions = await api.groupPartitions(group.group);
-    confirmReset({ ...group, partitions }, offsets, () => api.resetGroup(group.group, reset).then(onReset));
+    confirmReset({ ...group, partitions }, plan, () => api.resetGroup(group.group, reset).then(onReset));
   };
   openDialog({ title: `Reset the offsets of ${visible(group.group)}`, body, submit: { label: "Review", run } });
 }
 
 /**
  * @param {Group} group
- * @param {Position[]} offsets
+ * @param {{ offsets: Position[], skipped: number }} plan
  * @param {() => Promise<unknown>} reset
  */
-function confirmReset({ group, members, partitions }, offsets, reset) {
+function confirmReset({ group, members, partitions }, { offsets, skipped }, reset) {
   const key = (/** @type {Move | Position | GroupPartition} */ { topic, partition }) => `${topic}/${partition}`;
   const committed = new Map(partitions.map((row) => [key(row), row.committed]));
   const moves = offsets.map((position) => ({ ...position, committed: committed.get(key(position)) ?? null }));
   const steps = moves.map((move) => BigInt(move.offset) - BigInt(move.committed ?? move.offset));
-  const [skipped, repeated] = [1n, -1n].map((sign) =>
-    steps.reduce((all, step) => (step * sign > 0n ? all + step * sign : all), 0n),
-  );
+  const repeated = steps.reduce((all, step) => (step < 0n ? all - step : all), 0n);
   const table = createTable({ label: "New offsets", key, columns: MOVE_COLUMNS });
   const body = () => [
     table(moves),
-    skipped > 0n && notice("bad", `The group will skip about ${count(skipped)} of its records, and never get them.`),
+    skipped > 0 && notice("bad", `The group will skip about ${count(skipped)} of its records, and never get them.`),
     repeated > 0n && notice("warning", `The group will get about ${count(repeated)} of its records again.`),
     members.length > 0 && notice("warning", `Its ${plural(members.length, "member")} will restart at the new offsets.`),
   ];

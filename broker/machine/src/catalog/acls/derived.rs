@@ -8,6 +8,7 @@
 //! | producer `dlq-replay.D` | the writer of the journal of the dead-letter topic `D` |
 //! | producer `dlq-letters.N.D.T` | the replay of `D`, whose name has `N` bytes, to `T` |
 //! | producer `RELAY.T` | an outbox relay that publishes to `T` |
+//! | producer `RELAY.` | the outbox relay of that name that started last |
 
 use std::fmt::Write as _;
 

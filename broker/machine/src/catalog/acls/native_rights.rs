@@ -66,7 +66,12 @@ impl<'a> NativeRights<'_, 'a> {
         let decision = self.decide(access);
         let (Access::Producer(name), Some(producers)) = (access, producers) else { return decision };
         decision.or_implied_by(|| {
-            let by_topic = relay_topic(name).map_or(Decision::NoRule, |topic| self.publish(topic));
+            let by_topic = match relay_topic(name) {
+                // A relay records its start before it knows any of its topics.
+                Some("") => self.any(Right::Publish),
+                Some(topic) => self.publish(topic),
+                None => Decision::NoRule,
+            };
             let is_available = || producers.is_available(name, &PrincipalTag::of(self.principal));
             if by_topic.is_allowed() && is_available() { by_topic } else { Decision::NoRule }
         })

@@ -1,0 +1,67 @@
+//! Waits until a group's start offsets are committed.
+//!
+//! The end of a partition moves, so a group that starts there misses each record that is published before the commit.
+//! Other members' partitions count too: when several instances start together, the first holds all partitions for a
+//! moment, and the others get an empty assignment.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use super::{assigned_partition::AssignedPartition, consumer::GroupConsumer, member::Member};
+use crate::{
+    admin::Admin,
+    cluster::{staleness::Staleness, watch::TopicWatch},
+    error::ClientError,
+    resilience::RETRY_BACKOFF,
+};
+
+/// Returns once the group has an offset in each partition of `topics`. A partition that had one before needs no leader.
+///
+/// # Errors
+/// The member has failed, or a partition has no offset after the request timeout.
+pub(super) async fn wait_until_committed(
+    consumer: &GroupConsumer,
+    member: &Member,
+    topics: &[Arc<TopicWatch>],
+) -> Result<(), ClientError> {
+    let partitions: usize = topics.iter().map(|topic| topic.view().partitions() as usize).sum();
+    let committed = async {
+        let mut backoff = RETRY_BACKOFF;
+        while commit_own(consumer, member).await? < partitions && count_committed(member).await? < partitions {
+            tokio::time::sleep(backoff.next_jittered(member.cluster.env.random(), None)).await;
+        }
+        Ok(())
+    };
+
+    let waited = member.cluster.request_timeout;
+    tokio::time::timeout(waited, committed).await.unwrap_or_else(|_| {
+        let what = format!("commit the start offsets of group {:?}", member.options.group);
+        let last =
+            "a leader, the coordinator or another member did not respond; see `busbar group describe`".to_owned();
+        Err(ClientError::Timeout { what, waited, last })
+    })
+}
+
+/// Commits the member's partitions once they are open, and returns how many are committed.
+async fn commit_own(consumer: &GroupConsumer, member: &Member) -> Result<usize, ClientError> {
+    let is_open = |owned: &Arc<AssignedPartition>| owned.with_window(|_| ()).is_some();
+    let has_assignment = || member.partitions_version.load(Ordering::Acquire) > 0;
+    member.wait_until(|| has_assignment() && member.partitions().iter().all(is_open)).await?;
+
+    let mut owned = member.partitions();
+    owned.retain(is_open);
+    consumer.commit_now().await?;
+
+    // A partition that was lost meanwhile may have no commit.
+    owned.retain(is_open);
+    Ok(owned.len())
+}
+
+/// Asks the coordinator how many partitions of the member's topics have an offset.
+async fn count_committed(member: &Member) -> Result<usize, ClientError> {
+    let admin = Admin::new(member.cluster.clone());
+    // A member must be able to start while the catalog has no quorum.
+    let group = Staleness::allow(admin.describe_group(&member.options.group)).await?;
+
+    let started = group.partitions.iter().filter(|partition| partition.committed.is_some());
+    Ok(started.filter(|partition| member.options.topics.contains(&partition.topic)).count())
+}

@@ -1,0 +1,36 @@
+//! Delays that outlast a topic's retention succeed, and are counted.
+
+use std::time::Duration;
+
+use busbar_client::{Record, TopicOptions};
+
+use crate::{
+    fake::Cluster,
+    groups::{joined, next},
+};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test(start_paused = true)]
+async fn delays_of_records_and_nacks_are_compared_with_the_retention() {
+    for (retention_ms, expected) in [(Some(2 * 3_600_000), 1), (None, 0)] {
+        let cluster = Cluster::start(1);
+        let client = cluster.client().await;
+        client.ensure_topic("t", TopicOptions { retention_ms, ..TopicOptions::default() }).await.unwrap();
+
+        let producer = client.producer("t").build().await.unwrap();
+        let late = Record::new("late").deliver_after(3 * HOUR);
+        assert_eq!(producer.is_delayed_beyond_retention(&late), retention_ms.is_some());
+        for record in [Record::new("a"), Record::new("b"), Record::new("in time").deliver_after(HOUR), late] {
+            producer.send(record).await.unwrap().await.unwrap();
+        }
+        assert_eq!(producer.stats().delayed_beyond_retention, expected);
+
+        for builder in [client.group("g"), client.group("q").queue()] {
+            let mut consumer = joined(builder.topics(["t"])).await;
+            next(&mut consumer).await.nack(HOUR).unwrap();
+            next(&mut consumer).await.nack(3 * HOUR).unwrap();
+            assert_eq!(consumer.stats().delayed_beyond_retention, expected);
+        }
+    }
+}

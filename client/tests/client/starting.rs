@@ -1,0 +1,110 @@
+//! When a start-up call returns, the group, queue or topic is ready.
+
+use std::time::Duration;
+
+use busbar_client::{PullOptions, Reason, Refusal, StartAt, TopicOptions};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    fake::Cluster,
+    groups::{committed, joined, member, work},
+    soon,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[tokio::test(start_paused = true)]
+async fn each_member_that_starts_at_the_end_waits_for_the_offsets_of_all_partitions() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.fill(1, 1, 5);
+    cluster.lead(1, 0);
+
+    let start = async || {
+        let consumer = joined(member(&client).from(StartAt::Latest)).await;
+        assert_eq!([0, 1].map(|partition| committed(&cluster, partition)), [Some(0), Some(5)]);
+        consumer
+    };
+    let elect = async {
+        sleep(3 * SECOND).await;
+        cluster.lead(1, 2);
+    };
+    let _members = tokio::join!(start(), start(), start(), elect);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_partition_without_an_offset_needs_a_leader() {
+    for is_queue in [false, true] {
+        let (cluster, client) = Cluster::with_topic(2).await;
+        let group = client.group("g").topics(["t"]).from(StartAt::Latest);
+        let builder = if is_queue { group.queue() } else { group };
+        cluster.fill(1, 1, 5);
+        cluster.lead(1, 0);
+        let error = builder.clone().build().await.expect_err("the end is not known");
+        assert!(error.is_retryable(), "{error}");
+
+        cluster.lead(1, 2);
+        let mut first = joined(builder.clone()).await;
+        cluster.fill(1, 1, 1);
+        assert_eq!(work(&mut first, 1).await, [(1, 5)], "queue: {is_queue}");
+
+        cluster.lead(1, 0);
+        joined(builder).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_first_pull_has_fixed_the_start_of_every_partition() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.lead(1, 0);
+    let queue = client.queue("q");
+    let mut options = PullOptions::default();
+    options.start = StartAt::Latest;
+    options.wait = SECOND;
+
+    let publish_after_pull = async {
+        assert!(queue.pull(&["t"], options.clone()).await.unwrap().is_empty());
+        cluster.fill(1, 1, 1);
+    };
+    let elect = async {
+        sleep(3 * SECOND).await;
+        cluster.lead(1, 2);
+    };
+    tokio::join!(publish_after_pull, elect);
+
+    assert_eq!(queue.pull(&["t"], options).await.unwrap().len(), 1);
+}
+
+fn refuse_topics(cluster: &Cluster) {
+    let refusal = Refusal::new(Reason::FailedPrecondition, "too few nodes");
+    cluster.edit_all(|state| state.creation_refusal = Some(refusal));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_topic_waits_for_nodes_that_are_down_or_only_listed() {
+    for (nodes, servers) in [(3, "127.0.0.1:1"), (1, "127.0.0.1:1,127.0.0.1:2,127.0.0.1:3")] {
+        let cluster = Cluster::start(nodes);
+        let client = cluster.builder().servers(servers).wait_for_cluster(120 * SECOND).build().await.unwrap();
+        refuse_topics(&cluster);
+
+        let recover = async {
+            sleep(30 * SECOND).await;
+            cluster.edit_all(|state| state.creation_refusal = None);
+        };
+        let (created, ()) = tokio::join!(client.ensure_topic("t", TopicOptions::default()), recover);
+        assert!(created.expect("the nodes have come"));
+
+        let topics = client.admin().list_topics().await.unwrap();
+        assert_eq!(topics[0].config.unwrap().replicas, 3, "{servers}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_nodes_ends_and_a_small_cluster_causes_none() {
+    let cluster = Cluster::start(2);
+    let client = cluster.builder().wait_for_cluster(120 * SECOND).build().await.unwrap();
+    refuse_topics(&cluster);
+    soon("an error", client.ensure_topic("t", TopicOptions::default())).await.expect_err("the cluster is too small");
+
+    let waiting = client.ensure_topic("t", TopicOptions { replicas: 2, ..TopicOptions::default() });
+    timeout(200 * SECOND, waiting).await.expect("the wait ends").expect_err("a node stays down");
+}

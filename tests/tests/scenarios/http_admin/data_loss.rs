@@ -1,0 +1,66 @@
+//! The command and the HTTP API say when an action discards or overwrites records, and the action still succeeds.
+
+use busbar_client::{Cleanup, PullOptions, Record, Settle, TopicOptions};
+use busbar_tests::{
+    cli::Busbar,
+    http::{HTTP_PORT, Scrape},
+    process::ProcessCluster,
+    wait::eventually,
+};
+
+use super::{Api, LIMIT};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_delay_a_replay_and_a_reset_warn() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let api = Api::new(&cluster, 1, cluster.admin())?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let run = async |line: &str| busbar.run(&Vec::from_iter(line.split(' '))).await?.success();
+    // The single node expects no peers, so the topic gets one replica instead of three.
+    let options = TopicOptions { cleanup: Cleanup::Both, retention_ms: Some(7_200_000), ..TopicOptions::default() };
+    client.ensure_topic("t", options).await?;
+
+    assert_eq!(run("pub t --key a --deliver-after 1h job -o json").await?.stderr, "");
+    let late = run("pub t --key b --deliver-after 3h job -o json").await?;
+    assert!(late.stderr.starts_with("warning: a record is delayed beyond the retention"), "{late:?}");
+    assert_eq!(late.json()?["delayed_beyond_retention"], 1);
+    let headers = ["Busbar-Key: c", "Busbar-Deliver-At: 99999999999999"];
+    let published = api.0.post("/v1/topics/t/records", &headers, "job").await?.json()?;
+    assert_eq!(published["delayed_beyond_retention"], true);
+
+    let producer = client.producer("t").build().await?;
+    producer.send(Record::new("bad").key("d")).await?.await?;
+    let queue = client.queue("q");
+    queue.use_default_dead_letters(&["t"]).await?;
+    let mut pull = PullOptions::default();
+    pull.wait = LIMIT;
+    let job = queue.pull(&["t"], pull).await?.remove(0);
+    queue.settle(vec![(job.receipt, Settle::Reject { reason: "bad".to_owned() })]).await.remove(0)?;
+
+    // Only the three scheduled jobs count, once the dead letter is stored.
+    eventually(LIMIT, "the rejected job is done", || async {
+        let planned = api.expect(200, r#"POST /v1/groups/q/reset {"to":"latest","dry_run":true}"#).await?;
+        anyhow::ensure!(planned["skipped"] == 3, "{planned}");
+        Ok(())
+    })
+    .await?;
+
+    let planned = api.expect(200, r#"POST /v1/dead-letters/t.dlq/replay {"dry_run":true}"#).await?;
+    assert_eq!(planned["compacted"], 1);
+    for (line, key, count, warning) in [
+        ("dlq replay t.dlq", "compacted", 1, "warning: topic t is compacted"),
+        ("group reset q --force --to 3", "skipped", 3, "warning: the reset skips up to 3 "),
+    ] {
+        for flags in ["-o json --dry-run", "-o json"] {
+            let output = run(&format!("{line} {flags}")).await?;
+            assert_eq!(output.json()?[key], count, "{line} {flags}");
+            assert_eq!(output.stderr.matches(warning).count(), 1, "{output:?}");
+        }
+    }
+    assert_eq!(run("group reset q --force --to earliest").await?.stderr, "");
+
+    let metrics = Scrape::of(&cluster.http_addresses()).await?;
+    assert_eq!(metrics.values("busbar_reset_skipped_records_total"), [3.0]);
+    cluster.finish().await
+}
