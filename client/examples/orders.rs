@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use busbar_client::{
     Client, GroupConsumer, GroupError, HandlerError, Json, Producer, Received, Record, TopicOptions, TransactionError,
-    TransactionalProducer,
+    TransactionalProducer, stop_signal,
 };
 use serde::{Deserialize, Serialize};
-use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Order {
@@ -27,14 +26,10 @@ struct Order {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let mut terminate = signal(SignalKind::terminate())?;
     let servers = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
     let instance = std::env::args().nth(2).unwrap_or_else(|| "first".to_owned());
     let client = Client::builder().servers(servers).wait_for_cluster(Duration::from_secs(60)).build().await?;
-    let stop = async {
-        tokio::select! { _ = terminate.recv() => {}, _ = tokio::signal::ctrl_c() => {} }
-    };
-    serve(&client, &instance, stop).await
+    serve(&client, &instance, stop_signal()?).await
 }
 
 async fn serve(client: &Client, instance: &str, stop: impl Future + Send) -> anyhow::Result<()> {
@@ -53,7 +48,7 @@ async fn serve(client: &Client, instance: &str, stop: impl Future + Send) -> any
         others.iter().for_each(|handle| handle.stop());
     };
     tokio::try_join!(
-        billing.run(move |Json(order)| bill(payments.clone(), order), stop),
+        billing.run_with_state(payments, bill, stop),
         mailer.run(mail, std::future::pending::<()>()),
         keep_ledger(ledger, booker),
     )?;
@@ -61,9 +56,9 @@ async fn serve(client: &Client, instance: &str, stop: impl Future + Send) -> any
 }
 
 /// One customer's orders are billed in order, because the customer is their key.
-async fn bill(payments: Producer, order: Order) -> Result<(), HandlerError> {
+async fn bill(payments: Producer, Json(order): Json<Order>) -> anyhow::Result<()> {
     charge(&order).await?;
-    payments.send(Record::json(&order)?.key_from(&order.customer)).await?.await?;
+    payments.send_and_wait(Record::json(&order)?.key_from(&order.customer)).await?;
     Ok(())
 }
 
@@ -127,7 +122,7 @@ mod tests {
         let order = r#"{"id":1,"customer":"ada","cents":1250}"#;
         let orders = client.producer("orders").build().await?;
         for value in [order, "nonsense"] {
-            orders.send(Record::new(value).key("ada")).await?.await?;
+            orders.send_and_wait(Record::new(value).key("ada")).await?;
         }
 
         // Paused time passes only while the service has nothing to do.

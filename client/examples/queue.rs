@@ -8,7 +8,7 @@
 
 use std::{error::Error, time::Duration};
 
-use busbar_client::{Client, HandlerError, Job};
+use busbar_client::{Client, HandlerError, Job, stop_signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     client.queue("resize").configure(vec![("busbar.key.order".to_owned(), Some("true".to_owned()))]).await?;
 
     let worker = client.group("resize").topics(["jobs"]).queue().worker().concurrency(4).build().await?;
-    Ok(worker.run(resize, tokio::signal::ctrl_c()).await?)
+    Ok(worker.run(resize, stop_signal()?).await?)
 }
 
 async fn resize(job: Job) -> Result<(), HandlerError> {

@@ -1,7 +1,9 @@
-//! Prints new records until Ctrl-C, then prints the positions to resume from and the remaining lag:
+//! Prints new records until SIGTERM or Ctrl-C, then prints the positions to resume from and the remaining lag:
 //! `cargo run --release -p busbar-client --example subscribe -- orders [SERVERS]`.
 
-use busbar_client::{Client, StartAt};
+use std::pin::pin;
+
+use busbar_client::{Client, StartAt, stop_signal};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -11,11 +13,12 @@ async fn main() -> anyhow::Result<()> {
 
     let client = Client::connect(servers).await?;
     let mut consumer = client.consumer(&topic).from(StartAt::Latest).credit_bytes(4 << 20).build().await?;
+    let mut stop = pin!(stop_signal()?);
     loop {
-        // `next` is cancel safe: no record is lost when Ctrl-C wins.
+        // `next` is cancel safe: no record is lost when the signal wins.
         let record = tokio::select! {
             record = consumer.next() => record?,
-            _ = tokio::signal::ctrl_c() => break,
+            () = &mut stop => break,
         };
         let Some(record) = record else { break };
         let key = record.key().map(|key| String::from_utf8_lossy(key).into_owned()).unwrap_or_default();

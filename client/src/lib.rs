@@ -3,13 +3,13 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use busbar_client::{Client, Job, Record};
+//! use busbar_client::{Client, Job, Record, stop_signal};
 //!
 //! let client = Client::connect("127.0.0.1:7400").await?; // any node will do; the rest are discovered
 //!
 //! let producer = client.producer("orders").build().await?;
-//! let delivery = producer.send(Record::new("12.50").key("customer-7")).await?; // waits only when the buffer is full
-//! println!("stored at offset {}", delivery.await?.offset); // now on the disks of a quorum
+//! let stored = producer.send_and_wait(Record::new("12.50").key_from("customer-7")).await?;
+//! println!("stored at offset {}", stored.offset); // now on the disks of a quorum
 //! producer.close().await?;
 //!
 //! let charge = async |order: Job| {
@@ -17,7 +17,7 @@
 //!     Ok(()) // an error or a crash has the record delivered again
 //! };
 //! let worker = client.group("billing").topics(["orders"]).worker().build().await?;
-//! worker.run(charge, tokio::signal::ctrl_c()).await?; // finishes the running handlers, and commits
+//! worker.run(charge, stop_signal()?).await?; // finishes the running handlers, and commits
 //! # Ok(()) }
 //! ```
 //! `busbar dev up` starts a cluster to try this on, `busbar topic create orders` creates the topic.
@@ -179,7 +179,7 @@ pub use self::{
     cluster::tls::{TlsError, TlsErrorKind},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
-    error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},
+    error::{ClientError, ConsumeError, DeliveryError, PublishError, SendError, TransportError, TrySendError},
     group::{
         AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,
         Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
@@ -231,7 +231,7 @@ pub use self::{
 pub use self::events::EventError;
 #[cfg(feature = "serde")]
 pub use self::json::Json;
-pub use self::runtime::env;
+pub use self::runtime::{env, signal::stop_signal};
 
 // The first release's names for these types. Programs that use them keep compiling.
 pub use self::{

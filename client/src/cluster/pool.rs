@@ -28,7 +28,7 @@ use crate::{
         reachability::Reachability,
         tokens::Tokens,
     },
-    runtime::env::{Dialer, Env},
+    runtime::env::Env,
 };
 
 /// The receive window of one stream. It exceeds the bandwidth-delay product of a fast network, so it never stalls.
@@ -88,8 +88,7 @@ pub(crate) struct Pool {
     pub(crate) name: ClientName,
     pub(crate) reachability: Arc<Reachability>,
     connect_timeout: Duration,
-    dialer: Option<Arc<dyn Dialer>>,
-    uses_tls: bool,
+    env: Env,
     /// The fastest response while the client connected to the cluster: an upper bound on the round trip.
     fastest_response: Mutex<Option<Duration>>,
     /// Grows with the number of node addresses and of concurrently open streams.
@@ -98,16 +97,13 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
-        let dialer = env.dialer();
-        let uses_tls = env.uses_tls();
         Self {
             pin: Arc::default(),
             tokens: None,
             name: ClientName::default(),
             reachability: Reachability::new(env.clone()),
             connect_timeout,
-            dialer,
-            uses_tls,
+            env: env.clone(),
             fastest_response: Mutex::default(),
             connections: Mutex::default(),
         }
@@ -188,10 +184,10 @@ impl Pool {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(Some(FRAME_BYTES))
-            .http2_keep_alive_interval(keep_alive.interval)
+            .http2_keep_alive_interval(self.env.idle_interval(keep_alive.interval))
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(keep_alive.while_idle);
-        let connection = match self.dialer.clone() {
+        let connection = match self.env.dialer() {
             None => endpoint.connect_lazy(),
             Some(dialer) => {
                 let address = address.clone();
@@ -202,7 +198,7 @@ impl Pool {
             }
         };
         let channel = Channel::new(connection, self.pin.clone()).reporting_to(self.reachability.clone(), address);
-        Ok(channel.with_tokens(self.tokens.as_ref(), address, self.uses_tls))
+        Ok(channel.with_tokens(self.tokens.as_ref(), address, self.env.uses_tls()))
     }
 }
 

@@ -6,6 +6,6 @@ mod producer;
 
 pub use self::{
     consumer::ConsumeError,
-    producer::{DeliveryError, SendError, TrySendError},
+    producer::{DeliveryError, PublishError, SendError, TrySendError},
 };
 pub use crate::cluster::error::{ClientError, TransportError};

@@ -170,6 +170,53 @@ pub enum DeliveryError {
     },
 }
 
+/// [`Producer::send_and_wait`](crate::Producer::send_and_wait) has no acknowledgement for its record.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PublishError {
+    /// The producer did not accept the record.
+    #[error(transparent)]
+    Send(#[from] SendError),
+    /// The record was accepted but not acknowledged.
+    #[error(transparent)]
+    Delivery(#[from] DeliveryError),
+}
+
+impl PublishError {
+    /// A short name for the error, for metric labels.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Send(error) => error.kind(),
+            Self::Delivery(error) => error.kind(),
+        }
+    }
+
+    /// The exact cause, if a broker gave one, such as [`ErrorCode::PermissionDenied`].
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Send(error) => error.error_code(),
+            Self::Delivery(error) => error.error_code(),
+        }
+    }
+
+    /// Whether sending the record again may succeed. That may store it twice, unless [`Self::has_no_side_effects`].
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Send(SendError::SplitTarget { refusal, .. }) => is_temporary(refusal),
+            Self::Send(_) => false,
+            Self::Delivery(error) => error.is_retryable(),
+        }
+    }
+
+    /// Whether it is certain that the record is not stored, never will be, and was never read.
+    pub fn has_no_side_effects(&self) -> bool {
+        match self {
+            Self::Send(_) => true,
+            Self::Delivery(error) => error.has_no_side_effects(),
+        }
+    }
+}
+
 impl SendError {
     /// A short name for the error, for metric labels.
     pub fn kind(&self) -> &'static str {
@@ -231,9 +278,7 @@ impl DeliveryError {
     /// Whether sending the record again may succeed. After [`Self::Unknown`], that may store it twice.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Rejected { refusal, .. } => {
-                refusal.reason.is_retryable() || refusal.reason == Reason::DeadlineExceeded
-            }
+            Self::Rejected { refusal, .. } => is_temporary(refusal),
             Self::TopicGone { .. } | Self::Fenced { .. } => false,
             Self::Unknown { last, .. } => !last.denies_access(),
             Self::Closed { .. } => true,
@@ -255,6 +300,11 @@ impl DeliveryError {
             | Self::Closed { report } => report,
         }
     }
+}
+
+/// A record that is sent again has a new deadline, so a missed one is temporary too.
+fn is_temporary(refusal: &Refusal) -> bool {
+    refusal.reason.is_retryable() || refusal.reason == Reason::DeadlineExceeded
 }
 
 #[cfg(test)]

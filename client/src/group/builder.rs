@@ -257,6 +257,9 @@ impl GroupBuilder {
     /// survive crashes and rebalances. A duplicate of a record that is not done yet waits: it is dropped if that record
     /// is acknowledged, and delivered if that record is given up. All members of a group should use the same setting.
     ///
+    /// Only duplicates within one partition are found, so give the records a key. A member warns once if records have
+    /// none in a topic of several partitions.
+    ///
     /// Default: off, because only the application knows what makes two records the same, and each remembered identity
     /// adds 8 bytes to every commit of its partition.
     ///

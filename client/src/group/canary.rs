@@ -48,7 +48,7 @@ impl Reporter {
     /// Runs until the member stops.
     pub(super) async fn run(mut self) {
         loop {
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            tokio::time::sleep(self.member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
             self.report().await;
         }
     }

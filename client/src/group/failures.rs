@@ -37,7 +37,7 @@ impl Unreported {
 /// Runs until the member stops. A report that fails is dropped: sent late, it would show as a burst.
 pub(super) async fn report(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(REPORT_INTERVAL).await;
+        tokio::time::sleep(member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
         let mut request = ReportFailuresRequest::default();
         request.topics = member.options.topics.iter().filter_map(|topic| take(&member, topic)).collect();
         if request.topics.is_empty() {

@@ -74,6 +74,9 @@ impl<A: FromJob, B: FromJob> FromJob for (A, B) {
 ///     Ok(())
 /// }
 /// ```
+///
+/// A `HandlerError` keeps its meaning inside an `anyhow::Error`, also under a context. So
+/// `anyhow::bail!(HandlerError::reject(..))` makes a dead letter.
 // It is no `Error` itself, because that would conflict with the conversion from all errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerError {
@@ -81,10 +84,13 @@ pub struct HandlerError {
     pub(super) reason: Arc<str>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What happens to the record. The remedy is an error, so that it can travel as the root cause of another error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Remedy {
     /// `None` stands for the backoff.
+    #[error("the handler asks for a retry")]
     Retry(Option<Duration>),
+    #[error("the handler rejects the record")]
     Reject,
 }
 
@@ -131,12 +137,24 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> Self {
         let error: Box<dyn Error + Send + Sync> = error.into();
         let mut reason = error.to_string();
-        for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+        for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+            if let Some(&remedy) = cause.downcast_ref::<Remedy>() {
+                return Self { remedy, reason: reason.into() };
+            }
+
             // Some errors quote their source.
+            let cause = cause.to_string();
             if !reason.contains(&cause) {
                 reason = format!("{reason}: {cause}");
             }
         }
         Self::retry(reason)
+    }
+}
+
+impl From<HandlerError> for anyhow::Error {
+    fn from(error: HandlerError) -> Self {
+        // Once an `anyhow::Error` is boxed, only its causes can be downcast.
+        Self::new(error.remedy).context(error)
     }
 }

@@ -36,6 +36,7 @@ use super::{
     dedup::Dedup,
     error::{GroupError, SettleError},
     isolation::IsolationSlot,
+    keyless_warning::KeylessWarning,
     membership::Membership,
     opener::PartitionOpener,
     removed::RemovedRecords,
@@ -124,6 +125,7 @@ pub(crate) struct Member {
     pub(super) last_error: Mutex<String>,
     fatal_error: Mutex<Option<GroupError>>,
     pub(super) has_failed: AtomicBool,
+    pub(super) keyless_warning: Arc<KeylessWarning>,
 }
 
 impl Member {
@@ -141,6 +143,7 @@ impl Member {
             inbox: Arc::default(),
             activity: (options.version.is_some() && !options.is_queue).then(Mutex::default),
             by_key: AtomicBool::new(options.policy.by_key),
+            keyless_warning: Arc::new(KeylessWarning::new(options.group.clone())),
             options,
             instance: instance.into(),
             counters,

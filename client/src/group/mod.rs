@@ -22,7 +22,7 @@
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
 //! | `isolation` | keeps an isolated delivery apart from the other partitions' suspects |
 //! | `queue_worker/` | a consumer that is a worker of a queue, in place of the tasks above |
-//! | `dedup` | record identities (pure) |
+//! | `dedup`, `keyless_warning` | record identities (pure); the warning about duplicates in other partitions |
 //!
 //! The delivery state of a partition's records is in `busbar-delivery`.
 
@@ -47,6 +47,7 @@ mod handle;
 mod handler;
 mod inspector;
 mod isolation;
+mod keyless_warning;
 mod member;
 mod membership;
 mod opener;

@@ -125,7 +125,8 @@ impl PartitionOpener {
         let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&owned.topic);
         let dedup = self.member.options.dedup.clone();
         let stop = self.member.options.stop.clone();
-        let options = ReadOptions { dedup, stop, dead_batch_bytes_max };
+        let keyless_warning = self.member.keyless_warning.clone();
+        let options = ReadOptions { dedup, keyless_warning, stop, dead_batch_bytes_max };
         let group = self.member.options.group.clone();
         let isolation = Isolation::new(self.member.isolation.clone(), group, owned.topic.clone(), partition);
         if owned.open(core, window, options, isolation, begin) {

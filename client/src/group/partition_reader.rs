@@ -24,6 +24,7 @@ use super::{
     control::{Dispatcher, Gate, Turn},
     dedup::Dedup,
     isolation::Isolation,
+    keyless_warning::KeylessWarning,
     removed::RemovedRecords,
 };
 use crate::{
@@ -94,6 +95,7 @@ struct BatchCursor {
 #[derive(Debug)]
 pub(super) struct ReadOptions {
     pub(super) dedup: Option<Dedup>,
+    pub(super) keyless_warning: Arc<KeylessWarning>,
     pub(super) stop: Option<StopCondition>,
     /// The largest batch that fits into a dead letter; 0 if dead letters are off.
     pub(super) dead_batch_bytes_max: usize,
@@ -415,6 +417,9 @@ impl PartitionReader {
             return None;
         }
         let id = self.options.dedup.as_ref().and_then(|dedup| dedup.identity(cursor.records.header(), &view));
+        if id.is_some() && view.key.is_none() {
+            self.options.keyless_warning.note(&self.core.topic);
+        }
         let (times, malformed) = Times::read(|name| view.header(name).map(AsRef::as_ref));
         self.malformed += if is_new { u64::from(malformed) } else { 0 };
         let new_record = NewRecord { id, times, ..new_record(owned, view, Some(cursor.credit.clone()), None) };

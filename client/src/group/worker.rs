@@ -97,7 +97,7 @@ impl WorkerBuilder {
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::{HandlerError, Job};
+/// use busbar_client::{HandlerError, Job, stop_signal};
 ///
 /// async fn charge(order: Job) -> Result<(), HandlerError> {
 ///     println!("{:?} pays {:?}", order.key(), order.value());
@@ -105,7 +105,7 @@ impl WorkerBuilder {
 /// }
 ///
 /// let worker = client.group("billing").topics(["orders"]).worker().concurrency(16).build().await?;
-/// worker.run(charge, tokio::signal::ctrl_c()).await?;
+/// worker.run(charge, stop_signal()?).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -142,6 +142,61 @@ impl Worker {
             Err(error) => std::future::ready(Err(error)).boxed(),
         };
         self.run_boxed(Arc::new(decoding), stop.map(drop).boxed()).await
+    }
+
+    /// Like [`Self::run`], for a handler with any error type, such as `anyhow::Error`. An error is a retry, unless it is
+    /// or wraps a [`HandlerError`] that says otherwise.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub async fn run_fallible<A, F, E>(
+        self,
+        handler: impl Fn(A) -> F + Send + Sync + 'static,
+        stop: impl Future + Send,
+    ) -> Result<(), GroupError>
+    where
+        A: FromJob,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        let converting = move |argument: A| {
+            let handling = handler(argument);
+            async move { handling.await.map_err(Into::into) }
+        };
+        self.run(converting, stop).await
+    }
+
+    /// Like [`Self::run_fallible`], and gives each call of the handler a clone of `state`. Put what the calls must share
+    /// into an `Arc`; a [`Client`](crate::Client) and a [`Producer`](crate::Producer) need none.
+    ///
+    /// ```no_run
+    /// # async fn example(worker: busbar_client::Worker, invoices: busbar_client::Producer) -> anyhow::Result<()> {
+    /// use busbar_client::{Job, Producer, Record, stop_signal};
+    ///
+    /// async fn bill(invoices: Producer, order: Job) -> anyhow::Result<()> {
+    ///     invoices.send_and_wait(Record::new(order.value().clone())).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// worker.run_with_state(invoices, bill, stop_signal()?).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub async fn run_with_state<S, A, F, E>(
+        self,
+        state: S,
+        handler: impl Fn(S, A) -> F + Send + Sync + 'static,
+        stop: impl Future + Send,
+    ) -> Result<(), GroupError>
+    where
+        S: Clone + Send + Sync + 'static,
+        A: FromJob,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        self.run_fallible(move |argument| handler(state.clone(), argument), stop).await
     }
 
     fn run_boxed(self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {

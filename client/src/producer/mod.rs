@@ -77,7 +77,7 @@ use self::{
 };
 use crate::{
     context::spans::SendSpan,
-    error::{ClientError, DeliveryError, SendError, TrySendError},
+    error::{ClientError, DeliveryError, PublishError, SendError, TrySendError},
     policy_effect::PolicyEffect,
     record::Record,
     resilience::{breaker::BreakerState, broker_health::BrokerStats},
@@ -181,6 +181,19 @@ impl Producer {
         }
     }
 
+    /// Sends a record and waits for its acknowledgement. Each caller learns the outcome of its own record, so request
+    /// handlers can share a producer. Concurrent calls share batches; one task with many records is faster with
+    /// [`Self::send`].
+    ///
+    /// If the call is dropped, the record may still be stored.
+    ///
+    /// # Errors
+    /// The errors of [`Self::send`] and of its [`Delivery`].
+    pub async fn send_and_wait(&self, record: impl Into<Record>) -> Result<Delivered, PublishError> {
+        let delivery = self.send(record).await?;
+        Ok(delivery.await?)
+    }
+
     /// As [`Self::send`], but returns `None` if the record's deadline passed while it waited for buffer space.
     pub(crate) async fn send_before_deadline(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
         self.handle.core.unseen.follow(&self.cursor);
@@ -258,7 +271,7 @@ impl Producer {
     /// from its [`Delivery`]. The flushes of other clones do not change that. So give each task its own clone, and send
     /// and flush through the same one. Tasks that share one clone, by reference or in an `Arc`, count as one caller: once
     /// a flush has reported a failure to one of them, a later flush by another returns `Ok`. To learn the outcome of one
-    /// record, await its delivery.
+    /// record, use [`Self::send_and_wait`].
     ///
     /// # Errors
     /// One of those records has failed, or an earlier one whose delivery nobody has read. It may be another clone's. An

@@ -106,7 +106,8 @@ impl Pull<'_> {
             }
             self.ask(partitions, is_asked, now);
             let times = self.leaders.values().map(|leader| leader.slow_at.unwrap_or(leader.retry_at));
-            let wake_at = times.chain([self.deadline]).filter(|at| *at > now).fold(now + CHECK_INTERVAL, Instant::min);
+            let check_at = now + cluster.env.idle_interval(CHECK_INTERVAL);
+            let wake_at = times.chain([self.deadline]).filter(|at| *at > now).fold(check_at, Instant::min);
             if let Ok(Some(outcome)) = tokio::time::timeout_at(wake_at, outcomes.recv()).await
                 && let Some(leases) = self.note(outcome)?
             {
@@ -125,7 +126,8 @@ impl Pull<'_> {
         let is_first_round = self.leaders.values().all(|leader| !leader.has_served);
         let mut partitions = Vec::from_iter(partitions);
         partitions.rotate_left(self.rotation % count.max(1));
-        let wait = self.deadline.saturating_duration_since(now).min(if count > 1 { SHARED_WAIT } else { WAIT_MAX });
+        let wait_max = if count > 1 { SHARED_WAIT } else { self.queue.cluster.env.idle_interval(WAIT_MAX) };
+        let wait = self.deadline.saturating_duration_since(now).min(wait_max);
         if !is_asked && count > 1 {
             let next = partitions.into_iter().find(|(node, _)| !self.leaders.contains_key(node));
             if let Some((node, partitions)) = next.filter(|_| !self.awaits_response(now)) {

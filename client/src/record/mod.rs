@@ -75,7 +75,7 @@ impl Record {
         Self { key: Some(key.into()), tombstone: true, ..Self::default() }
     }
 
-    /// Sets the key.
+    /// Sets the key to owned or static text or bytes. For a borrowed key, use [`Self::key_from`].
     #[must_use]
     pub fn key(mut self, key: impl Into<Bytes>) -> Self {
         self.key = Some(key.into());

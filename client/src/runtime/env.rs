@@ -22,6 +22,10 @@ use tokio::{
 /// Longer than any real timeout. Longer durations are capped to it, so that adding them to an instant cannot overflow.
 pub(crate) const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
+/// How often an idle client and the in-memory broker hear from each other. Paused time stops at every timer, so the usual
+/// intervals would make a test of several days take many minutes.
+pub(crate) const IN_MEMORY_IDLE_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
 /// A source of time.
 ///
 /// ```
@@ -115,6 +119,7 @@ pub struct Env {
     entropy: Arc<dyn Entropy>,
     dialer: Option<Arc<dyn Dialer>>,
     uses_tls: bool,
+    is_in_memory: bool,
 }
 
 impl Env {
@@ -125,7 +130,7 @@ impl Env {
 
     /// An environment with this clock and randomness.
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
-        Self { clock, entropy, dialer: None, uses_tls: false }
+        Self { clock, entropy, dialer: None, uses_tls: false, is_in_memory: false }
     }
 
     /// Reaches brokers through `dialer` instead of plain TCP.
@@ -139,6 +144,18 @@ impl Env {
     #[must_use]
     pub fn with_tls_dialer(self, dialer: Arc<dyn Dialer>) -> Self {
         Self { uses_tls: true, ..self.with_dialer(dialer) }
+    }
+
+    /// For a client of the in-memory broker.
+    #[cfg(feature = "testing")]
+    pub(crate) fn in_memory(self) -> Self {
+        Self { is_in_memory: true, ..self }
+    }
+
+    /// The interval of a ping, poll or report that only a real cluster needs. The in-memory broker never freezes, elects
+    /// no leaders and takes no reports.
+    pub(crate) fn idle_interval(&self, usual: Duration) -> Duration {
+        if self.is_in_memory { IN_MEMORY_IDLE_INTERVAL } else { usual }
     }
 
     pub(crate) fn uses_tls(&self) -> bool {

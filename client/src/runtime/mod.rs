@@ -1,5 +1,6 @@
-//! The clock, randomness, tasks and timers that the client is given.
+//! The clock, randomness, signals, tasks and timers that the client is given.
 
 pub mod env;
+pub(crate) mod signal;
 pub(crate) mod task;
 pub(crate) mod timer;

@@ -26,7 +26,11 @@ mod group_renewal;
 mod group_times;
 mod groups;
 mod growth;
+#[cfg(all(feature = "serde", feature = "testing"))]
+mod guide;
+mod keyless_dedup;
 mod lingers;
+mod logged;
 mod named_producers;
 mod outbox;
 mod outbox_restore;
@@ -43,10 +47,14 @@ mod resilience;
 mod responders;
 mod send_slots;
 mod starting;
+#[cfg(unix)]
+mod stop_signal;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
 #[cfg(feature = "testing")]
 mod test_broker;
+#[cfg(feature = "testing")]
+mod test_broker_time;
 mod transactions;
 mod workers;
 

@@ -1,40 +1,17 @@
 //! A queue's worker logs that a leader is missing, also while another node responds. Any worker logs a deleted topic.
 
-use std::{io, sync::Arc, time::Duration};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{fake::Cluster, groups::next};
+use crate::{fake::Cluster, groups::next, logged::Logged};
 
 const SECOND: Duration = Duration::from_secs(1);
 const WARNING: &str = "has no leader that responds";
 
-#[derive(Clone, Default)]
-struct Logged(Arc<Mutex<Vec<u8>>>);
-
-impl Logged {
-    fn count(&self, words: &str) -> usize {
-        String::from_utf8_lossy(&self.0.lock()).matches(words).count()
-    }
-}
-
-impl io::Write for Logged {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn each_long_outage_of_a_partition_is_logged_once_and_so_is_its_end() {
-    let logged = Logged::default();
-    let writer = logged.clone();
-    let _guard =
-        tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let (logged, _guard) = Logged::capture();
     let (cluster, client) = Cluster::with_topic(2).await;
     let mut worker = client.group("q").topics(["t"]).queue().build().await.expect("a worker");
 
@@ -60,10 +37,7 @@ async fn each_long_outage_of_a_partition_is_logged_once_and_so_is_its_end() {
 
 #[tokio::test(start_paused = true)]
 async fn the_deletion_of_a_topic_is_logged_by_a_member_and_by_a_worker_of_a_queue() {
-    let logged = Logged::default();
-    let writer = logged.clone();
-    let _guard =
-        tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let (logged, _guard) = Logged::capture();
     let (_cluster, client) = Cluster::with_topic(2).await;
     let _member = client.group("g").topics(["t"]).build().await.expect("a member");
     let _worker = client.group("q").topics(["t"]).queue().build().await.expect("a worker");

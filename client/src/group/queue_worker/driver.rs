@@ -71,6 +71,8 @@ pub(super) struct Driver {
     request: ops::LeaseRequest,
     leaders: BTreeMap<NodeId, Leader>,
     routes_until: Instant,
+    /// The routes lack a topic that was deleted, and may be created again.
+    lacks_topic: bool,
     /// The leader whose turn it is, and until when.
     turn: (NodeId, Instant),
     /// The leaders with a call that only settles; `None` stands for the partitions without one.
@@ -93,6 +95,7 @@ impl Driver {
             request,
             leaders,
             routes_until: now,
+            lacks_topic: false,
             turn,
             settling,
             calls,
@@ -120,8 +123,8 @@ impl Driver {
     fn start_calls(&mut self) {
         let worker = self.worker.clone();
         let now = self.worker.now();
-        self.wake_at = now + ROUTES_MAX_AGE;
         self.update_routes(now);
+        self.wake_at = now + self.poll_interval(ROUTES_MAX_AGE);
         let admission = worker.admission(now);
         let is_urgent = worker.member.urgent.swap(false, Ordering::AcqRel);
         let is_paused = matches!(admission, Admission::Nothing(_));
@@ -169,13 +172,21 @@ impl Driver {
         worker.member.changed.notify_waiters();
     }
 
+    /// Only polling finds a topic that is created again, so the usual interval holds meanwhile on any broker.
+    fn poll_interval(&self, usual: Duration) -> Duration {
+        if self.lacks_topic { usual } else { self.worker.member.cluster.env.idle_interval(usual) }
+    }
+
     fn update_routes(&mut self, now: Instant) {
         if now < self.routes_until {
             return;
         }
         self.routes_until = now + ROUTES_MAX_AGE;
         self.leaders.retain(|_, leader| !std::mem::take(&mut leader.partitions).is_empty() || leader.call.is_some());
-        let by_leader = exchange::by_leader(&self.worker.topics.lock());
+
+        let topics = self.worker.topics.lock().clone();
+        let by_leader = exchange::by_leader(&topics);
+        self.lacks_topic = topics.iter().any(|topic| topic.view().gone);
         for (node, partitions) in by_leader {
             let new = || Leader {
                 partitions: Vec::new(),
@@ -230,7 +241,10 @@ impl Driver {
                 let shared = pending.drain(..pending.len().min(SETTLEMENTS_MAX)).collect();
                 self.call(node, wanted, Duration::ZERO, shared, now);
             }
-            None if is_waiting => free.into_iter().for_each(|node| self.call(node, wanted, WAIT, Vec::new(), now)),
+            None if is_waiting => {
+                let wait = self.poll_interval(WAIT);
+                free.into_iter().for_each(|node| self.call(node, wanted, wait, Vec::new(), now));
+            }
             None => {}
         }
     }

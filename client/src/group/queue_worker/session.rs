@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::ops;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,6 +24,8 @@ use crate::{
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a deleted topic is looked up at least, however rare the heartbeats are.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Joins a queue. The options have been checked.
@@ -124,7 +127,7 @@ impl QueueWorker {
     /// Sends heartbeats until the worker stops, and finds the topics that were deleted and created again.
     async fn stay(self: Arc<Self>, mut interval: Duration) {
         loop {
-            tokio::time::sleep(interval).await;
+            drop(tokio::time::timeout(interval, self.topic_lookup_due()).await);
             match self.heartbeat().await {
                 Ok(next) => interval = next,
                 Err(error) if exchange::is_transient(&error) => interval = interval.min(RETRY_INTERVAL),
@@ -139,6 +142,18 @@ impl QueueWorker {
                 }
             }
         }
+    }
+
+    /// Returns when it is time to look up a deleted topic, and never while all topics exist. Cancel safe.
+    async fn topic_lookup_due(&self) {
+        let mut deletions = FuturesUnordered::new();
+        for topic in self.topics.lock().iter() {
+            let mut views = topic.subscribe();
+            deletions.push(async move { drop(views.wait_for(|view| view.gone).await) });
+        }
+
+        deletions.next().await;
+        tokio::time::sleep(LOOKUP_INTERVAL).await;
     }
 
     /// If this fails, the worker stays listed until its session timeout.

@@ -1,4 +1,4 @@
-//! The faults that the client's own tests script for a partition.
+//! The faults that tests script for a topic or a partition.
 
 use std::time::Duration;
 

@@ -82,6 +82,15 @@ pub(crate) struct Member {
     fenced: BTreeSet<Bytes>,
     pub(super) session_timeout: Duration,
     pub(super) heard_at: Instant,
+    /// The member's open streams.
+    pub(super) streams: usize,
+}
+
+impl Member {
+    /// An open stream in memory shows that the member is alive, so the timeout runs from the end of the last stream.
+    pub(super) fn expires_at(&self) -> Option<Instant> {
+        (self.streams == 0).then(|| self.heard_at + self.session_timeout)
+    }
 }
 
 impl Coordinator {
@@ -211,7 +220,7 @@ impl State {
             if replaced || member.fenced.contains(&join.instance) {
                 return Err(Refusal::new(Reason::FencedMember, "another instance took over"));
             }
-            member.heard_at = Instant::now();
+            member.streams += 1;
             member.session_timeout = session_timeout;
             if member.instance != join.instance {
                 member.topics.clone_from(&join.topics);
@@ -234,6 +243,7 @@ impl State {
             fenced: BTreeSet::new(),
             session_timeout,
             heard_at: Instant::now(),
+            streams: 1,
         };
         self.group(&join.group).members.insert(id, member);
         self.rebalance(&join.group);
@@ -258,7 +268,7 @@ impl State {
             member_name: member.name.clone(),
             topics: member.topics.clone(),
             session_timeout_ms: member.session_timeout.as_millis() as u64,
-            silent_ms: member.heard_at.elapsed().as_millis() as u64,
+            silent_ms: if member.streams == 0 { member.heard_at.elapsed().as_millis() as u64 } else { 0 },
         });
         let partition_keys: BTreeSet<_> = group.targets.keys().chain(group.committed.keys()).collect();
         let partitions = partition_keys.into_iter().filter_map(|partition_key| {

@@ -1,13 +1,13 @@
 //! A node's service `Groups`: the members' streams and commits, and the descriptions of groups.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_proto::{
     Reason, Refusal,
     v1::{
         self,
         groups_server::Groups,
-        member_request::Action,
+        member_request::{Action, Join},
         member_response::{Alive, Assignment, Event, Joined},
     },
 };
@@ -21,6 +21,8 @@ use super::{
     access::unsupported,
     service::{Responses, Service},
 };
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The next message of a member's stream.
 enum StreamEvent {
@@ -54,8 +56,9 @@ impl MemberSession {
         (self.last_sent.as_ref() != Some(&now)).then_some(StreamEvent::Assignment(now))
     }
 
-    fn note_heartbeat(&self, state: &mut State) {
+    fn note_end(&self, state: &mut State) {
         if let Some(member) = state.group(&self.group).members.get_mut(&self.member) {
+            member.streams -= 1;
             member.heard_at = Instant::now();
         }
     }
@@ -74,11 +77,30 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
         Ok(member) => member,
         Err(refusal) => return send(&events, Event::Ended(refusal.to_wire())).await,
     };
-    let session_timeout_ms = shared.state.lock().session_timeout(&join).as_millis() as u64;
-    let time_ms = shared.state.lock().time_ms();
-    let joined = Joined { member_id: member, session_timeout_ms, heartbeat_interval_ms: 100, time_ms };
+    let joined = join_response(&shared.state.lock(), &join, member);
     send(&events, Event::Joined(joined)).await;
+
     let mut session = MemberSession { node, group: join.group, member, instance: join.instance, last_sent: None };
+    serve_joined(&mut session, &shared, requests, events).await;
+    shared.edit(|state| session.note_end(state));
+}
+
+fn join_response(state: &State, join: &Join, member_id: u64) -> Joined {
+    Joined {
+        member_id,
+        session_timeout_ms: state.spanning_heartbeats(state.session_timeout(join)).as_millis() as u64,
+        heartbeat_interval_ms: state.heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL).as_millis() as u64,
+        time_ms: state.time_ms(),
+    }
+}
+
+async fn serve_joined(
+    session: &mut MemberSession,
+    shared: &Shared,
+    mut requests: Streaming<v1::MemberRequest>,
+    events: Events,
+) {
+    let member = session.member;
     let mut unanswered = 0;
     loop {
         tokio::select! {
@@ -94,7 +116,6 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
                 match action {
                     Action::Join(_) => return,
                     Action::Heartbeat(_) => {
-                        session.note_heartbeat(&mut shared.state.lock());
                         unanswered += 1;
                         let time_ms = shared.state.lock().time_ms();
                         while unanswered > 0 && !shared.state.lock().coordinator.withhold_heartbeats {

@@ -75,6 +75,10 @@ fn next_fault(shared: &Shared, request: &PublishRequest) -> PublishFault {
     if let Some(reason) = state.refuse_with {
         return PublishFault::Refuse(reason);
     }
+    let topic = state.topics.values().find(|topic| topic.id == request.topic_id);
+    if let Some(fault) = topic.and_then(|topic| topic.publish_fault) {
+        return fault;
+    }
     let partition = state.by_id(&request.topic_id, request.partition);
     partition.ok().and_then(|partition| partition.publish_faults.pop_front()).unwrap_or(PublishFault::None)
 }

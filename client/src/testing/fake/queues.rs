@@ -22,7 +22,7 @@ use super::{
     state::unknown_topic,
 };
 
-const HEARTBEAT_INTERVAL_MS: u64 = 5_000;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 const RECORDS_MAX: u32 = 5_000;
 const BYTES_MAX: u32 = 8 << 20;
@@ -200,6 +200,7 @@ impl State {
 
     fn heartbeat(&mut self, request: ops::WorkerHeartbeatRequest) -> Result<(), Refusal> {
         self.refuse_group(&request.group)?;
+        let listed_until = Instant::now() + self.spanning_heartbeats(SESSION_TIMEOUT);
         let workers = &mut self.queue(&request.group).workers;
         if request.leave {
             workers.remove(&request.worker);
@@ -209,7 +210,7 @@ impl State {
         described.id.clone_from(&request.worker);
         described.name = request.name;
         described.topics = request.topics;
-        workers.insert(request.worker, Worker { described, listed_until: Instant::now() + SESSION_TIMEOUT });
+        workers.insert(request.worker, Worker { described, listed_until });
         Ok(())
     }
 
@@ -279,7 +280,8 @@ impl Queues for Service {
     ) -> Result<Response<ops::WorkerHeartbeatResponse>, Status> {
         self.shared.edit(|state| state.heartbeat(request.into_inner()))?;
         let mut response = ops::WorkerHeartbeatResponse::default();
-        response.interval_ms = HEARTBEAT_INTERVAL_MS;
+        let interval = self.shared.state.lock().heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL);
+        response.interval_ms = interval.as_millis() as u64;
         Ok(Response::new(response))
     }
 

@@ -1,6 +1,9 @@
 //! What all nodes share: topics, producers, groups, queues and transactions, and the faults that are scripted.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use busbar_proto::{Reason, Refusal, limits, v1};
 use bytes::Bytes;
@@ -23,6 +26,8 @@ pub(crate) struct Topic {
     pub(crate) partitions: Vec<Partition>,
     /// The partition counts that it had before it grew.
     pub(crate) earlier_counts: Vec<u32>,
+    /// While set, every publish to the topic meets this fault.
+    pub(crate) publish_fault: Option<PublishFault>,
 }
 
 impl Topic {
@@ -107,6 +112,8 @@ pub(crate) struct State {
     pub(crate) coordinator: groups::Coordinator,
     pub(super) queues: BTreeMap<String, queues::Queue>,
     pub(crate) transactions: transactions::Coordinator,
+    /// Replaces the usual heartbeat intervals of members and workers.
+    pub(crate) heartbeat_interval: Option<Duration>,
     /// The correct time.
     pub(crate) clock: Clock,
     /// How far the brokers' clock is ahead; negative if it is behind.
@@ -165,6 +172,7 @@ impl State {
             config,
             partitions: (0..partitions).map(|_| Partition { leader: 1, epoch: 1, ..Partition::default() }).collect(),
             earlier_counts: Vec::new(),
+            publish_fault: None,
         };
         topic.limit_batches(config.max_batch_bytes);
         self.topics.entry(name.to_owned()).insert_entry(topic).into_mut()
@@ -190,6 +198,11 @@ impl State {
         let topic = topic.ok_or_else(|| Refusal::new(Reason::UnknownTopic, "no topic of that id"))?;
         let missing = || Refusal::new(Reason::UnknownPartition, format!("no partition {partition}"));
         topic.partitions.get_mut(partition as usize).ok_or_else(missing)
+    }
+
+    /// Lengthens a session so that it outlasts the gaps of [`Self::heartbeat_interval`].
+    pub(super) fn spanning_heartbeats(&self, session_timeout: Duration) -> Duration {
+        session_timeout + self.heartbeat_interval.unwrap_or_default()
     }
 
     /// The time by the brokers' clock.

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use futures::future::OptionFuture;
 use tokio::{sync::watch, time::Instant};
 
-use super::{Shared, State};
+use super::{Shared, State, groups::Member};
 
 /// Runs until the cluster is dropped.
 pub(super) async fn run(shared: Weak<Shared>, mut changes: watch::Receiver<u64>) {
@@ -26,7 +26,7 @@ impl State {
     fn next_timeout(&self) -> Option<Instant> {
         let members = self.coordinator.groups.values().flat_map(|group| group.members.values());
         let workers = self.queues.values().flat_map(|queue| queue.workers.values());
-        let members = members.map(|member| member.heard_at + member.session_timeout);
+        let members = members.filter_map(Member::expires_at);
         let workers = workers.map(|worker| worker.listed_until);
         members.chain(workers).chain(self.transactions.open.values().copied()).min()
     }
@@ -34,7 +34,7 @@ impl State {
     fn time_out(&mut self, now: Instant) {
         for name in Vec::from_iter(self.coordinator.groups.keys().cloned()) {
             let members = self.group(&name).members.iter();
-            let silent = members.filter(|(_, member)| member.heard_at + member.session_timeout <= now);
+            let silent = members.filter(|(_, member)| member.expires_at().is_some_and(|at| at <= now));
             let silent: Vec<u64> = silent.map(|(id, _)| *id).collect();
             if !silent.is_empty() {
                 self.expel(&name, &silent);
