@@ -10,7 +10,7 @@
 //! | `saver` | turns the jobs into commits, and back (pure) |
 //! | `backlog` | those three together: all that outlasts a leader (pure) |
 //! | `gate` | which kind of job may be leased now: breaker, retry budget, canary and injected faults (pure) |
-//! | `outage` | which failures count while nothing succeeds (pure) |
+//! | `outage` | which failures count while nothing succeeds |
 //! | `partition` | leases and settlements (pure) |
 //! | `inspection` | what `busbar why` says about a record (pure) |
 //! | `workers` | what each worker holds on this node (pure) |
@@ -40,7 +40,7 @@ pub(crate) use self::{
     backlog::GivenUp,
     batches::Batches,
     inspection::inspect,
-    outage::Outage,
+    outage::OutageReport,
     partition::QueuePartition,
     request::{Grant, Payer, Want},
     saver::{Snapshot, Version},

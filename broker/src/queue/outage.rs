@@ -1,11 +1,23 @@
-//! Keeps an outage from using up the deliveries of a whole backlog. Pure.
+//! Which failures of a queue's partition use up a delivery while nothing succeeds. The caller supplies the time.
 //!
-//! Jobs in a backoff don't hold up others, so in an outage each job would fail until it is given up. Therefore a job's
-//! first failure counts only if it gets a token from a bucket that successes refill. Without one, the job is tried again
-//! as often as it takes.
+//! A short outage is the matter of the topic's [`Detector`], which the partitions on this node share.
+//!
+//! The *backlog guard* bounds the cost of any other outage. Jobs in a backoff don't hold up others, so each job would
+//! fail until it is given up. Therefore a job's first failure counts only if it gets a token from a bucket that
+//! successes refill. Without one, the job is tried again as often as it takes.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use busbar_delivery::{
+    outage::{Detector, Nack, Rule, Sampling},
+    window::Clock,
+};
+use busbar_proto::{PartitionId, TopicId};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The tokens of a topic, which its partitions share out.
@@ -16,26 +28,96 @@ const TOKENS_PER_SUCCESS: u64 = 10;
 /// In this time a bucket fills without any success, so that a backlog of nothing but bad jobs still drains.
 const REFILL_TIME: Duration = Duration::from_secs(2_000);
 
+/// The detectors of a queue's topics on this node. Each lasts while a partition of its topic is open.
+#[derive(Debug, Default)]
+pub(super) struct Detectors(BTreeMap<TopicId, Weak<Mutex<Detector>>>);
+
+impl Detectors {
+    pub(super) fn of(&mut self, topic: TopicId) -> Arc<Mutex<Detector>> {
+        self.0.retain(|_, detector| detector.strong_count() > 0);
+
+        let detector = self.0.get(&topic).and_then(Weak::upgrade).unwrap_or_default();
+        self.0.insert(topic, Arc::downgrade(&detector));
+        detector
+    }
+}
+
+/// What the partition's task has yet to log and count.
+#[derive(Debug, Default)]
+pub(crate) struct OutageReport {
+    pub(crate) has_begun: bool,
+    pub(crate) spared_failures: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct Outage {
+    pub(super) partition: PartitionId,
+    /// The number of the topic's partitions, on all nodes.
+    partitions: u32,
+    /// Each open partition of the topic holds one reference.
+    detector: Arc<Mutex<Detector>>,
+    guard: BacklogGuard,
+    pub(crate) report: OutageReport,
+}
+
+impl Outage {
+    pub(super) fn new(partition: PartitionId, partitions: u32, detector: Arc<Mutex<Detector>>, now: Instant) -> Self {
+        Self {
+            partition,
+            partitions,
+            detector,
+            guard: BacklogGuard::new(partitions, now),
+            report: OutageReport::default(),
+        }
+    }
+
+    pub(super) fn prefers_new_jobs(&self, now: Instant) -> bool {
+        self.detector.lock().sampling(now) == Sampling::BeforeRedeliveries
+    }
+
+    pub(super) fn succeeded(&mut self, first_delivery_ms: i64, clock: &Clock) {
+        self.detector.lock().succeeded(first_delivery_ms, clock);
+        self.guard.add(TOKENS_PER_SUCCESS);
+    }
+
+    /// Tells the detector of a nack. Returns the backoff if the nack uses up no delivery.
+    pub(super) fn spare_in_grace(&mut self, nack: &Nack, rule: Rule, clock: &Clock) -> Option<Duration> {
+        let sees_whole_topic = Arc::strong_count(&self.detector) >= self.partitions as usize;
+        let rule = if sees_whole_topic { rule } else { rule.for_part_of_topic() };
+        let spared = self.detector.lock().failed(nack, rule, clock)?;
+
+        self.report.has_begun |= spared.is_first;
+        self.report.spared_failures += 1;
+        Some(spared.backoff)
+    }
+
+    /// Tells the backlog guard of a failure. Returns the backoff if the failure uses up no delivery.
+    pub(super) fn spare_backlog(&mut self, nack: &Nack, clock: &Clock) -> Option<Duration> {
+        if nack.attempt > 1 || self.guard.take_token(clock.now) {
+            return None;
+        }
+
+        self.report.spared_failures += 1;
+        Some(nack.uncounted_backoff(clock.random))
+    }
+}
+
+#[derive(Debug)]
+struct BacklogGuard {
     tokens: u64,
     tokens_max: u64,
     refilled_at: Instant,
 }
 
-impl Outage {
+impl BacklogGuard {
     /// For one partition of a topic that has `partitions`.
-    pub(crate) fn new(partitions: u32, now: Instant) -> Self {
+    fn new(partitions: u32, now: Instant) -> Self {
         let tokens_max = (TOKENS_MAX / u64::from(partitions.max(1))).max(PARTITION_TOKENS_MIN);
         Self { tokens: tokens_max, tokens_max, refilled_at: now }
     }
 
-    pub(super) fn succeeded(&mut self) {
-        self.add(TOKENS_PER_SUCCESS);
-    }
-
     /// Returns whether there was a token.
-    pub(super) fn take_token(&mut self, now: Instant) -> bool {
+    fn take_token(&mut self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.refilled_at);
         let earned = elapsed.as_secs().saturating_mul(self.tokens_max) / REFILL_TIME.as_secs();
         if earned > 0 {

@@ -8,11 +8,12 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
+    outage::{self, Nack},
     state::WAIT_MAX,
     window::{BackoffPolicy, Clock, LEASE_EXPIRED, POSTPONEMENT_MIN},
 };
 use busbar_machine::group::Committed;
-use busbar_proto::Offset;
+use busbar_proto::{Offset, PartitionId};
 use tokio::time::Instant;
 
 use super::{
@@ -23,7 +24,7 @@ use super::{
     jobs::Pick,
     outage::Outage,
     request::{Leases, Room},
-    settings::{DEFAULT_BACKOFF, PartitionSettings, Rules},
+    settings::{PartitionSettings, Rules},
     workers::Workers,
 };
 
@@ -55,7 +56,7 @@ impl QueuePartition {
             is_shard_full: false,
             dead_letter_error: None,
             native_principal: None,
-            outage: Outage::new(1, clock.now),
+            outage: Outage::new(PartitionId::new(0), 1, Arc::default(), clock.now),
         }
     }
 
@@ -90,6 +91,12 @@ impl QueuePartition {
         }
     }
 
+    /// Puts new jobs before redeliveries while the outage detector needs their results.
+    fn offer_for_outage(&self, offer: Offer, now: Instant) -> Offer {
+        let is_held = offer.new && offer.redelivery && self.outage.prefers_new_jobs(now);
+        if is_held { Offer { redelivery: false, ..offer } } else { offer }
+    }
+
     /// Whether some worker might get a record now.
     pub(super) fn has_records(&self, now: Instant) -> bool {
         let Offer { new, redelivery, suspect } = self.offer(true);
@@ -106,6 +113,7 @@ impl QueuePartition {
         let mut leases = Leases::default();
         while leases.records.len() < room.records && leases.isolation.is_none() {
             let offer = self.offer(leases.records.is_empty() && workers.is_idle(want.worker));
+            let offer = self.offer_for_outage(offer, clock.now);
             let Some(pick) = self.gate.pick(offer, want, workers, clock.now) else { break };
             let Some(offset) = self.backlog.first(pick) else { break };
             if self.backlog.expire(offset, clock) || self.inject_fault(offset, clock) {
@@ -232,7 +240,7 @@ impl QueuePartition {
             _ if job.is_duplicate => self.remove(offset),
             Action::Ack | Action::Gap => {
                 self.gate.succeeded(offset, job, clock.now);
-                self.outage.succeeded();
+                self.outage.succeeded(job.first_ms, clock);
                 if self.gate.injects_duplicate(offset, clock) {
                     self.backlog.jobs.duplicate(offset);
                 } else {
@@ -241,11 +249,11 @@ impl QueuePartition {
             }
             Action::Nack { after, reason, counts } => {
                 let counts = self.gate.failed(offset, job, workers, clock.now) && *counts;
-                let Rules { deliveries_max, backoff, .. } = *self.gate.rules;
+                let Rules { deliveries_max, backoff, outage, .. } = *self.gate.rules;
                 self.backlog.jobs.update(offset, |job| job.is_suspect = false);
                 self.fail(
                     offset,
-                    Failure { reason: reason.clone(), after: *after, counts, deliveries_max, backoff },
+                    Failure { reason: reason.clone(), after: *after, counts, deliveries_max, backoff, outage },
                     clock,
                 );
             }
@@ -285,31 +293,50 @@ impl QueuePartition {
             job.losses = job.losses.saturating_add(1);
             job.is_suspect = job.losses >= LOSSES_MAX || job.attempts.saturating_add(1) >= deliveries_max;
         });
-        self.fail(offset, Failure { reason, after: None, counts, deliveries_max, backoff }, clock);
+        self.fail(offset, Failure { reason, after: None, counts, deliveries_max, backoff, outage: None }, clock);
     }
 
     /// Gives a leased job up, or has it delivered again.
     fn fail(&mut self, offset: Offset, failure: Failure, clock: &Clock) {
-        let Failure { reason, after, counts, deliveries_max, backoff } = failure;
-        let Some(&Job { attempts, deliveries, .. }) = self.backlog.jobs.get(offset) else { return };
-        let cause = after.map_or(Pause::Retry, pause_of);
-        // A window that is set bounds an outage by itself, and a postponement is the worker's plan.
-        let is_guarded = counts && self.backlog.settings.window.is_none() && cause == Pause::Retry;
-        let is_spared = is_guarded && attempts <= 1 && !self.outage.take_token(clock.now);
-        let counts = counts && !is_spared;
+        let spared_backoff = if failure.counts { self.spare(offset, &failure, clock) } else { None };
+        let Failure { reason, after, counts, deliveries_max, backoff, .. } = failure;
+        let Some(&Job { attempts, .. }) = self.backlog.jobs.get(offset) else { return };
+
+        let counts = counts && spared_backoff.is_none();
         if counts && attempts >= deliveries_max {
             return self.backlog.give_up(offset, reason, true, clock);
         }
-        let delay = if is_spared {
-            // Its attempts don't grow, and it must not be tried in a tight loop for all of the outage.
-            let base = backoff.base.max(DEFAULT_BACKOFF);
-            BackoffPolicy { base, cap: backoff.cap.max(base) }.delay(deliveries, clock.random)
+
+        let cause = after.map_or(Pause::Retry, pause_of);
+        let delay = if let Some(delay) = spared_backoff {
+            delay
         } else if backoff.base.is_zero() {
             Duration::ZERO
         } else {
             backoff.delay(attempts, clock.random)
         };
         self.retry(offset, after.unwrap_or(delay), cause, counts, Some(reason), clock);
+    }
+
+    /// Returns the backoff if the failure uses up no delivery, because of an outage.
+    fn spare(&mut self, offset: Offset, failure: &Failure, clock: &Clock) -> Option<Duration> {
+        let job = self.backlog.jobs.get(offset)?;
+        let nack = Nack {
+            record: (self.outage.partition, offset),
+            attempt: job.attempts,
+            deliveries: job.deliveries,
+            deliveries_max: failure.deliveries_max,
+            backoff: failure.backoff,
+            first_delivery_ms: job.first_ms,
+            previous_failure_ms: job.failure.as_ref().map(|(_, failure_ms)| *failure_ms),
+        };
+
+        if let Some(backoff) = failure.outage.and_then(|rule| self.outage.spare_in_grace(&nack, rule, clock)) {
+            return Some(backoff);
+        }
+
+        // With a window, the user has chosen that each failure counts.
+        if self.backlog.settings.window.is_some() { None } else { self.outage.spare_backlog(&nack, clock) }
     }
 
     fn retry(
@@ -380,6 +407,8 @@ struct Failure {
     counts: bool,
     deliveries_max: u32,
     backoff: BackoffPolicy,
+    /// `None` for a lost lease, because a crash counts during an outage too.
+    outage: Option<outage::Rule>,
 }
 
 fn pause_of(requested: Duration) -> Pause {

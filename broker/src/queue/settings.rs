@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
     breaker::BreakerSettings,
+    outage,
     state::WAIT_MAX,
     window::{BackoffPolicy, Expired, LEASE_MIN},
 };
@@ -21,6 +22,7 @@ use crate::partition::reader::Isolation;
 pub const KEY_ORDER: &str = "busbar.key.order";
 pub const LEASE: &str = "share.record.lock.duration.ms";
 pub const DELIVERIES: &str = "share.delivery.count.limit";
+pub const OUTAGE_GRACE: &str = "busbar.outage.grace.ms";
 pub const BACKOFF: &str = "busbar.backoff.ms";
 pub const BACKOFF_MAX: &str = "busbar.backoff.max.ms";
 pub const WINDOW: &str = "share.partition.max.record.locks";
@@ -47,7 +49,7 @@ const WINDOW_MAX: u64 = 10_000;
 const LEASES_MAX: usize = 2_000;
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
 /// As in a consumer group. Kafka's clients expect none.
-pub(super) const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
+const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Whether a queue has only what brokers store by themselves. That goes with the queue.
 pub(crate) fn are_implicit(texts: &QueueTexts) -> bool {
@@ -90,6 +92,12 @@ pub const KEYS: &[Key] = &[
     key(KEY_ORDER, Kind::Flag, "false", "A record is leased only once the previous one with its key is done."),
     key(LEASE, number(LEASE_MIN.as_millis() as u64, TIME_MS_MAX), "30000", "How long a worker may hold a record."),
     key(DELIVERIES, number(0, 1_000_000), "5", "The deliveries after which a record is given up; 0 means no limit."),
+    key(
+        OUTAGE_GRACE,
+        number(0, TIME_MS_MAX),
+        "300000",
+        "How long an outage makes no dead letters; 0 means off. A delivery limit or a window turns the default off.",
+    ),
     key(BACKOFF, number(0, TIME_MS_MAX), "0", "The delay before the first redelivery. It doubles with each one."),
     key(BACKOFF_MAX, number(1, TIME_MS_MAX), "60000", "The longest delay before a redelivery."),
     key(
@@ -286,6 +294,7 @@ impl<'a> Settings<'a> {
             deliveries_policy: None,
             backoff: BackoffPolicy { base: base.min(cap), cap },
             breaker: None,
+            outage: None,
             retry_budget: None,
             fault: None,
             principal: scope.principal.into(),
@@ -313,6 +322,13 @@ impl<'a> Settings<'a> {
             let open_for = section.open_for.map_or(open_for, bounded);
             (BreakerSettings { failures, open_for }, active.id.clone())
         });
+
+        let choices = outage::Choices {
+            grace: self.get(OUTAGE_GRACE).map(|_| self.time(OUTAGE_GRACE)),
+            has_limit: self.get(DELIVERIES).or(self.get(WINDOW)).is_some() || rules.deliveries_policy.is_some(),
+            has_breaker: rules.breaker.is_some(),
+        };
+        rules.outage = choices.rule();
         rules
     }
 }
@@ -374,6 +390,8 @@ pub(crate) struct Rules {
     /// A base of zero means no delay.
     pub(crate) backoff: BackoffPolicy,
     pub(crate) breaker: Option<(BreakerSettings, PolicyRef)>,
+    /// `None` if the rule for short outages is off.
+    pub(crate) outage: Option<outage::Rule>,
     pub(crate) retry_budget: Option<(Percent, PolicyRef)>,
     /// A policy whose faults act on deliveries until they expire.
     pub(crate) fault: Option<Arc<ActivePolicy>>,

@@ -6,15 +6,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use busbar_machine::group::PartitionKey;
 use busbar_proto::{GroupName, Reason, Refusal};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
 
-use super::QueueState;
+use super::{
+    QueueState,
+    outage::{Detectors, Outage},
+};
 
 /// About what a job takes, with its entries in the index.
 const JOB_BYTES: usize = 384;
@@ -24,6 +30,14 @@ const SHARE_MIN: usize = 8;
 pub(crate) struct LocalQueue {
     pub(crate) name: GroupName,
     pub(crate) state: Mutex<QueueState>,
+    detectors: Mutex<Detectors>,
+}
+
+impl LocalQueue {
+    /// The outage state for a partition that opens, in a topic with that many `partitions`.
+    pub(crate) fn outage_of(&self, key: PartitionKey, partitions: u32, now: Instant) -> Outage {
+        Outage::new(key.partition, partitions, self.detectors.lock().of(key.topic), now)
+    }
 }
 
 /// The memory for jobs.
@@ -69,6 +83,8 @@ pub struct QueueTable {
     /// The closed partitions that have unfinished records.
     to_resume: Mutex<BTreeSet<(GroupName, PartitionKey)>>,
     has_more_to_resume: Notify,
+    /// The failures that used up no delivery because of an outage.
+    pub(crate) spared_failures: AtomicU64,
 }
 
 impl QueueTable {
@@ -82,6 +98,7 @@ impl QueueTable {
             cache_budget: Arc::new(Semaphore::new(quarter)),
             to_resume: Mutex::default(),
             has_more_to_resume: Notify::new(),
+            spared_failures: AtomicU64::new(0),
         }
     }
 
@@ -99,7 +116,7 @@ impl QueueTable {
         if queues.len().is_power_of_two() {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }
-        let queue = Arc::new(LocalQueue { name: name.clone(), state: Mutex::default() });
+        let queue = Arc::new(LocalQueue { name: name.clone(), state: Mutex::default(), detectors: Mutex::default() });
         queues.insert(name.clone(), queue.clone());
         queue
     }

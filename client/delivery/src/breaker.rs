@@ -10,6 +10,8 @@
 //! *lone* probe is one for which there was no other record. Its failures can't tell a poison record from an outage, so
 //! they count after a while. That takes eight times as long for each further record, so an outage costs only a few.
 //!
+//! A failure that counts here may still be spared by [`crate::outage`].
+//!
 //! Invariants: one probe is in flight at a time. Unless the breaker is closed, only the failure of a lone probe counts
 //! against a record.
 

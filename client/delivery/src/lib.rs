@@ -8,6 +8,7 @@
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
+//! | [`outage`] | which failures use up no delivery while nothing succeeds |
 //! | [`dead_letter`] | the format of a dead letter |
 //!
 //! Everything is pure: the caller supplies time and randomness.
@@ -17,6 +18,7 @@
 pub mod breaker;
 pub mod dead_letter;
 pub mod delayed_ranges;
+pub mod outage;
 #[doc(hidden)]
 pub mod planted;
 pub mod queue_state;

@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_delivery::window::{self, BackoffPolicy, LEASE_MIN, Policy};
+use busbar_delivery::{
+    outage,
+    state::WAIT_MAX,
+    window::{self, BackoffPolicy, LEASE_MIN, Policy},
+};
 use busbar_proto::{GroupName, limits, policy::Canary};
 use futures::future::BoxFuture;
 
@@ -81,6 +85,7 @@ impl GroupBuilder {
             policy,
             breaker: None,
             retry_budget: None,
+            outage: outage::Choices::default(),
             is_push: false,
             is_queue: false,
             on_event: None,
@@ -187,9 +192,22 @@ impl GroupBuilder {
     }
 
     /// Sets how often a record is delivered before it becomes a dead letter; 0 means no limit. Default 5.
+    ///
+    /// Setting a limit turns off the default of [`Self::outage_grace`].
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
         self.options.policy.deliveries_max = if deliveries == 0 { u32::MAX } else { deliveries };
+        self.options.outage.has_limit = true;
         self.for_groups("max_deliveries")
+    }
+
+    /// Sets how long an outage of the handlers makes no dead letters; zero turns the rule off. Once 3 different records
+    /// of a topic have failed with no success between them, failed retries use up no deliveries, until a record succeeds
+    /// or this time has passed. Rejections, expired leases and crashes always count.
+    ///
+    /// Default 5 min, or off if the code or a policy sets [`Self::max_deliveries`] and there is no [`Self::breaker`].
+    pub fn outage_grace(mut self, grace: Duration) -> Self {
+        self.options.outage.grace = Some(grace.min(WAIT_MAX));
+        self.for_groups("outage_grace")
     }
 
     /// Sets the delay before a redelivery. Its ceiling doubles with each delivery from `base` up to `cap`, and the
@@ -289,7 +307,8 @@ impl GroupBuilder {
     /// Limits the records of one partition that have been read and are not done. At the limit the partition delivers no
     /// new records. Delayed records ([`Record::deliver_after`](crate::Record::deliver_after)) use at most half of the
     /// window; any more are read again when they are due. So are records that were nacked with a delay of 10 s or more,
-    /// once the window is full. Default 1000.
+    /// once the window is full. During an [outage](Self::outage_grace), a window above 1 may grow to twice its size.
+    /// Default 1000.
     pub fn window_records(mut self, records: usize) -> Self {
         self.options.policy.records_max = records;
         self.for_groups("window_records")

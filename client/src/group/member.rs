@@ -18,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::window::{Clock, DeliveryId, Policy};
+use busbar_delivery::{
+    outage,
+    window::{Clock, DeliveryId, Policy},
+};
 use busbar_proto::{Refusal, TopicId, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -61,6 +64,7 @@ pub(super) struct Options {
     pub(super) policy: Policy,
     pub(super) breaker: Option<GroupBreaker>,
     pub(super) retry_budget: Option<RetryBudget>,
+    pub(super) outage: outage::Choices,
     /// See `GroupBuilder::for_push`.
     pub(super) is_push: bool,
     pub(super) is_queue: bool,
@@ -136,6 +140,7 @@ impl Member {
         let mut code = DeliverySettings::of_code(&options.policy, options.breaker);
         code.retry_budget = options.retry_budget;
         code.is_push = options.is_push;
+        code.outage = options.outage;
         let controls = Controls::new(code, events);
         Arc::new(Self {
             tasks: cluster.tasks.child(),

@@ -235,8 +235,7 @@ impl PartitionReader {
         if must_find_other {
             self.window.replace_all(BufferedRecord::detach);
         }
-        // A record that has not failed yet is the better probe.
-        while turn != Turn::Regular
+        while self.dispatcher.prefers_new_record(turn, clock)
             && (self.window.prepare_read(clock) || (must_find_other && self.window.may_read_for_probe()))
         {
             match self.read(owned, clock) {
@@ -261,7 +260,7 @@ impl PartitionReader {
                 let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);
                 return Next::Record(delivery_id, record, events);
             }
-            if !self.window.prepare_read(clock) {
+            if !self.window.prepare_read(clock) && !self.dispatcher.reads_beyond(&self.window, clock) {
                 return Next::Nothing(self.wake_at(clock));
             }
             if let Some(next) = self.read(owned, clock) {

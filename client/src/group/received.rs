@@ -134,7 +134,8 @@ impl Received {
     }
 
     /// The number of this delivery, from 1, as far as it is known. Deliveries by earlier owners of the partition count
-    /// if they failed or crashed their consumer. Those that failed while the breaker was open do not.
+    /// if they failed or crashed their consumer. Retries that failed while the breaker was open, or during an
+    /// [outage](crate::GroupBuilder::outage_grace), do not.
     pub fn attempt(&self) -> u32 {
         match &self.source {
             Source::Window(_, delivery_id) => delivery_id.attempt,

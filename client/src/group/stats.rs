@@ -29,6 +29,9 @@ pub struct GroupStats {
     pub acked: u64,
     /// Deliveries that were nacked or dropped unsettled.
     pub nacked: u64,
+    /// Nacks that used up no delivery because of an [outage](crate::GroupBuilder::outage_grace). They also count in
+    /// `nacked`. For a queue, the brokers count them instead.
+    pub spared: u64,
     /// Records rejected.
     pub rejected: u64,
     /// Deliveries whose lease expired.
@@ -120,6 +123,7 @@ counters!(
     tried,
     acked,
     nacked,
+    spared,
     rejected,
     expired,
     cancelled,

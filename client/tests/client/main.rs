@@ -28,6 +28,8 @@ mod groups;
 mod growth;
 #[cfg(all(feature = "serde", feature = "testing"))]
 mod guide;
+#[cfg(feature = "testing")]
+mod handler_outage;
 mod keyless_dedup;
 mod lingers;
 mod logged;

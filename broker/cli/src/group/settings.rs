@@ -14,10 +14,11 @@ use crate::{
 };
 
 /// The settings that have a flag, with their defaults. Some of those depend on the worker's protocol.
-const FLAGS: [(&str, &str, &str); 8] = [
+const FLAGS: [(&str, &str, &str); 9] = [
     ("key-order", names::KEY_ORDER, "false"),
     ("lease", names::LEASE, "30s"),
     ("max-deliveries", names::DELIVERIES, "5"),
+    ("outage-grace", names::OUTAGE_GRACE, "5m; off with max-deliveries or window, unless there is a breaker"),
     ("backoff", names::BACKOFF, "200ms; none for Kafka clients"),
     ("backoff-max", names::BACKOFF_MAX, "1m"),
     ("dead-letter", names::DEAD_LETTER_TOPIC, "{topic}.dlq"),
@@ -41,6 +42,9 @@ pub(super) struct Args {
     /// Give a record up after this many deliveries; 0 is no limit
     #[arg(long, value_name = "N")]
     max_deliveries: Option<u32>,
+    /// How long an outage of the workers makes no dead letters; 0s is off
+    #[arg(long, value_name = "TIME", value_parser = millis)]
+    outage_grace: Option<String>,
     /// The delay before the first redelivery; it doubles with each one
     #[arg(long, value_name = "TIME", value_parser = millis)]
     backoff: Option<String>,
@@ -94,6 +98,7 @@ impl Args {
             (names::KEY_ORDER, self.key_order.map(|is_on| is_on.to_string())),
             (names::LEASE, self.lease.clone()),
             (names::DELIVERIES, self.max_deliveries.map(|number| number.to_string())),
+            (names::OUTAGE_GRACE, self.outage_grace.clone()),
             (names::BACKOFF, self.backoff.clone()),
             (names::BACKOFF_MAX, self.backoff_max.clone()),
             (names::DEAD_LETTER_TOPIC, dead_letter),

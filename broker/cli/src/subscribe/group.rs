@@ -41,6 +41,10 @@ pub(super) struct GroupArgs {
     /// otherwise unlimited]
     #[arg(long, value_name = "N", requires = "group")]
     max_deliveries: Option<u32>,
+    /// How long failures use up no deliveries while every record fails; 0s is off [default: 5m, or off with
+    /// --max-deliveries]
+    #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
+    outage_grace: Option<Duration>,
     /// The dead-letter topic [default: TOPIC.dlq, created if missing and needed]
     #[arg(long, value_name = "TOPIC", requires = "group")]
     dead_letter: Option<TopicName>,
@@ -62,13 +66,15 @@ impl GroupArgs {
             // A record that is only printed never becomes a dead letter.
             None => DeadLetterPolicy::Off,
         };
-        let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
-        let builder = if self.queue {
-            // The builder refuses what is a setting of the queue, and names that.
-            self.max_deliveries.into_iter().fold(builder.queue(), GroupBuilder::max_deliveries)
-        } else {
-            builder.lease(LEASE).max_deliveries(deliveries)
-        };
+        let builder = if self.queue { builder.queue() } else { builder.lease(LEASE) };
+
+        // A command keeps the builder's default limit, because setting one turns off the grace period for outages.
+        let is_unlimited = self.exec.is_none() && !self.queue;
+        let deliveries = self.max_deliveries.or(is_unlimited.then_some(0));
+
+        // The builder refuses what is a setting of the queue, and names that.
+        let builder = deliveries.into_iter().fold(builder, GroupBuilder::max_deliveries);
+        let builder = self.outage_grace.into_iter().fold(builder, GroupBuilder::outage_grace);
         let builder = builder.dead_letter(dead_letter);
         let builder = match self.rebalance_timeout {
             Some(timeout) => builder.rebalance_timeout(timeout).revoke_timeout(timeout.min(REVOKE_TIMEOUT)),

@@ -46,9 +46,10 @@ impl Notices {
                 printed.clear();
                 event.to_string()
             }
-            DeliveryAction::BreakerOpened | DeliveryAction::BreakerClosed | DeliveryAction::DeadLettered => {
-                event.to_string()
-            }
+            DeliveryAction::BreakerOpened
+            | DeliveryAction::BreakerClosed
+            | DeliveryAction::OutageDetected
+            | DeliveryAction::DeadLettered => event.to_string(),
             _ if printed.insert((action, event.policy.clone())) => format!("{event}; further ones are not shown"),
             _ => return,
         };

@@ -3,6 +3,7 @@
 mod backlog;
 mod leases;
 mod model;
+mod outage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +69,7 @@ impl Fixture {
             deliveries_policy: None,
             backoff: BackoffPolicy { base: Duration::ZERO, cap: LEASE },
             breaker: None,
+            outage: None,
             retry_budget: None,
             fault: None,
             principal: "p".into(),

@@ -81,7 +81,7 @@ impl MonitoringHandler {
         fault_metrics::export(&self.node, out);
         backup_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
-        self.queues.export(out);
+        self.queues.export(&self.node, out);
         transaction_metrics::export(&self.node, out);
         table_metrics::export(&self.node, out);
         remote_metrics::export(&self.node, out);

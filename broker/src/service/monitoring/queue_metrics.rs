@@ -2,7 +2,12 @@
 //! so a task asks those in the background, and a scrape reads its last result. Its requests also make the leaders
 //! open the partitions that have unfinished records and no worker.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_machine::group::queue::PartitionStatus;
 use busbar_proto::{GroupName, TopicName};
@@ -108,8 +113,11 @@ impl QueueMetrics {
         }
     }
 
-    pub(super) fn export(&self, out: &mut Exposition) {
+    pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
         self.0.lock().export(out);
+
+        let help = "Failed deliveries that did not count towards the limit, because of an outage.";
+        out.counter("busbar_queue_spared_failures_total", help, node.queues.spared_failures.load(Ordering::Relaxed));
     }
 }
 

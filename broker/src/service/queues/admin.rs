@@ -205,6 +205,10 @@ impl QueueAdmin {
             })?;
             texts.insert(name, text.map(|text| key.check(&text)).transpose()?);
         }
+        // A leader of an earlier release would ignore the grace period. Zero is what such a leader does anyway.
+        if texts.get(settings::OUTAGE_GRACE).and_then(Option::as_deref).is_some_and(|grace_ms| grace_ms != "0") {
+            self.node.catalog.require_level(FeatureLevel::V12).await?;
+        }
         if widens_dead_letters(&texts) {
             let topics = self.topics_of(group).await?;
             self.authorize_dead_letters(context, group, &topics, &mut texts).await?;

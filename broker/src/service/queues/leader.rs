@@ -27,7 +27,7 @@ use crate::{
     cluster::shards::locate,
     partition::{Replica, reader::Isolation},
     queue::{
-        Batches, Handle, LocalQueue, Memory, Outage, QueuePartition, Slot, Stage,
+        Batches, Handle, LocalQueue, Memory, OutageReport, QueuePartition, Slot, Stage,
         settings::{PartitionSettings, Rules, Settings, Start},
     },
     service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed},
@@ -174,7 +174,7 @@ impl Leader {
         partition.backlog.totals = claimed.totals;
         partition.gate.canary = claimed.canary;
         let partitions = node.catalog.read(|all| all.topics().by_id(self.handle.key.topic).map(Topic::partition_count));
-        partition.outage = Outage::new(partitions.unwrap_or(1), clock.now);
+        partition.outage = self.queue.outage_of(self.handle.key, partitions.unwrap_or(1), clock.now);
         if let Some(slot) = self.queue.state.lock().slot(&self.handle) {
             self.handle.stage.send_replace(Stage::Open(partition.backlog.durable()));
             slot.partition = Some(partition);
@@ -297,6 +297,20 @@ impl Leader {
         }
     }
 
+    fn report_outage(&self, report: &OutageReport) {
+        if report.spared_failures > 0 {
+            self.shared.node.queues.spared_failures.fetch_add(report.spared_failures, Relaxed);
+        }
+
+        if report.has_begun && self.shared.outage_log.note(self.shared.node.clock.now()).is_some() {
+            tracing::warn!(
+                group = %self.queue.name,
+                topic = %self.topic,
+                "every job fails; failures use up no deliveries until one succeeds or the outage grace period ends"
+            );
+        }
+    }
+
     fn report_bucket_failure(&self, refusal: &Refusal) {
         self.shared.node.remote.deferred_queue_reads.fetch_add(1, Relaxed);
 
@@ -336,7 +350,9 @@ impl Leader {
             wake_at: partition.wake_at(&clock),
         };
         let injected = std::mem::take(&mut partition.gate.injected);
+        let outage = std::mem::take(&mut partition.outage.report);
         drop(state);
+        self.report_outage(&outage);
         if needs_commit {
             self.shared.committer.request(shard, &self.queue, &self.handle);
         }

@@ -59,6 +59,7 @@ struct Shared {
     dropped_log: LogRateLimiter,
     /// Limits the warnings about jobs that wait for the bucket.
     bucket_log: LogRateLimiter,
+    outage_log: LogRateLimiter,
 }
 
 impl Shared {

@@ -30,6 +30,8 @@ mapping! {
         lease: Time,
         /// The deliveries after which a record is given up; 0 is no limit.
         max_deliveries: u32,
+        /// How long an outage of the workers makes no dead letters; 0s is off.
+        outage_grace: Time,
         /// The delay before the first redelivery. It doubles with each one.
         backoff: Time,
         /// The longest delay before a redelivery.
@@ -55,6 +57,7 @@ impl QueueSpec {
             key_order: texts.remove(names::KEY_ORDER).map(|text| text == "true"),
             lease: texts.remove(names::LEASE).map(Time::from_config),
             max_deliveries: texts.remove(names::DELIVERIES).and_then(|text| text.parse().ok()),
+            outage_grace: texts.remove(names::OUTAGE_GRACE).map(Time::from_config),
             backoff: texts.remove(names::BACKOFF).map(Time::from_config),
             backoff_max: texts.remove(names::BACKOFF_MAX).map(Time::from_config),
             dead_letter: dead_letter.map(|topic| if topic.is_empty() { OFF[0].to_owned() } else { topic }),
@@ -71,6 +74,7 @@ impl QueueSpec {
             (names::KEY_ORDER, self.key_order.map(|is_on| is_on.to_string())),
             (names::LEASE, self.lease.map(Time::to_config)),
             (names::DELIVERIES, self.max_deliveries.map(|count| count.to_string())),
+            (names::OUTAGE_GRACE, self.outage_grace.map(Time::to_config)),
             (names::BACKOFF, self.backoff.map(Time::to_config)),
             (names::BACKOFF_MAX, self.backoff_max.map(Time::to_config)),
             (names::DEAD_LETTER_TOPIC, dead_letter),

@@ -4,8 +4,8 @@
 //! A delivery takes three steps: [`Dispatcher::gate`], [`Dispatcher::hold`], and after the window's own delivery
 //! [`Dispatcher::delivered`].
 //!
-//! Invariants: without a breaker, a retry budget and a fault, no step takes a lock or allocates. Every probe ends: by
-//! a settlement, by its lease, or with its partition.
+//! Invariants: without a breaker, a retry budget, a fault and recent failures, no step takes a lock or allocates. Every
+//! probe ends: by a settlement, by its lease, or with its partition.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -14,6 +14,7 @@ use std::{
 
 use busbar_delivery::{
     breaker::Admission,
+    outage::Sampling,
     state::WAIT_MAX,
     window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
 };
@@ -135,7 +136,7 @@ impl<C> Dispatcher<C> {
     }
 
     pub(in crate::group) fn gate<R>(&mut self, window: &mut Window<R>, turn: Turn, clock: &Clock) -> Gate<C> {
-        window.prefer_first_deliveries(turn != Turn::Regular);
+        window.prefer_first_deliveries(self.prefers_new_record(turn, clock));
         let needs_budget = turn == Turn::Regular && window.has_redeliveries();
         window.hold_redeliveries(if needs_budget { self.budget_spent_until(clock) } else { None });
         let admission = self.settings.breaker.map_or(Admission::All, |_| self.control.admission(clock.now));
@@ -154,6 +155,16 @@ impl<C> Dispatcher<C> {
             (Admission::All, Turn::Probe { .. }) => Gate::Paused(Some(clock.now)),
             (Admission::Nothing(until), _) => Gate::Paused(until),
         }
+    }
+
+    /// Whether a record that has not failed yet goes first, because its result says more about the handlers.
+    pub(in crate::group) fn prefers_new_record(&self, turn: Turn, clock: &Clock) -> bool {
+        turn != Turn::Regular || self.control.outage.sampling(clock.now) == Sampling::BeforeRedeliveries
+    }
+
+    /// Whether a full window reads on, to find a record whose success disproves an outage.
+    pub(in crate::group) fn reads_beyond<R>(&self, window: &Window<R>, clock: &Clock) -> bool {
+        self.control.outage.sampling(clock.now) == Sampling::BeyondWindow && window.may_read_in_outage()
     }
 
     fn with_budget<T>(&self, clock: &Clock, access: impl FnOnce(&mut Budget, Instant) -> T) -> Option<T> {
@@ -272,19 +283,8 @@ impl<C> Dispatcher<C> {
                 && self.settings.retry_budget_policy.is_none();
         match settlement {
             _ if id.is_duplicate => self.faults.end_leases(window, |leased, _| leased == offset),
-            Settlement::Ack => {
-                window.ack(offset, delivery)?;
-                if self.settings.breaker.is_some() {
-                    self.control.succeeded((self.partition, offset));
-                }
-            }
-            Settlement::Nack { after, reason } => {
-                if self.tell_breaker(window, offset, delivery, clock) || self.settings.is_push {
-                    window.nack(offset, delivery, after, reason, clock).map(drop)?
-                } else {
-                    window.nack_uncounted(offset, delivery, after, reason, clock)?
-                }
-            }
+            Settlement::Ack => self.ack(window, id, clock)?,
+            Settlement::Nack { after, reason } => self.nack(window, id, after, reason, clock)?,
             Settlement::NackUncounted { after, reason } => {
                 self.tell_breaker(window, offset, delivery, clock);
                 window.nack_uncounted(offset, delivery, after, reason, clock)?;
@@ -312,6 +312,45 @@ impl<C> Dispatcher<C> {
         }
         self.control.unreported.add_failed(is_failure.into());
         Ok(())
+    }
+
+    fn ack<R>(&self, window: &mut Window<R>, id: DeliveryId, clock: &Clock) -> Result<(), Stale> {
+        let outage = &self.control.outage;
+        let first_delivery_ms = if outage.is_idle() { None } else { window.first_delivery_ms(id.offset) };
+        window.ack(id.offset, id.delivery)?;
+
+        if let Some(first_delivery_ms) = first_delivery_ms {
+            outage.succeeded(first_delivery_ms, clock);
+        }
+        if self.settings.breaker.is_some() {
+            self.control.succeeded((self.partition, id.offset));
+        }
+        Ok(())
+    }
+
+    /// Fails a delivery, which counts unless the breaker is open or there is an outage.
+    fn nack<R>(
+        &self,
+        window: &mut Window<R>,
+        id: DeliveryId,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        let may_count = self.tell_breaker(window, id.offset, id.delivery, clock) || self.settings.is_push;
+        if !may_count {
+            return window.nack_uncounted(id.offset, id.delivery, after, reason, clock);
+        }
+
+        if let Some(rule) = self.settings.outage_rule()
+            && let Some(nack) = window.describe_nack(self.partition, id)
+            && let Some(spared) = self.control.outage.failed(&nack, rule, clock)
+        {
+            self.control.report_spared(spared);
+            return window.nack_spared(id, after, spared, reason, clock);
+        }
+
+        window.nack(id.offset, id.delivery, after, reason, clock).map(drop)
     }
 
     /// Reports a failure to the breaker, and returns whether that lets it use up a delivery.

@@ -39,6 +39,9 @@ pub enum DeliveryAction {
     FaultAbort,
     /// An injected fault delivered the record a second time. Settling that delivery changes nothing.
     FaultDuplicate,
+    /// Several records failed with no success between them, so failures use up no deliveries for a while; see
+    /// [`GroupBuilder::outage_grace`](crate::GroupBuilder::outage_grace).
+    OutageDetected,
 }
 
 impl DeliveryAction {
@@ -54,6 +57,7 @@ impl DeliveryAction {
             Self::FaultDelay => "delay",
             Self::FaultAbort => "abort",
             Self::FaultDuplicate => "duplicate",
+            Self::OutageDetected => "outage_detected",
         }
     }
 }
@@ -69,7 +73,8 @@ pub struct DeliveryEvent {
     pub record: Option<(u32, u64)>,
     /// What was done.
     pub action: DeliveryAction,
-    /// `None` for a breaker that only the code has set, and for a change of settings, which name their policies.
+    /// `None` for an outage, for a breaker that only the code has set, and for a change of settings, which name their
+    /// policies.
     pub policy: Option<PolicyRef>,
 }
 
@@ -89,6 +94,9 @@ impl fmt::Display for DeliveryEvent {
             DeliveryAction::FaultDelay => "delayed by an injected fault",
             DeliveryAction::FaultAbort => "an injected fault aborted a delivery",
             DeliveryAction::FaultDuplicate => "duplicated by an injected fault",
+            DeliveryAction::OutageDetected => {
+                "every record fails; failures use up no deliveries until one succeeds or the outage grace period ends"
+            }
         };
         write!(f, ": {text}")?;
         self.policy.iter().try_for_each(|policy| write!(f, " ({policy})"))
@@ -131,7 +139,7 @@ impl EventLog {
             _ => {}
         }
         match event.action {
-            DeliveryAction::BreakerOpened => tracing::warn!(group, "{event}"),
+            DeliveryAction::BreakerOpened | DeliveryAction::OutageDetected => tracing::warn!(group, "{event}"),
             DeliveryAction::BreakerClosed | DeliveryAction::SettingsChanged(_) => tracing::info!(group, "{event}"),
             _ => tracing::debug!(group, "{event}"),
         }
@@ -146,6 +154,10 @@ impl EventLog {
             queue.push_back(event.clone());
             self.queued.notify_one();
         }
+    }
+
+    pub(super) fn count_spared(&self) {
+        self.counters.spared.add(1);
     }
 
     /// Passes the queued events to the callback.

@@ -5,7 +5,8 @@
 //! | `settings` | a topic's settings: policy over code over default (pure) |
 //! | `breaker` | the breaker of one topic (pure) |
 //! | `faults` | the delays, aborts and duplicates of one partition (pure) |
-//! | `dispatcher` | applies all three to one partition's window |
+//! | `outage` | the outage detector of one topic |
+//! | `dispatcher` | applies all four to one partition's window |
 //! | `topic` | the settings and the breaker that a topic's partitions share |
 //! | `events` | tells the application what was done, and by which policy |
 //! | `task` | task: follows the cluster's policies |
@@ -14,6 +15,7 @@ mod breaker;
 mod dispatcher;
 mod events;
 mod faults;
+mod outage;
 mod settings;
 mod task;
 #[cfg(test)]

@@ -5,6 +5,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use busbar_delivery::{
+    outage,
     state::WAIT_MAX,
     window::{BackoffPolicy, LEASE_MIN, Policy},
 };
@@ -51,6 +52,8 @@ pub struct DeliverySettings {
     /// The policy whose faults are injected now.
     pub fault_policy: Option<Arc<ActivePolicy>>,
     pub(in crate::group) is_push: bool,
+    /// What the code has set, without policies.
+    pub(in crate::group) outage: outage::Choices,
 }
 
 impl DeliverySettings {
@@ -70,6 +73,7 @@ impl DeliverySettings {
             breaker_policy: None,
             fault_policy: None,
             is_push: false,
+            outage: outage::Choices::default(),
         }
     }
 
@@ -118,6 +122,17 @@ impl DeliverySettings {
         self.breaker =
             Some(GroupBreaker::new(section.failures.unwrap_or(failures), section.open_for.map_or(open_for, bounded)));
         self.breaker_policy = Some(id.clone());
+    }
+
+    /// Returns `None` if the rule for outages is off.
+    pub(super) fn outage_rule(&self) -> Option<outage::Rule> {
+        // Push counts a failure only on evidence that the service works, which is the stronger rule.
+        if self.is_push {
+            return None;
+        }
+
+        let has_limit = self.outage.has_limit || self.max_deliveries_policy.is_some();
+        outage::Choices { has_limit, has_breaker: self.breaker.is_some(), ..self.outage }.rule()
     }
 
     /// Writes these settings into a window's rules.

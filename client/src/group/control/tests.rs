@@ -45,6 +45,13 @@ fn policy() -> Policy {
     }
 }
 
+/// The model predicts which failures the breaker counts, so the rule for outages is off.
+fn code_settings() -> DeliverySettings {
+    let mut settings = DeliverySettings::of_code(&policy(), None);
+    settings.outage.grace = Some(Duration::ZERO);
+    settings
+}
+
 /// A window with a manual clock.
 struct Fixture {
     window: Window<u64>,
@@ -168,7 +175,7 @@ impl Model {
     fn new(by_key: bool, seed: u64) -> Self {
         let mut fixture = Fixture::fresh(Policy { by_key, records_max: 12, ..policy() });
         let events = Arc::new(EventLog::new("g".to_owned(), Arc::default(), None));
-        let control = Arc::new(TopicControl::new("t".into(), DeliverySettings::of_code(&policy(), None), events));
+        let control = Arc::new(TopicControl::new("t".into(), code_settings(), events));
         let dispatcher = Dispatcher::new(PartitionId::new(0), control.clone(), &mut fixture.window);
         let records = Vec::new();
         let out = Vec::new();
@@ -187,7 +194,7 @@ impl Model {
         let active = ActivePolicy::new(serde_json::from_value(document).expect("a policy"), 1, now_ms);
         let set = PolicySet::new(1, vec![Arc::new(active)]);
         let scope = Scope::new("t", "shop", Some("g"));
-        self.control.replace(DeliverySettings::of_code(&policy(), None).under(&set, scope, true, now_ms));
+        self.control.replace(code_settings().under(&set, scope, true, now_ms));
         self.dispatcher.refresh(&mut self.fixture.window);
         if failures == 0 {
             self.out.iter_mut().for_each(|leased| leased.is_probe = false);

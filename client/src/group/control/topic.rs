@@ -4,13 +4,17 @@
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use busbar_delivery::breaker::{Admission, Breaker, RecordId};
+use busbar_delivery::{
+    breaker::{Admission, Breaker, RecordId},
+    outage::Spared,
+};
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
     events::{DeliveryAction, DeliveryEvent, EventLog},
+    outage::SharedDetector,
     settings::DeliverySettings,
 };
 use crate::{
@@ -32,6 +36,7 @@ pub(in crate::group) struct TopicControl {
     topic: Arc<str>,
     events: Arc<EventLog>,
     inner: Mutex<Inner>,
+    pub(super) outage: SharedDetector,
     pub(in crate::group) unreported: Unreported,
     /// The member leaves dead letters to the stable members. After a change, the partitions must be refreshed.
     pub(in crate::group) is_canary: AtomicBool,
@@ -43,7 +48,7 @@ impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
         let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default(), budget: None });
         let (unreported, is_canary, is_transactional) = Default::default();
-        Self { topic, events, inner, unreported, is_canary, is_transactional }
+        Self { topic, events, inner, outage: SharedDetector::default(), unreported, is_canary, is_transactional }
     }
 
     pub(in crate::group) fn settings(&self) -> Arc<DeliverySettings> {
@@ -128,6 +133,13 @@ impl TopicControl {
             self.report(None, DeliveryAction::BreakerOpened, self.settings().breaker_policy.as_ref());
         }
         failure.counts
+    }
+
+    pub(super) fn report_spared(&self, spared: Spared) {
+        self.events.count_spared();
+        if spared.is_first {
+            self.report(None, DeliveryAction::OutageDetected, None);
+        }
     }
 
     pub(in crate::group) fn report(

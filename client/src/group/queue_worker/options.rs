@@ -19,6 +19,7 @@ fn replacement(option: &str) -> &'static str {
     match option {
         "lease" => setting!("share.record.lock.duration.ms"),
         "max_deliveries" => setting!("share.delivery.count.limit"),
+        "outage_grace" => setting!("busbar.outage.grace.ms"),
         "backoff" => setting!("busbar.backoff.ms"),
         "key_order" => setting!("busbar.key.order"),
         "expired" => setting!("busbar.dead.letter.expired"),

@@ -9,12 +9,13 @@ use std::{
 
 use busbar_delivery::{
     dead_letter::{Metadata, stored_name},
+    outage::{Detector, Nack},
     state::WAIT_MAX,
     times::Times,
     window::{Clock, LEASE_EXPIRED},
 };
 use busbar_proto::{
-    backoff::jitter,
+    PartitionId,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
     limits,
     ops::{self, SettlementKind, SettlementResult},
@@ -159,7 +160,13 @@ impl Leases {
         leased
     }
 
-    pub(super) fn settle(&mut self, settlement: &ops::Settlement, clock: &Clock) -> SettlementResult {
+    pub(super) fn settle(
+        &mut self,
+        settlement: &ops::Settlement,
+        partition: PartitionId,
+        detector: &mut Detector,
+        clock: &Clock,
+    ) -> SettlementResult {
         let Some(job) = self.jobs.get_mut(&settlement.offset) else {
             return if settlement.offset < self.next {
                 SettlementResult::AlreadyDone
@@ -174,9 +181,17 @@ impl Leases {
         let reason = &settlement.reason;
         match (settlement.kind(), job.phase) {
             // These two apply after the lease has ended, until the next one.
-            (SettlementKind::Ack, _) => _ = self.jobs.remove(&settlement.offset),
+            (SettlementKind::Ack, _) => {
+                detector.succeeded(job.first_ms, clock);
+                self.jobs.remove(&settlement.offset);
+            }
             (SettlementKind::Reject, _) => job.give_up(reason, clock),
-            (SettlementKind::Nack, Phase::Leased { .. }) => job.fail(duration, reason, &self.rules, clock),
+            (SettlementKind::Nack, Phase::Leased { .. }) => {
+                let nack = job.describe_nack(partition, &self.rules);
+                let spared = self.rules.outage.and_then(|rule| detector.failed(&nack, rule, clock));
+                job.attempts -= u32::from(spared.is_some());
+                job.fail(duration.or(spared.map(|spared| spared.backoff)), reason, &self.rules, clock);
+            }
             (kind @ (SettlementKind::NackUncounted | SettlementKind::Release), Phase::Leased { .. }) => {
                 if kind == SettlementKind::NackUncounted {
                     job.last_failure.clone_from(reason);
@@ -245,6 +260,18 @@ impl Job {
         [&self.record.key, &self.record.value].into_iter().flatten().map(Bytes::len).sum()
     }
 
+    fn describe_nack(&self, partition: PartitionId, rules: &Rules) -> Nack {
+        Nack {
+            record: (partition, self.record.offset),
+            attempt: self.attempts,
+            deliveries: self.deliveries,
+            deliveries_max: if rules.deliveries_max == 0 { u32::MAX } else { rules.deliveries_max },
+            backoff: rules.backoff,
+            first_delivery_ms: self.first_ms,
+            previous_failure_ms: (self.last_ms > 0).then_some(self.last_ms),
+        }
+    }
+
     fn fail(&mut self, after: Option<Duration>, reason: &str, rules: &Rules, clock: &Clock) {
         self.give_up(reason, clock);
         if rules.deliveries_max == 0 || self.attempts < rules.deliveries_max {
@@ -259,8 +286,7 @@ impl Job {
     }
 
     fn retry(&mut self, after: Option<Duration>, rules: &Rules, clock: &Clock) {
-        let half = rules.backoff.after(self.deliveries - 1).delay() / 2;
-        let delay = after.unwrap_or(half + jitter(half, clock.random));
+        let delay = after.unwrap_or_else(|| rules.backoff.delay(self.deliveries, clock.random));
         self.phase = if delay.is_zero() { Phase::Ready } else { Phase::Delayed { until: clock.now + delay } };
     }
 

@@ -2,22 +2,37 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use busbar_delivery::{state::WAIT_MAX, window::LEASE_MIN};
-use busbar_proto::{Reason, Refusal, TopicName, backoff::Backoff, ops};
+use busbar_delivery::{
+    outage,
+    state::WAIT_MAX,
+    window::{BackoffPolicy, LEASE_MIN},
+};
+use busbar_proto::{Reason, Refusal, TopicName, ops};
 
 use super::access::unsupported;
 
 const KEY_ORDER: &str = "busbar.key.order";
 const LEASE: &str = "share.record.lock.duration.ms";
 const DELIVERIES: &str = "share.delivery.count.limit";
+const OUTAGE_GRACE: &str = "busbar.outage.grace.ms";
 const BACKOFF: &str = "busbar.backoff.ms";
 const BACKOFF_MAX: &str = "busbar.backoff.max.ms";
 const WINDOW: &str = "share.partition.max.record.locks";
 const START: &str = "share.auto.offset.reset";
 const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
-const NAMES: [&str; 9] =
-    [KEY_ORDER, LEASE, DELIVERIES, BACKOFF, BACKOFF_MAX, WINDOW, START, DEAD_LETTER_TOPIC, DEAD_LETTER_EXPIRED];
+const NAMES: [&str; 10] = [
+    KEY_ORDER,
+    LEASE,
+    DELIVERIES,
+    OUTAGE_GRACE,
+    BACKOFF,
+    BACKOFF_MAX,
+    WINDOW,
+    START,
+    DEAD_LETTER_TOPIC,
+    DEAD_LETTER_EXPIRED,
+];
 
 const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
@@ -31,7 +46,8 @@ pub(super) struct QueueSettings(BTreeMap<String, String>);
 #[derive(Clone, Copy)]
 pub(super) struct Rules {
     pub(super) lease: Duration,
-    pub(super) backoff: Backoff,
+    pub(super) backoff: BackoffPolicy,
+    pub(super) outage: Option<outage::Rule>,
     /// 0 means no limit.
     pub(super) deliveries_max: u32,
     pub(super) leases_max: u64,
@@ -84,9 +100,15 @@ impl QueueSettings {
         let flag = |name: &str| self.0.get(name).is_some_and(|text| text == "true");
         let base_ms = number(BACKOFF).unwrap_or(200);
         let cap_ms = number(BACKOFF_MAX).unwrap_or(base_ms.max(60_000));
+        let outage = outage::Choices {
+            grace: number(OUTAGE_GRACE).map(Duration::from_millis),
+            has_limit: self.0.contains_key(DELIVERIES) || self.0.contains_key(WINDOW),
+            has_breaker: false,
+        };
         Rules {
             lease: Duration::from_millis(number(LEASE).unwrap_or(30_000)),
-            backoff: Backoff::new(Duration::from_millis(base_ms), Duration::from_millis(cap_ms)),
+            backoff: BackoffPolicy { base: Duration::from_millis(base_ms), cap: Duration::from_millis(cap_ms) },
+            outage: outage.rule(),
             deliveries_max: number(DELIVERIES).unwrap_or(5) as u32,
             leases_max: number(WINDOW).unwrap_or(if flag(KEY_ORDER) { WINDOW_MAX } else { 2_000 }),
             by_key: flag(KEY_ORDER),
@@ -104,7 +126,7 @@ fn check(name: &str, value: Option<&str>) -> Result<(), Refusal> {
     let is_valid = match name {
         LEASE => is_in(LEASE_MIN.as_millis() as u64..=TIME_MS_MAX),
         DELIVERIES => is_in(0..=1_000_000),
-        BACKOFF => is_in(0..=TIME_MS_MAX),
+        BACKOFF | OUTAGE_GRACE => is_in(0..=TIME_MS_MAX),
         BACKOFF_MAX => is_in(1..=TIME_MS_MAX),
         WINDOW => is_in(1..=WINDOW_MAX),
         START if value.starts_with("by_duration:") => return Err(unsupported("a start by duration")),

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use busbar_delivery::window::Clock;
+use busbar_delivery::{outage::Detector, window::Clock};
 use busbar_proto::{
-    NodeId, Reason, Refusal,
+    NodeId, PartitionId, Reason, Refusal,
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
 };
@@ -31,6 +31,8 @@ pub(super) struct Queue {
     settings: QueueSettings,
     pub(super) workers: BTreeMap<String, Worker>,
     pub(super) partitions: BTreeMap<TopicPartition, Leases>,
+    /// By topic.
+    outages: BTreeMap<String, Detector>,
     /// For lease ids and backoffs.
     entropy: SeededEntropy,
 }
@@ -43,7 +45,13 @@ pub(super) struct Worker {
 impl Default for Queue {
     fn default() -> Self {
         let entropy = SeededEntropy::new(0);
-        Self { settings: QueueSettings::default(), workers: BTreeMap::new(), partitions: BTreeMap::new(), entropy }
+        Self {
+            settings: QueueSettings::default(),
+            workers: BTreeMap::new(),
+            partitions: BTreeMap::new(),
+            outages: BTreeMap::new(),
+            entropy,
+        }
     }
 }
 
@@ -158,8 +166,12 @@ impl State {
         // `DescribeQueue` reports why dead letters wait.
         self.advance(&request.group, &key).ok();
         let clock = self.queue_clock(&request.group);
-        if let Some((leases, _)) = self.leases(&request.group, &key) {
-            settled.results = all.settlements.iter().map(|it| leases.settle(it, &clock).into()).collect();
+        let queue = self.queue(&request.group);
+        if let Some(leases) = queue.partitions.get_mut(&key) {
+            let detector = queue.outages.entry(key.0.clone()).or_default();
+            let partition = PartitionId::new(key.1);
+            settled.results =
+                all.settlements.iter().map(|it| leases.settle(it, partition, detector, &clock).into()).collect();
         }
         self.advance(&request.group, &key).ok();
         settled

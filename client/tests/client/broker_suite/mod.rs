@@ -33,7 +33,8 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         groups: a_group_resumes_at_its_commit, members_share_the_topics_that_they_read, a_silent_member_is_replaced,
             dead_letters_are_stored_and_replayed;
         queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,
-            jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together;
+            jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together,
+            an_outage_uses_up_no_deliveries;
         transactions: readers_get_only_committed_records, an_acknowledgement_follows_its_transaction,
             a_new_instance_aborts_the_last, an_open_transaction_times_out;
     };

@@ -104,6 +104,45 @@ pub(super) async fn jobs_that_fail_become_dead_letters(client: &Client, name: &s
     Ok(())
 }
 
+pub(super) async fn an_outage_uses_up_no_deliveries(client: &Client, name: &str) -> anyhow::Result<()> {
+    let limit = setting("share.delivery.count.limit", "5");
+    let window = setting("share.partition.max.record.locks", "100");
+    let grace = |ms| setting("busbar.outage.grace.ms", ms);
+    let cases = [
+        ("default", vec![], 2),
+        ("limit", vec![limit.clone()], 3),
+        ("window", vec![window], 3),
+        ("on", vec![limit, grace("300000")], 2),
+        ("off", vec![grace("0")], 3),
+    ];
+
+    for (case, settings, expected) in cases {
+        let queue = client.queue(format!("{name}-{case}"));
+        if !settings.is_empty() {
+            queue.configure(settings).await?;
+        }
+        topic_with(client, queue.name(), ["a", "b", "c"]).await?;
+
+        fail_three_jobs(&queue).await?;
+        fail_three_jobs(&queue).await?;
+        let attempt = pull(&queue, LIMIT).await?.context("no job")?.attempt;
+        ensure!(attempt == expected, "{case}: the third delivery is attempt {attempt}");
+    }
+    Ok(())
+}
+
+async fn fail_three_jobs(queue: &Queue) -> anyhow::Result<()> {
+    let mut jobs = Vec::new();
+    for _ in 0..3 {
+        jobs.push(pull(queue, LIMIT).await?.context("no job")?);
+    }
+
+    for job in &jobs {
+        settle(queue, job, nack(Duration::ZERO)).await?;
+    }
+    Ok(())
+}
+
 pub(super) async fn keys_stay_in_order(client: &Client, name: &str) -> anyhow::Result<()> {
     topic_with(client, name, ["a1", "a2", "b1"].map(|value| Record::new(value).key(&value[..1]))).await?;
     let queue = client.queue(name);

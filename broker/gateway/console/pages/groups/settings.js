@@ -18,6 +18,7 @@ const MEANINGS = new Map([
   ["busbar.backoff.ms", "The first delay before a redelivery."],
   ["busbar.dead.letter.expired", "Whether an expired record becomes a dead letter."],
   ["busbar.key.order", "Whether the records of a key are delivered one after another."],
+  ["busbar.outage.grace.ms", "How long an outage of the workers makes no dead letters; 0 means off."],
   ["errors.deadletterqueue.copy.record.enable", "Whether a dead letter has the record, or only its metadata."],
   ["errors.deadletterqueue.topic.name", "The dead-letter topic. If empty, records that are given up are dropped."],
   ["share.auto.offset.reset", "The start in a partition without an offset."],

@@ -1,0 +1,102 @@
+//! Short outages of a queue's workers, and the backlog guard.
+
+use busbar_delivery::{
+    breaker::BreakerSettings,
+    outage::{Choices, DEFAULT_GRACE},
+};
+use busbar_proto::{PartitionId, TopicId, policy::PolicyRef};
+
+use super::*;
+use crate::queue::outage::{Detectors, Outage};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn with_default_rule(records: usize) -> Fixture {
+    let mut queue = Fixture::plain(records);
+    queue.rules.outage = Choices::default().rule();
+    queue
+}
+
+/// Leases up to `records_max` jobs, settles them with `action`, and lets `time` pass.
+fn round(queue: &mut Fixture, records_max: usize, action: &Action, time: Duration) {
+    let leased = queue.lease(1, records_max);
+    queue.settle_all(1, &leased, action);
+    queue.advance(time);
+}
+
+#[test]
+fn a_worker_without_a_backoff_that_takes_one_job_at_a_time_loses_none_until_the_grace_period_ends() {
+    let mut queue = with_default_rule(10).with_kafka_workers();
+    for _ in 0..200 {
+        round(&mut queue, 1, &nack(), SECOND);
+    }
+    assert_eq!(queue.given_up(), []);
+    assert!(queue.partition.outage.report.has_begun);
+
+    queue.advance(DEFAULT_GRACE);
+    for _ in 0..50 {
+        round(&mut queue, 1, &nack(), SECOND);
+    }
+    assert_eq!(queue.given_up().len(), 10);
+}
+
+#[test]
+fn rejections_and_crashes_count_during_an_outage() {
+    let mut queue = with_default_rule(3);
+    for _ in 0..10 {
+        round(&mut queue, 3, &nack_after(SECOND), SECOND);
+    }
+    assert_eq!(queue.given_up(), []);
+
+    round(&mut queue, 2, &Action::Reject { reason: "bad".into() }, SECOND);
+    assert_eq!(queue.given_up().len(), 2);
+
+    for _ in 0..4 {
+        assert_eq!(queue.lease(1, 1).len(), 1);
+        queue.advance(LEASE);
+    }
+    assert_eq!(queue.given_up().len(), 3);
+}
+
+#[test]
+fn the_backlog_guard_covers_long_delays() {
+    let mut queue = Fixture::plain(2_500);
+    queue.rules.deliveries_max = 1;
+    for _ in 0..10 {
+        round(&mut queue, 500, &nack_after(60 * SECOND), Duration::ZERO);
+    }
+
+    assert_eq!(queue.given_up().len(), 2_000);
+    assert_eq!(queue.partition.outage.report.spared_failures, 500);
+}
+
+/// Fails one job in each of the `led` partitions that this node leads, for a minute. Returns the dead letters.
+fn dead_letters_under_a_breaker(led: u32, partitions: u32) -> usize {
+    let mut detectors = Detectors::default();
+    let open = |partition| {
+        let mut queue = Fixture::plain(1);
+        queue.rules.breaker = Some((BreakerSettings::default(), PolicyRef::new("p", 1)));
+        queue.rules.outage = Choices { has_breaker: true, has_limit: true, grace: None }.rule();
+
+        let detector = detectors.of(TopicId::from_bytes([1; 16]));
+        queue.partition.outage = Outage::new(PartitionId::new(partition), partitions, detector, queue.clock.now);
+        queue
+    };
+    let mut queues: Vec<_> = (0..led).map(open).collect();
+
+    for _ in 0..60 {
+        for queue in &mut queues {
+            round(queue, 1, &nack(), SECOND);
+        }
+    }
+
+    queues.iter_mut().map(|queue| queue.given_up().len()).sum()
+}
+
+#[test]
+fn under_a_breaker_an_outage_makes_no_dead_letter_however_the_jobs_are_spread() {
+    assert_eq!(dead_letters_under_a_breaker(8, 8), 0);
+    assert_eq!(dead_letters_under_a_breaker(2, 2), 0);
+    assert_eq!(dead_letters_under_a_breaker(1, 3), 0);
+    assert_eq!(dead_letters_under_a_breaker(1, 1), 1, "a lone job is a bad one");
+}
