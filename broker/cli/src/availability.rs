@@ -50,7 +50,7 @@ pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
     let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
     (!partitions.is_empty()).then(|| {
         let partitions = list(&partitions);
-        format!("{noun} {partitions} {verb} no leader because too few replicas are up, or a restore is running; see `busbar cluster status`")
+        format!("{noun} {partitions} {verb} no leader that responds in time: replicas may be down, the link slow, or a restore running; see `busbar cluster status`")
     })
 }
 

@@ -14,7 +14,8 @@ use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{
-    assigned_partition::AssignedPartition, control::DeliveryAction, member::Member, partition_reader::BufferedRecord,
+    assigned_partition::AssignedPartition, control::DeliveryAction, isolation, member::Member,
+    partition_reader::BufferedRecord,
 };
 use crate::error::{ClientError, DeliveryError, SendError};
 
@@ -51,6 +52,10 @@ impl DlqTask {
     async fn dead_letter(&self, owned: Arc<AssignedPartition>, offset: Offset) {
         let settings = owned.control.settings();
         let letter = |entry: DlqEntry<'_, BufferedRecord>| {
+            if entry.is_poison() {
+                isolation::log_poison(&owned.topic, owned.claim.partition, offset);
+            }
+
             let policy = settings.max_deliveries_policy.as_ref().filter(|_| entry.exhausted);
             (self.member.dlq.letter(&entry, policy), entry.record.batch_records, policy)
         };

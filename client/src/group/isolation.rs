@@ -89,9 +89,14 @@ impl Isolation {
                 %group,
                 %topic,
                 %partition,
-                %offset,
+                from_offset = %offset,
                 "members crashed twice on the same records; delivering them one at a time to find a poison record"
             );
         }
     }
+}
+
+/// Logs the record that the isolated deliveries have found.
+pub(super) fn log_poison(topic: &str, partition: PartitionId, offset: Offset) {
+    tracing::warn!(%topic, %partition, %offset, "giving up a poison record, whose deliveries ended in crashes");
 }

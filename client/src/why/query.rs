@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use busbar_delivery::{times::Times, window::inspect_commit};
+use busbar_delivery::{state::State, times::Times, window::inspect_commit};
 use busbar_proto::{
     NodeId, Offset, Reason, Refusal, TopicId, limits,
     ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility, deliveries_client::DeliveriesClient},
@@ -294,6 +294,15 @@ impl RecordQuery {
         match inspection.filter(|_| !is_left_out || self.offset < committed.offset) {
             Some(inspection) => explain(delivery, inspection, record),
             None => "the group's committed state can't be read".clone_into(&mut delivery.detail),
+        }
+
+        // A member that keeps crashing can't be asked, so only the commit names the poison candidate.
+        if !delivery.is_queue
+            && matches!(delivery.state, DeliveryState::Waiting | DeliveryState::Unknown)
+            && let Ok(state) = State::decode(Offset::new(committed.offset), &committed.state)
+            && let Some(isolated) = state.isolated_offset()
+        {
+            delivery.detail += &format!("; after repeated crashes, offset {isolated} was being tried alone");
         }
     }
 

@@ -288,7 +288,17 @@ async fn a_metric_and_why_show_that_records_are_tried_alone_after_two_crashes() 
         .await?;
     }
 
-    isolated.ack()?;
+    drop(consumer);
+    drop(isolated);
+    eventually(DRAIN_LIMIT, "the commit names the isolated record", || async {
+        let delivery = client.admin().why(TOPIC, 0, 1).run().await?.groups.pop().context("no group")?;
+        ensure!(delivery.detail.contains("offset 0 was being tried alone"), "{delivery:?}");
+        Ok(())
+    })
+    .await?;
+
+    let mut consumer = builder().build().await?;
+    consumer.next().await?.context("closed")?.ack()?;
     consumer.next().await?.context("closed")?.ack()?;
     consumer.commit().await?;
     ensure!(Scrape::of(&cluster.http_addresses()).await?.values(gauge) == [0.0]);

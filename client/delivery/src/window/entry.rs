@@ -109,16 +109,21 @@ impl<R> Entry<R> {
     }
 }
 
+const CRASH_REASON: &str = "its last delivery was never settled: the consumer vanished";
+
+impl<R> super::DlqEntry<'_, R> {
+    /// Whether a crash of the consumer ended the record's last delivery.
+    pub fn is_poison(&self) -> bool {
+        *self.reason == *CRASH_REASON
+    }
+}
+
 impl DeliveryHistory {
     /// The history of a record that was never delivered.
     pub(crate) const NONE: Self = Self { deliveries: 0, in_flight: false, first_ms: 0, wait: Duration::ZERO };
 
     /// The dead-letter reason for a record whose inherited deliveries have reached the limit.
     pub(super) fn exhausted_reason(in_flight: bool) -> &'static str {
-        if in_flight {
-            "its last delivery was never settled: the consumer vanished"
-        } else {
-            "its deliveries were used up"
-        }
+        if in_flight { CRASH_REASON } else { "its deliveries were used up" }
     }
 }
