@@ -42,7 +42,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A body is read only so that its connection can be used again.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Below the time after which common servers close a connection, which would fail a request that is on its way.
 const IDLE_MAX: Duration = Duration::from_millis(1500);
 /// A longer request may still be on its way when its response arrives.
@@ -153,10 +153,14 @@ impl Endpoint {
         if self.health_path.is_some() {
             return self.check_health(authorization).await;
         }
+        self.check_connection().await.err().map(Err)
+    }
+
+    pub(crate) async fn check_connection(&self) -> Result<(), String> {
         match tokio::time::timeout(HEALTH_TIMEOUT, TcpStream::connect(self.address.as_str())).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(error)) => Some(Err(format!("no connection: {error}"))),
-            Err(_) => Some(Err("no connection: timed out".to_owned())),
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(format!("no connection: {error}")),
+            Err(_) => Err("no connection: timed out".to_owned()),
         }
     }
 

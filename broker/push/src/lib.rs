@@ -5,6 +5,8 @@
 //! |---|---|
 //! | `outcome` | what a status means (pure) |
 //! | `limiter` | how many requests may be in flight (pure) |
+//! | `pause` | the pause after a `Retry-After` (pure) |
+//! | `lone` | when a record that may crash the service is posted alone |
 //! | `judge` | whether a failure is the record's or the service's (pure) |
 //! | `message` | the headers and the body for a record |
 //! | `secrets` | the bearer token and the signatures |
@@ -16,10 +18,14 @@
 mod endpoint;
 mod judge;
 mod limiter;
+mod lone;
 mod message;
 mod metrics;
 mod monitor;
 mod outcome;
+#[cfg(test)]
+mod overload_tests;
+mod pause;
 mod poster;
 mod secrets;
 mod sidecar;

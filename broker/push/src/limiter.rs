@@ -1,5 +1,6 @@
 //! How many requests may be in flight: slow start, then additive increase and multiplicative decrease. Below one
-//! request at a time, pauses take over. Pure: the caller supplies the time.
+//! request at a time, pauses take over. Once the limit has passed the level of the last overload, the increase doubles
+//! in each round, so the rate returns soon after a fault. Pure: the caller supplies the time.
 //!
 //! Invariants: `1 <= limit <= max`. Requests that were sent before a decrease cause no further one.
 //!
@@ -11,7 +12,7 @@ use std::{collections::VecDeque, time::Duration};
 use busbar_proto::backoff::Backoff;
 use tokio::time::Instant;
 
-use crate::outcome::Outcome;
+use crate::{judge::Plan, outcome::Outcome, pause::Pause};
 
 const INITIAL: f64 = 2.0;
 /// The limit grows by one in each round of requests, which counts as at least this many.
@@ -20,6 +21,8 @@ const ROUND_MIN: f64 = 8.0;
 const DECREASE: f64 = 0.95;
 const DECREASE_MIN: f64 = 0.5;
 const TIMEOUT_DECREASE: f64 = 0.5;
+/// Each `Retry-After` costs a pause, and refuses all requests in flight. Those must fit into the service's next allowance.
+const RETRY_AFTER_DECREASE: f64 = 0.5;
 /// The share of `work_max` that is forgotten in each round of requests.
 const WORK_DECAY: f64 = 0.02;
 /// How many accepted requests are remembered for the time of a timeout.
@@ -27,6 +30,12 @@ const SAMPLES: u32 = 64;
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
 /// A service that has accepted nothing through this many pauses, about a second, is down.
 const PAUSES_MAX: u32 = 11;
+const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
+
+/// The wait of a record that met an overload. The wait grows, so that a record that always does leaves room for others.
+pub(crate) fn overload_delay(attempt: u32, retry_after: Option<Duration>) -> Duration {
+    OVERLOAD_BACKOFF.after(attempt.saturating_sub(1)).delay().max(retry_after.unwrap_or_default())
+}
 
 /// A request in flight.
 #[derive(Clone, Copy, Debug)]
@@ -42,10 +51,14 @@ pub(crate) struct Limiter {
     max: f64,
     in_flight: u32,
     is_slow_start: bool,
+    /// A little above the limit after the last decrease. A service that takes more than this has recovered.
+    recovered_above: f64,
     decreases: u64,
     /// Since the last accepted request.
     pauses: u32,
     paused_until: Option<Instant>,
+    /// The last pause that the service asked for.
+    asked_pause: Option<Pause>,
     latency_min: Duration,
     /// The longest recent time that a request is known to have worked, and not waited in the service's queue.
     work_max: Duration,
@@ -68,9 +81,11 @@ impl Limiter {
             max,
             in_flight: 0,
             is_slow_start: true,
+            recovered_above: max,
             decreases: 0,
             pauses: 0,
             paused_until: None,
+            asked_pause: None,
             latency_min: Duration::MAX,
             work_max: Duration::ZERO,
             samples: VecDeque::new(),
@@ -87,7 +102,13 @@ impl Limiter {
 
     /// How long no request may start.
     pub(crate) fn pause_left(&self, now: Instant) -> Duration {
-        self.paused_until.unwrap_or(now).saturating_duration_since(now)
+        let asked = self.asked_pause.map_or(Duration::ZERO, |pause| pause.wait(now));
+        self.paused_until.unwrap_or(now).saturating_duration_since(now).max(asked)
+    }
+
+    /// What is left of the pause that the service asked for.
+    pub(crate) fn asked_pause_left(&self, now: Instant) -> Duration {
+        self.asked_pause.map_or(Duration::ZERO, |pause| pause.left(now))
     }
 
     /// How long no request may start beside `running` ones; `None` for until one of them ends.
@@ -100,8 +121,31 @@ impl Limiter {
         self.pauses > PAUSES_MAX
     }
 
-    pub(crate) fn pause(&mut self, until: Instant) {
-        self.paused_until = self.paused_until.max(Some(until));
+    /// Call it for each record that is taken. Returns false if other records go first.
+    pub(crate) fn admit(&mut self, plan: Plan, now: Instant) -> bool {
+        let Some(pause) = &mut self.asked_pause else { return true };
+        if plan.was_overloaded && pause.has_head_start(now) {
+            return false;
+        }
+
+        pause.took_record(now);
+        true
+    }
+
+    /// Call it after [`Self::finish`], if the service has asked for a pause.
+    pub(crate) fn retry_after(&mut self, length: Duration, permit: Permit, plan: Plan, now: Instant) {
+        match &mut self.asked_pause {
+            Some(pause) if pause.is_probe(permit.sent_at) => {}
+            Some(pause) if !pause.left(now).is_zero() => pause.extend(now + length),
+            _ => {
+                self.asked_pause = Some(Pause::new(length, now));
+                self.cut(RETRY_AFTER_DECREASE);
+            }
+        }
+
+        if let Some(pause) = self.asked_pause.as_mut().filter(|_| plan.was_overloaded) {
+            pause.give_head_start(now);
+        }
     }
 
     /// Starts slowly again after an outage.
@@ -119,9 +163,11 @@ impl Limiter {
     pub(crate) fn finish(&mut self, permit: Permit, outcome: Outcome, now: Instant) {
         match outcome {
             Outcome::Accepted => self.accepted(permit, now - permit.sent_at),
+            // The service had announced this refusal.
+            Outcome::Overloaded if self.asked_pause.is_some_and(|pause| pause.is_probe(permit.sent_at)) => {}
             Outcome::Overloaded => {
                 if self.limit() == 1 && permit.decreases == self.decreases {
-                    self.pause(now + PAUSE.after(self.pauses).delay());
+                    self.paused_until = Some(now + PAUSE.after(self.pauses).delay());
                     self.pauses = self.pauses.saturating_add(1);
                 }
                 self.decrease(permit, DECREASE);
@@ -133,6 +179,7 @@ impl Limiter {
     }
 
     fn accepted(&mut self, permit: Permit, latency: Duration) {
+        self.asked_pause.take_if(|pause| pause.is_probe(permit.sent_at));
         self.pauses = 0;
         self.latency_min = self.latency_min.min(latency);
         self.measure_work(permit, latency);
@@ -142,9 +189,20 @@ impl Limiter {
             // The service may have become slower for good.
             self.latency_min += latency / (100 * self.limit());
         } else if self.in_flight * 2 >= self.limit() {
-            self.limit =
-                (self.limit + if self.is_slow_start { 1.0 } else { 1.0 / self.limit.max(ROUND_MIN) }).min(self.max);
+            self.limit = (self.limit + self.increase(permit, latency)).min(self.max);
         }
+    }
+
+    /// What one accepted request adds to the limit.
+    fn increase(&self, permit: Permit, latency: Duration) -> f64 {
+        if self.is_slow_start {
+            return 1.0;
+        }
+
+        let additive = 1.0 / self.limit.max(ROUND_MIN);
+        // A queue in the service shows a round late, so fast growth has to stop well before a decrease is due.
+        let may_be_queueing = latency > permit.timeout / 8 && latency / 2 > self.latency_min;
+        if may_be_queueing { additive } else { additive.max(1.0 - self.recovered_above / self.limit) }
     }
 
     /// Tells slow jobs from a queue, which delays all requests alike.
@@ -169,10 +227,15 @@ impl Limiter {
 
     fn decrease(&mut self, permit: Permit, factor: f64) {
         if permit.decreases == self.decreases {
-            self.limit = (self.limit * factor).min(self.limit - DECREASE_MIN).max(1.0);
-            self.decreases += 1;
-            self.is_slow_start = false;
+            self.cut(factor);
         }
+    }
+
+    fn cut(&mut self, factor: f64) {
+        self.limit = (self.limit * factor).min(self.limit - DECREASE_MIN).max(1.0);
+        self.recovered_above = self.limit / DECREASE + 1.0;
+        self.decreases += 1;
+        self.is_slow_start = false;
     }
 }
 

@@ -4,6 +4,7 @@
 //! acknowledged only after a 2xx. While a record is posted alone, no other is taken or in flight.
 
 use std::{
+    pin::pin,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -12,27 +13,26 @@ use busbar_client::{
     ClientError, ConsumeError, DeliveryAction, GroupHandle, Received, Runner, SettleError, TopicConfigs, TopicLineage,
     ops::PushStatus,
 };
-use busbar_proto::{TopicId, backoff::Backoff};
+use busbar_proto::TopicId;
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
-use tokio::{sync::RwLock, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     ContentMode, Endpoint, Metrics, Options, Secrets,
-    endpoint::{HEALTH_TIMEOUT, Reply},
+    endpoint::Reply,
     judge::{Judge, Plan, Position, Verdict},
-    limiter::Limiter,
+    limiter::{Limiter, overload_delay},
+    lone::LoneRequests,
     message::{self, Envelope},
     outcome::Outcome,
+    pause::HEAD_START,
 };
 
-/// How much longer than its timeout a request's lease lasts, so that its result settles the record. A health check may
-/// come before and after it, and each may wait for another.
-const LEASE_MARGIN: Duration = HEALTH_TIMEOUT.saturating_mul(4).saturating_add(Duration::from_secs(2));
-/// The wait of a record that met an overload. It grows, so that one that always does leaves room for others.
-const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
-/// After a `Retry-After`, other records come first for this long. A few that always get 429 could renew the pause for ever.
-const HEAD_START: Duration = Duration::from_millis(100);
+/// With a very short timeout, a busy sidecar would otherwise miss the first renewal of a lease.
+const FIRST_LEASE_MIN: Duration = Duration::from_secs(1);
+/// The wait of a record that could not be posted alone.
+const LONE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A shorter pause is not reported.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The wait of a record whose topic's lineage can't be read.
@@ -47,8 +47,7 @@ pub(crate) struct Poster {
     pub(crate) metrics: Arc<Metrics>,
     content_mode: ContentMode,
     concurrency_max: u32,
-    /// Each request has it for reading, and one that is posted alone for writing.
-    turn: RwLock<()>,
+    lone: LoneRequests,
     state: Mutex<State>,
     topics: TopicConfigs,
     /// Read with the first record, and again when the topic's id changes.
@@ -60,10 +59,18 @@ struct State {
     limiter: Limiter,
     judge: Judge,
     has_lone_request: bool,
-    head_start_until: Option<Instant>,
+    /// The last request found no connection.
+    is_unreachable: bool,
     last_failure: String,
     /// When a failure was last logged, by outcome.
     warned_at: [Option<Instant>; Outcome::NAMES.len()],
+}
+
+/// A request that has ended.
+struct Posted {
+    attempt: u32,
+    reply: Reply,
+    verdict: Verdict,
 }
 
 impl Poster {
@@ -74,7 +81,7 @@ impl Poster {
             limiter: Limiter::new(concurrency_max),
             judge: Judge::new(refusals_max),
             has_lone_request: false,
-            head_start_until: None,
+            is_unreachable: false,
             last_failure: String::new(),
             warned_at: Default::default(),
         });
@@ -86,7 +93,7 @@ impl Poster {
             metrics,
             content_mode,
             concurrency_max,
-            turn: RwLock::default(),
+            lone: LoneRequests::default(),
             state,
             topics,
             lineage: tokio::sync::Mutex::default(),
@@ -112,12 +119,16 @@ impl Poster {
         self.state.lock().limiter.in_flight()
     }
 
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.state.lock().is_unreachable
+    }
+
     pub(crate) fn status(&self, worker: &GroupHandle) -> PushStatus {
         let is_open = worker.is_breaker_open(&self.topic);
         // The breaker stays open after its last record has become a dead letter.
         let has_records = worker.has_pending_records();
         let state = self.state.lock();
-        let is_overloaded = state.limiter.is_exhausted() || state.limiter.pause_left(Instant::now()) > PAUSE_MIN;
+        let is_overloaded = state.limiter.is_exhausted() || state.limiter.asked_pause_left(Instant::now()) > PAUSE_MIN;
         let mut status = PushStatus::default();
         status.members = 1;
         status.concurrency = state.limiter.limit();
@@ -142,11 +153,21 @@ impl Poster {
         Ok(topic_id)
     }
 
-    async fn post_in_turn(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
-        let must_yield = self.state.lock().head_start_until.is_some_and(|until| Instant::now() < until);
-        if plan.was_overloaded && must_yield {
-            return record.release(HEAD_START, "other records come first after a pause");
+    /// A rebalance waits for a renewed lease, so no other member posts the record's key meanwhile.
+    async fn post_with_renewal(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
+        record.extend(FIRST_LEASE_MIN)?;
+        let renewal = record.renew_until_settled();
+
+        let mut post = pin!(self.post_in_turn(record, plan));
+        tokio::select! {
+            biased;
+            settled = &mut post => settled,
+            // The service works on although the lease is lost, so the request keeps its place in the limit.
+            _ = renewal => post.await,
         }
+    }
+
+    async fn post_in_turn(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
         let topic_id = match self.original_topic_id(&record).await {
             Ok(topic_id) => topic_id,
             Err(error) => {
@@ -154,20 +175,18 @@ impl Poster {
                 return record.release(LINEAGE_RETRY_DELAY, "the topic's earlier ids can't be read");
             }
         };
-        // A rebalance also waits for an extended lease, so no other member posts this key meanwhile.
-        let lease = record.settings().lease + LEASE_MARGIN;
-        if !plan.is_alone {
-            record.extend(lease)?;
-            let _turn = self.turn.read().await;
-            return self.post(record, topic_id, plan).await;
+
+        let posted = {
+            let request = pin!(self.post(&record, topic_id, plan));
+            if plan.is_alone { self.lone.alone(request).await } else { Some(self.lone.beside_others(request).await) }
+        };
+        match posted {
+            Some(posted) => self.state.lock().settle(record, posted),
+            None => record.release(LONE_RETRY_DELAY, "the record waits for its turn to be posted alone"),
         }
-        // It first waits for the requests in flight.
-        record.extend(2 * lease)?;
-        let _turn = self.turn.write().await;
-        self.post(record, topic_id, plan).await
     }
 
-    async fn post(&self, record: Received, topic_id: TopicId, plan: Plan) -> Result<(), SettleError> {
+    async fn post(&self, record: &Received, topic_id: TopicId, plan: Plan) -> Posted {
         let was_healthy = if plan.checks_first {
             self.endpoint.check_health(self.authorization()).await.map(|result| result.is_ok())
         } else {
@@ -178,9 +197,9 @@ impl Poster {
         self.metrics.retries.inc_by((attempt > 1).into());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let envelope = Envelope { group: &self.group, topic_id, mode: self.content_mode, attempt, now };
-        let (headers, body) = message::build(&record, envelope, &self.state.lock().secrets);
+        let (headers, body) = message::build(record, envelope, &self.state.lock().secrets);
         let timeout = record.settings().lease;
-        let request = self.state.lock().judge.start(position(&record), is_probe(&record), was_healthy);
+        let request = self.state.lock().judge.start(position(record), is_probe(record), was_healthy);
         let permit = self.state.lock().limiter.start(timeout, Instant::now());
 
         let mut reply = self.endpoint.post(headers, body, timeout).await;
@@ -191,10 +210,14 @@ impl Poster {
         let mut state = self.state.lock();
         let verdict = state.judge.finish(request, reply.outcome, is_healthy);
         state.limiter.finish(permit, verdict.as_load(reply.outcome), Instant::now());
-        if verdict != Verdict::Done {
-            state.note_failure(&record, &reply, verdict, is_healthy);
+        if let Some(length) = reply.retry_after.filter(|_| verdict == Verdict::Overload) {
+            state.limiter.retry_after(length, permit, plan, Instant::now());
         }
-        state.settle(record, attempt, reply, verdict)
+        state.is_unreachable = reply.outcome == Outcome::Unreachable;
+        if verdict != Verdict::Done {
+            state.note_failure(record, &reply, verdict, is_healthy);
+        }
+        Posted { attempt, reply, verdict }
     }
 }
 
@@ -209,8 +232,14 @@ impl Runner for Poster {
         let mut state = self.state.lock();
         let plan = state.judge.plan(position(&record));
         state.has_lone_request = plan.is_alone;
+        let is_admitted = state.limiter.admit(plan, Instant::now());
         async move {
-            if let Err(late) = self.post_in_turn(record, plan).await {
+            let settled = if is_admitted {
+                self.post_with_renewal(record, plan).await
+            } else {
+                record.release(HEAD_START, "other records come first after a pause")
+            };
+            if let Err(late) = settled {
                 tracing::info!("{late}");
             }
             if plan.is_alone {
@@ -245,20 +274,17 @@ impl State {
         }
     }
 
-    fn settle(&mut self, record: Received, attempt: u32, reply: Reply, verdict: Verdict) -> Result<(), SettleError> {
+    fn settle(&mut self, record: Received, posted: Posted) -> Result<(), SettleError> {
+        let Posted { attempt, reply, verdict } = posted;
         let Reply { reason, retry_after, .. } = reply;
-        let backoff = OVERLOAD_BACKOFF.after(attempt.saturating_sub(1)).delay();
+        let delay = overload_delay(attempt, retry_after);
         match verdict {
             Verdict::Done => record.ack(),
-            Verdict::Throttled => record.release(retry_after.unwrap_or_default() + backoff, reason),
+            Verdict::Throttled => record.release(delay, reason),
             Verdict::DeadLetter => record.reject(reason),
             Verdict::Overload => {
-                let now = Instant::now();
-                if let Some(retry_after) = retry_after.filter(|pause| !pause.is_zero()) {
-                    self.limiter.pause(now + retry_after);
-                    self.head_start_until = Some(now + self.limiter.pause_left(now) + HEAD_START);
-                }
-                let wait = self.limiter.pause_left(now) + backoff;
+                // After a `Retry-After` the record is due when the pause ends, or new records would use up the allowance.
+                let wait = if retry_after.is_some() { delay } else { self.limiter.pause_left(Instant::now()) + delay };
                 if self.limiter.is_exhausted() {
                     record.nack_uncounted(wait, reason)
                 } else {

@@ -90,6 +90,7 @@ impl Sidecar {
                         tracing::info!(in_flight = poster.in_flight(), "draining");
                     }
                     never = membership.report(&worker) => match never {},
+                    never = membership.pause_while_unreachable(&worker), if membership.is_queue => match never {},
                     () = membership.until_replaceable(&worker), if !membership.is_queue => stands_by = true,
                 }
             };
@@ -123,6 +124,30 @@ impl Membership {
             metrics.dead_letters.inc_by(dead_letters.saturating_sub(metrics.dead_letters.get()));
             worker.set_push_status(status);
             sleep(TICK).await;
+        }
+    }
+
+    /// Leases no jobs while the service takes no connections. Each probe would use the queue's rate limit, and delay a
+    /// job that another sidecar can do. A canary goes on, because its failures roll it back.
+    async fn pause_while_unreachable(&self, worker: &GroupHandle) -> Infallible {
+        let poster = &self.poster;
+        loop {
+            sleep(TICK).await;
+            let may_pause =
+                poster.is_unreachable() && worker.is_breaker_open(&poster.topic) && !worker.has_canary_version();
+            let failure = if may_pause { poster.endpoint.check_connection().await.err() } else { None };
+
+            match failure {
+                Some(failure) if !worker.is_paused() => {
+                    tracing::warn!("leasing no jobs until the service takes connections: {failure}");
+                    worker.pause();
+                }
+                None if worker.is_paused() => {
+                    tracing::info!("leasing jobs again");
+                    worker.resume();
+                }
+                _ => {}
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
+    shares::RedeliveryStreak,
     window::Clock,
 };
 use busbar_machine::group::Canary;
@@ -25,8 +26,6 @@ use crate::groups::failure_rate::Outcomes;
 const ONE_RECORD: u64 = 1_000_000;
 /// A canary that was idle may catch up by this many records.
 const CANARY_BURST: u64 = 100;
-/// After this many redeliveries in a row they take turns with new records, which they could otherwise starve.
-const REDELIVERIES_IN_A_ROW: u32 = 32;
 /// As in a consumer group: a retry budget covers ten seconds, and always allows ten redeliveries a second.
 const BUDGET_SECONDS: u32 = 10;
 const BUDGET_MIN: i64 = 10 * BUDGET_SECONDS as i64;
@@ -73,7 +72,7 @@ pub(crate) struct Gate {
     canary_credit: u64,
     breaker: Breaker,
     seconds: VecDeque<Second>,
-    redeliveries_in_a_row: u32,
+    streak: RedeliveryStreak,
     aborts_in_a_row: u32,
     aborted_until: Option<Instant>,
 }
@@ -88,7 +87,7 @@ impl Gate {
             canary_credit: 0,
             breaker: Breaker::default(),
             seconds: VecDeque::new(),
-            redeliveries_in_a_row: 0,
+            streak: RedeliveryStreak::default(),
             aborts_in_a_row: 0,
             aborted_until: None,
         }
@@ -142,7 +141,7 @@ impl Gate {
         if self.is_paused(now) {
             return new.or(suspect).or(redelivery);
         }
-        if self.redeliveries_in_a_row >= REDELIVERIES_IN_A_ROW {
+        if self.streak.prefers_new() {
             return suspect.or(new).or(redelivery);
         }
         suspect.or(redelivery).or(new)
@@ -167,11 +166,12 @@ impl Gate {
         self.aborts_in_a_row = 0;
         if pick == Pick::New {
             self.second(now).first += 1;
-            // While redeliveries wait, the next turn is theirs.
-            self.redeliveries_in_a_row = if offer.redelivery { REDELIVERIES_IN_A_ROW - 1 } else { 0 };
+            self.streak.delivered_new(offer.redelivery);
         } else {
             self.second(now).repeated += 1;
-            self.redeliveries_in_a_row = if offer.new { self.redeliveries_in_a_row + 1 } else { 0 };
+            if offer.new {
+                self.streak.redelivered();
+            }
         }
     }
 

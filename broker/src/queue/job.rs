@@ -15,6 +15,8 @@ use busbar_delivery::{
 };
 use tokio::time::Instant;
 
+use crate::admission::quotas::Charge;
+
 /// The nodes' clocks agree within a second. An inherited lease gets this much more, so that it never ends early.
 const CLOCK_MARGIN: Duration = Duration::from_secs(2);
 
@@ -79,6 +81,8 @@ pub(super) struct Lease {
     pub(super) backoff: Option<BackoffPolicy>,
     /// `None` if an earlier leader has granted it.
     pub(super) worker: Option<u64>,
+    /// What rate limits have charged for the lease.
+    pub(super) charges: Vec<Charge>,
 }
 
 #[derive(Debug)]
@@ -153,6 +157,7 @@ impl Job {
                 deliveries_max: Some(deliveries_max).filter(|max| *max > 0),
                 backoff: None,
                 worker: None,
+                charges: Vec::new(),
             })),
             SavedStage::GivenUp { reason } => {
                 failure = Some((reason, 0));
@@ -199,6 +204,11 @@ impl Job {
 
     pub(super) fn lease(&self) -> Option<&Lease> {
         if let Phase::Leased(lease) = &self.phase { Some(lease) } else { None }
+    }
+
+    /// Whether the job was lost at least twice. A worker holds only a few such jobs at a time.
+    pub(super) fn is_risky(&self) -> bool {
+        self.losses >= 2
     }
 
     pub(super) fn is_given_up(&self) -> bool {

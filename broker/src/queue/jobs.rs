@@ -25,6 +25,8 @@ const RANK_TRIED: i64 = -1;
 pub(super) enum Pick {
     New,
     Redelivery,
+    /// A redelivery of a job that is not [risky](Job::is_risky).
+    SafeRedelivery,
     /// One that goes alone to a worker.
     Suspect,
 }
@@ -33,6 +35,8 @@ pub(super) enum Pick {
 pub(super) struct Index {
     pub(super) new: BTreeSet<Offset>,
     redeliveries: BTreeSet<(u64, Offset)>,
+    /// The redeliveries of risky jobs, which `redeliveries` does not have.
+    risky: BTreeSet<(u64, Offset)>,
     suspects: BTreeSet<Offset>,
     pub(super) leases: BTreeSet<(Instant, Offset)>,
     pub(super) backoffs: BTreeSet<(Instant, Offset)>,
@@ -61,6 +65,7 @@ impl Index {
             Phase::GivenUp { .. } => set(&mut self.letters, offset, is_present),
             Phase::Due { .. } if job.is_behind_key || offset < self.suspended_below => {}
             Phase::Due { .. } if job.is_suspect => set(&mut self.suspects, offset, is_present),
+            Phase::Due { turn } if job.is_risky() => set(&mut self.risky, (*turn, offset), is_present),
             Phase::Due { turn } if job.is_tried => set(&mut self.redeliveries, (*turn, offset), is_present),
             Phase::Due { .. } => set(&mut self.new, offset, is_present),
         }
@@ -158,7 +163,11 @@ impl Jobs {
         }
         match pick {
             Pick::New => self.index.new.first().copied(),
-            Pick::Redelivery => self.index.redeliveries.first().map(|(_, offset)| *offset),
+            Pick::Redelivery => {
+                let oldest = self.index.redeliveries.first().into_iter().chain(self.index.risky.first()).min();
+                oldest.map(|(_, offset)| *offset)
+            }
+            Pick::SafeRedelivery => self.index.redeliveries.first().map(|(_, offset)| *offset),
             Pick::Suspect => self.index.suspects.first().copied(),
         }
     }
@@ -179,8 +188,8 @@ impl Jobs {
 
     /// The number of jobs that are leased, or that wait for nothing but a backoff or a worker.
     pub(super) fn deliverable(&self) -> usize {
-        let Index { new, redeliveries, suspects, leases, backoffs, .. } = &self.index;
-        new.len() + redeliveries.len() + suspects.len() + leases.len() + backoffs.len()
+        let Index { new, redeliveries, risky, suspects, leases, backoffs, .. } = &self.index;
+        new.len() + redeliveries.len() + risky.len() + suspects.len() + leases.len() + backoffs.len()
     }
 
     /// The first offset from `from` on that is neither done nor a job.

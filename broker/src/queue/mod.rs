@@ -14,6 +14,7 @@
 //! | `partition` | leases and settlements (pure) |
 //! | `inspection` | what `busbar why` says about a record (pure) |
 //! | `workers` | what each worker holds on this node (pure) |
+//! | `suspects` | whether a request gets a job that must run alone (pure) |
 //! | `state` | a queue's partitions on this node, and the requests that wait for records |
 //! | `table` | the node's queues, and their memory budget |
 //! | `batches` | reads the keys and times of records, and the records of a lease |
@@ -31,6 +32,7 @@ mod request;
 mod saver;
 pub mod settings;
 mod state;
+mod suspects;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,9 @@
 //! The leases of one partition of a queue, and their settlements. Pure.
 //!
 //! A delivery is *lost* if it ends without its worker's word: the lease expired, or the session closed. Any of the
-//! worker's records may be the cause, so a record that keeps getting lost is a *suspect*, and is delivered alone.
+//! worker's records may be the cause, but most crashes have no cause in a record. So a record that was lost twice is
+//! *risky*: it runs beside other records, but beside few risky ones. After one more loss, or before its last delivery,
+//! the record is a *suspect*, and is delivered alone.
 //!
 //! Invariant: a lost delivery makes a dead letter only if the record was delivered alone.
 
@@ -27,9 +29,10 @@ use super::{
     settings::{PartitionSettings, Rules},
     workers::Workers,
 };
+use crate::admission::quotas::{Account, Charge, Cost};
 
 /// A record that was lost this often is a suspect.
-const LOSSES_MAX: u8 = 2;
+const LOSSES_MAX: u8 = 3;
 /// The records that are leased or have failed, while the shard is full.
 const TRIED_WHEN_FULL: usize = 16;
 /// Beyond this many jobs, one keeps only the start of the reason for its failure.
@@ -41,6 +44,8 @@ pub(crate) struct QueuePartition {
     pub(crate) backlog: Backlog,
     pub(crate) gate: Gate,
     pub(crate) is_shard_full: bool,
+    /// The charges for records that were handed back untried, until the partition's task refunds them.
+    pub(crate) refunds: Vec<Charge>,
     /// Why dead letters can't be stored.
     pub(crate) dead_letter_error: Option<String>,
     /// The principal of the last worker that is no Kafka client.
@@ -54,6 +59,7 @@ impl QueuePartition {
             backlog: Backlog::new(committed, settings, clock),
             gate: Gate::new(rules),
             is_shard_full: false,
+            refunds: Vec::new(),
             dead_letter_error: None,
             native_principal: None,
             outage: Outage::new(PartitionId::new(0), 1, Arc::default(), clock.now),
@@ -72,7 +78,7 @@ impl QueuePartition {
     pub(super) fn tick(&mut self, workers: &mut Workers, clock: &Clock) {
         while let Some(&(_, offset)) = self.backlog.jobs.index().leases.first().filter(|(until, _)| *until <= clock.now)
         {
-            self.lose(offset, LEASE_EXPIRED.into(), workers, clock);
+            self.lose(offset, Loss::Crash, LEASE_EXPIRED.into(), workers, clock);
         }
         self.backlog.tick(clock);
     }
@@ -82,12 +88,13 @@ impl QueuePartition {
         self.backlog.wake_at(clock).into_iter().chain(self.gate.wake_at(clock.now)).min()
     }
 
-    fn offer(&self, takes_suspect: bool) -> Offer {
+    /// `redelivery` says which redeliveries the worker has room for.
+    fn offer(&self, redelivery: Pick) -> Offer {
         let may_grow = !self.is_shard_full || self.backlog.jobs.index().tried < TRIED_WHEN_FULL;
         Offer {
             new: may_grow && self.backlog.first(Pick::New).is_some(),
-            redelivery: self.backlog.first(Pick::Redelivery).is_some(),
-            suspect: takes_suspect && self.backlog.first(Pick::Suspect).is_some(),
+            redelivery: self.backlog.first(redelivery).is_some(),
+            suspect: self.backlog.first(Pick::Suspect).is_some(),
         }
     }
 
@@ -99,23 +106,34 @@ impl QueuePartition {
 
     /// Whether some worker might get a record now.
     pub(super) fn has_records(&self, now: Instant) -> bool {
-        let Offer { new, redelivery, suspect } = self.offer(true);
+        let Offer { new, redelivery, suspect } = self.offer(Pick::Redelivery);
         !self.gate.is_closed(now) && (new || redelivery || suspect)
     }
 
     /// Whether the worker would get a suspect, if it held no record.
     pub(super) fn has_suspect_for(&self, want: &Want, workers: &Workers, now: Instant) -> bool {
-        self.gate.pick(self.offer(true), want, workers, now) == Some(Pick::Suspect)
+        self.gate.pick(self.offer(Pick::Redelivery), want, workers, now) == Some(Pick::Suspect)
+    }
+
+    /// Whether an idle worker would get a job that is no suspect.
+    pub(super) fn has_other_job_for(&self, want: &Want, workers: &Workers, now: Instant) -> bool {
+        let offer = Offer { suspect: false, ..self.offer(Pick::Redelivery) };
+        self.gate.pick(offer, want, workers, now).is_some()
     }
 
     /// Leases the records that fit into `room`.
     pub(super) fn lease(&mut self, want: &Want, room: Room, workers: &mut Workers, clock: &Clock) -> Option<Leases> {
         let mut leases = Leases::default();
+        let risky_max = workers.room_for_risky(want.worker);
+        let mut risky = 0;
         while leases.records.len() < room.records && leases.isolation.is_none() {
-            let offer = self.offer(leases.records.is_empty() && workers.is_idle(want.worker));
-            let offer = self.offer_for_outage(offer, clock.now);
+            let redelivery = if risky < risky_max { Pick::Redelivery } else { Pick::SafeRedelivery };
+            let mut offer = self.offer_for_outage(self.offer(redelivery), clock.now);
+            offer.suspect &= room.takes_suspect && leases.records.is_empty() && workers.is_idle(want.worker);
             let Some(pick) = self.gate.pick(offer, want, workers, clock.now) else { break };
-            let Some(offset) = self.backlog.first(pick) else { break };
+            let Some(offset) = self.backlog.first(if pick == Pick::Redelivery { redelivery } else { pick }) else {
+                break;
+            };
             if self.backlog.expire(offset, clock) || self.inject_fault(offset, clock) {
                 continue;
             }
@@ -128,13 +146,17 @@ impl QueuePartition {
             let is_lone = self.backlog.jobs.deliverable() <= 1;
             self.gate.leased(offset, offer, pick, want, is_lone, clock.now);
             leases.bytes = bytes;
+            risky += usize::from(self.backlog.jobs.get(offset).is_some_and(Job::is_risky));
             leases.isolation = (pick == Pick::Suspect).then_some(clock.random);
             leases.records.extend(self.start_lease(offset, want, pick == Pick::Suspect, clock));
         }
         if leases.records.is_empty() {
             return None;
         }
-        workers.add(want.worker, leases.records.len(), leases.isolation);
+        workers.add(want.worker, leases.records.len(), risky);
+        if let Some(token) = leases.isolation {
+            workers.isolate(want.worker, token, clock.now);
+        }
         leases.records.sort_unstable_by_key(|record| record.offset);
         Some(leases)
     }
@@ -164,6 +186,7 @@ impl QueuePartition {
             deliveries_max: Some(rules.deliveries_max),
             backoff: Some(rules.backoff),
             worker: Some(want.worker),
+            charges: Vec::new(),
         };
         self.backlog.jobs.change(offset, |job| {
             job.phase = Phase::Leased(Box::new(lease));
@@ -177,6 +200,33 @@ impl QueuePartition {
             }
             LeasedRecord { offset, attempt: job.attempts, deliveries: job.deliveries, last_failure: job.last_failure() }
         })
+    }
+
+    /// Divides the cost of some leases among their records, so that each can be refunded.
+    pub(crate) fn charge(&mut self, leases: &Leases, lease_id: u64, account: &Arc<Account>, total: Cost) {
+        for leased in &leases.records {
+            self.backlog.jobs.update(leased.offset, |job| {
+                let size = job.record.as_ref().map_or(0, |record| u64::from(record.bytes));
+                let cost = Cost {
+                    records: total.records / leases.records.len() as u64,
+                    bytes: total.bytes * size / leases.bytes.max(1) as u64,
+                };
+                if let Phase::Leased(lease) = &mut job.phase
+                    && job.holder == Some(lease_id)
+                {
+                    lease.charges.push(Charge { account: account.clone(), cost });
+                }
+            });
+        }
+    }
+
+    /// Undoes what a lease has taken from the rate limits, the retry budget and the breaker.
+    fn refund(&mut self, offset: Offset, now: Instant) {
+        let Some(job) = self.backlog.jobs.get(offset) else { return };
+
+        self.refunds.extend(job.lease().into_iter().flat_map(|lease| lease.charges.iter().cloned()));
+        self.gate.cancel_probe(offset);
+        self.gate.refund(job, now);
     }
 
     /// Applies settlements. Those without a lease id have `own_id`.
@@ -226,6 +276,7 @@ impl QueuePartition {
     fn apply(&mut self, offset: Offset, action: &Action, workers: &mut Workers, clock: &Clock) {
         let Some(job) = self.backlog.jobs.get(offset) else { return };
         if !matches!(action, Action::Extend { .. }) {
+            workers.count_isolation(job, clock.now);
             free_worker(job, workers);
         }
         match action {
@@ -258,9 +309,8 @@ impl QueuePartition {
                 );
             }
             Action::Release { after, reason } => {
-                self.gate.cancel_probe(offset);
-                self.gate.refund(job, clock.now);
                 let reason = reason.clone().or_else(|| job.last_failure());
+                self.refund(offset, clock.now);
                 self.retry(offset, *after, pause_of(*after), false, reason, clock);
             }
             // A rejection is about the record, and says nothing about the workers.
@@ -276,10 +326,11 @@ impl QueuePartition {
     }
 
     /// Ends a lease without its worker's word.
-    fn lose(&mut self, offset: Offset, reason: Arc<str>, workers: &mut Workers, clock: &Clock) {
+    fn lose(&mut self, offset: Offset, loss: Loss, reason: Arc<str>, workers: &mut Workers, clock: &Clock) {
         let Some((job, lease)) = self.backlog.jobs.get(offset).and_then(|job| Some((job, job.lease()?))) else {
             return;
         };
+        workers.count_isolation(job, clock.now);
         free_worker(job, workers);
         if job.is_duplicate {
             return self.remove(offset);
@@ -288,7 +339,13 @@ impl QueuePartition {
         let backoff = lease.backoff.unwrap_or(self.gate.rules.backoff);
         // Another record may have crashed the worker, so the last delivery counts only if it was alone.
         let may_count = job.attempts < deliveries_max || lease.is_alone;
-        let counts = self.gate.failed(offset, job, workers, clock.now) && may_count;
+        let counts = if loss == Loss::Stop && !lease.is_alone {
+            let is_excused = lease.is_canary || self.gate.is_paused(clock.now);
+            self.refund(offset, clock.now);
+            may_count && !is_excused
+        } else {
+            self.gate.failed(offset, job, workers, clock.now) && may_count
+        };
         self.backlog.jobs.update(offset, |job| {
             job.losses = job.losses.saturating_add(1);
             job.is_suspect = job.losses >= LOSSES_MAX || job.attempts.saturating_add(1) >= deliveries_max;
@@ -372,8 +429,9 @@ impl QueuePartition {
         }
         let own = self.leased().filter(|(_, job)| job.holder == Some(worker));
         let reason: Arc<str> = "its worker's session ended".into();
+        let loss = if has_stopped { Loss::Stop } else { Loss::Crash };
         for offset in own.map(|(offset, _)| offset).collect::<Vec<_>>() {
-            self.lose(offset, reason.clone(), workers, clock);
+            self.lose(offset, loss, reason.clone(), workers, clock);
         }
     }
 
@@ -399,6 +457,16 @@ impl QueuePartition {
     }
 }
 
+/// How a lease has ended without a settlement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    /// The lease has expired, or the session has broken.
+    Crash,
+    /// A Kafka worker has closed its session, and probably has not tried the record. The delivery still counts, as in
+    /// Kafka, because an application also closes its consumer when a record makes it throw an exception.
+    Stop,
+}
+
 /// A delivery that has failed, and the rules for it.
 struct Failure {
     reason: Arc<str>,
@@ -417,6 +485,6 @@ fn pause_of(requested: Duration) -> Pause {
 
 fn free_worker(job: &Job, workers: &mut Workers) {
     if let Some(worker) = job.lease().and_then(|lease| lease.worker) {
-        workers.remove_one(worker);
+        workers.remove_one(worker, job);
     }
 }

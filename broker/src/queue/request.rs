@@ -96,6 +96,7 @@ pub(super) struct Room {
     pub(super) bytes: usize,
     /// The first record of a response is leased whatever its size.
     pub(super) is_empty_response: bool,
+    pub(super) takes_suspect: bool,
 }
 
 /// The records of one partition that a request has leased.

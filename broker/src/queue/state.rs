@@ -16,8 +16,11 @@ use tokio::{
 };
 
 use super::{
-    Batches, Grant, Payer, QueuePartition, Settled, Settlement, Version, Want, WorkerKind, request::Room,
-    settings::Rules, workers::Workers,
+    Batches, Grant, Payer, QueuePartition, Settled, Settlement, Version, Want, WorkerKind,
+    request::Room,
+    settings::Rules,
+    suspects::{self, Choice},
+    workers::Workers,
 };
 
 /// A worker counts as present for this long after its last request has ended.
@@ -270,12 +273,18 @@ fn serve(
     want: &Want,
     clock: &Clock,
 ) -> Vec<Grant> {
-    let Some(first) = first_partition(slots, workers, want, clock) else { return Vec::new() };
+    let (first, takes_suspect) = match choose(slots, workers, debts, want, clock.now) {
+        Choice::Nothing => return Vec::new(),
+        Choice::Suspect(index) => (index, true),
+        // A random partition is first, so that none is starved.
+        Choice::OtherJobs => (clock.random as usize % want.partitions.len().max(1), false),
+    };
+
     let mut grants = Vec::new();
-    let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true };
+    let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true, takes_suspect };
     for (key, rules) in want.partitions.iter().skip(first).chain(want.partitions.iter().take(first)) {
         let Some(Slot { partition: Some(partition), handle, .. }) = slots.get_mut(key) else { continue };
-        let debtor = want.metered.contains(&key.topic).then(|| (key.topic, rules.principal.clone()));
+        let debtor = payer_of(want, key, rules);
         if debtor.as_ref().is_some_and(|payer| debts.contains_key(payer)) {
             continue;
         }
@@ -303,24 +312,30 @@ fn serve(
     grants
 }
 
-/// Which of its partitions a request tries first. `None` if its worker gets nothing now, because of a suspect.
-fn first_partition(
+/// Who pays for a request's leases in a partition, if a rate limit applies.
+fn payer_of(want: &Want, key: &PartitionKey, rules: &Rules) -> Option<Payer> {
+    want.metered.contains(&key.topic).then(|| (key.topic, rules.principal.clone()))
+}
+
+/// What a request may lease from the partitions that no rate limit holds back.
+fn choose(
     slots: &BTreeMap<PartitionKey, Slot>,
     workers: &mut Workers,
+    debts: &BTreeMap<Payer, usize>,
     want: &Want,
-    clock: &Clock,
-) -> Option<usize> {
-    if workers.is_isolated(want.worker) {
-        return None;
+    now: Instant,
+) -> Choice {
+    let partitions = want.partitions.iter().enumerate().filter_map(|(index, (key, rules))| {
+        let is_in_debt = payer_of(want, key, rules).is_some_and(|payer| debts.contains_key(&payer));
+        let partition = slots.get(key)?.partition.as_ref()?;
+        (!is_in_debt).then_some((index, partition))
+    });
+
+    let drained_before = workers.drained();
+    let choice = suspects::choose(partitions, want, workers, now);
+    if workers.drained() != drained_before {
+        // The tasks set their timers to the end of the drain.
+        want.partitions.keys().filter_map(|key| slots.get(key)).for_each(|slot| slot.handle.wake.notify_one());
     }
-    let has_suspect = |key: &PartitionKey| {
-        let partition = slots.get(key).and_then(|slot| slot.partition.as_ref());
-        partition.is_some_and(|partition| partition.has_suspect_for(want, workers, clock.now))
-    };
-    let Some((index, (_, rules))) = want.partitions.iter().enumerate().find(|(_, (key, _))| has_suspect(key)) else {
-        // A random one, so that none is starved.
-        return Some(clock.random as usize % want.partitions.len().max(1));
-    };
-    let is_drained = !workers.is_idle(want.worker) && workers.drain(want.worker, clock.now, clock.now + rules.lease);
-    (!is_drained).then_some(index)
+    choice
 }

@@ -2,30 +2,38 @@
 //!
 //! A record that may have crashed a worker is delivered *alone*: to a worker that holds no other record, and gets none
 //! until it is settled. A worker that always holds some would never qualify, so one at a time is *drained*: it gets
-//! nothing new until it has settled all.
+//! nothing new until it has settled all, or the suspects' turn is over.
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use busbar_delivery::shares::IsolationTurns;
 use tokio::time::Instant;
+
+use super::job::Job;
 
 /// The most versions whose last request is remembered.
 const VERSIONS_MAX: usize = 16;
 
+/// The most risky jobs that a worker holds. If the worker crashes, each of them has to be delivered alone.
+const RISKY_JOBS_MAX: usize = 32;
+
 #[derive(Debug, Default)]
 struct Holding {
     records: usize,
-    /// The token of the delivery that it has alone.
-    isolation: Option<u64>,
+    risky: usize,
+    /// The token of the delivery that the worker has alone, and the start of that delivery.
+    isolation: Option<(u64, Instant)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Workers {
     holdings: BTreeMap<u64, Holding>,
-    /// The worker that is drained, and when another may take its place.
+    pub(super) turns: IsolationTurns,
+    /// The worker that is drained, and until when.
     draining: Option<(u64, Instant)>,
     /// Until when the workers of each version count as present.
     versions: BTreeMap<Arc<str>, Instant>,
-    /// Workers that were drained or had a record alone, and hold nothing now.
+    /// Workers that were held back, and may get records again.
     pub(super) freed: Vec<u64>,
     /// The workers and tokens of the deliveries alone that have ended.
     pub(crate) ended_isolations: Vec<(u64, u64)>,
@@ -46,20 +54,54 @@ impl Workers {
         self.draining.get_or_insert((worker, until)).0 == worker
     }
 
-    pub(super) fn add(&mut self, worker: u64, records: usize, isolation: Option<u64>) {
-        let holding = self.holdings.entry(worker).or_default();
-        holding.records += records;
-        holding.isolation = isolation;
+    pub(super) fn drained(&self) -> Option<(u64, Instant)> {
+        self.draining
     }
 
-    pub(super) fn remove_one(&mut self, worker: u64) {
+    /// When the drained worker gets records again.
+    pub(crate) fn wake_at(&self, now: Instant) -> Option<Instant> {
+        self.draining.map(|(_, until)| until).filter(|until| now < *until)
+    }
+
+    /// How many more risky jobs the worker may hold.
+    pub(super) fn room_for_risky(&self, worker: u64) -> usize {
+        RISKY_JOBS_MAX.saturating_sub(self.holdings.get(&worker).map_or(0, |holding| holding.risky))
+    }
+
+    pub(super) fn add(&mut self, worker: u64, records: usize, risky: usize) {
+        let holding = self.holdings.entry(worker).or_default();
+        holding.records += records;
+        holding.risky += risky;
+    }
+
+    /// Notes that the worker's one record is delivered alone.
+    pub(super) fn isolate(&mut self, worker: u64, token: u64, now: Instant) {
+        self.holdings.entry(worker).or_default().isolation = Some((token, now));
+        self.turns.started(now);
+        self.freed.extend(self.draining.take().map(|(drained, _)| drained));
+    }
+
+    /// Counts the time of an isolated delivery against the suspects' share. Call it when a job's lease ends.
+    pub(super) fn count_isolation(&mut self, job: &Job, now: Instant) {
+        let worker = job.lease().filter(|lease| lease.is_alone).and_then(|lease| lease.worker);
+        if let Some((_, started_at)) = worker.and_then(|worker| self.holdings.get(&worker)?.isolation) {
+            self.turns.finished(started_at, now);
+        }
+    }
+
+    pub(super) fn remove_one(&mut self, worker: u64, job: &Job) {
         let Some(holding) = self.holdings.get_mut(&worker) else { return };
+        if job.is_risky() {
+            self.freed.extend((holding.risky == RISKY_JOBS_MAX).then_some(worker));
+            holding.risky = holding.risky.saturating_sub(1);
+        }
+
         holding.records -= 1;
         if holding.records > 0 {
             return;
         }
         let isolation = self.holdings.remove(&worker).and_then(|holding| holding.isolation);
-        self.ended_isolations.extend(isolation.map(|token| (worker, token)));
+        self.ended_isolations.extend(isolation.map(|(token, _)| (worker, token)));
         if self.draining.take_if(|(drained, _)| *drained == worker).is_some() || isolation.is_some() {
             self.freed.push(worker);
         }

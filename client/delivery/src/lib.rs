@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`window`] | a member's records of one partition that are read and not done |
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
+//! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`outage`] | which failures use up no delivery while nothing succeeds |
@@ -23,6 +24,7 @@ pub mod outage;
 pub mod planted;
 pub mod queue_state;
 pub mod ranges;
+pub mod shares;
 pub mod state;
 #[cfg(test)]
 mod test_support;

@@ -61,13 +61,16 @@ impl GroupHandle {
     }
 
     /// Delivers no further record until [`Self::resume`]. The member keeps its partitions, and running handlers go on.
+    /// A queue's worker leases nothing meanwhile, and releases the records that it has leased ahead.
     pub fn pause(&self) {
         self.member.is_paused.store(true, Ordering::Release);
+        self.worker.iter().for_each(|worker| worker.pause_changed());
     }
 
     /// Ends a pause.
     pub fn resume(&self) {
         self.member.is_paused.store(false, Ordering::Release);
+        self.worker.iter().for_each(|worker| worker.pause_changed());
         self.member.inbox.wake();
     }
 
@@ -104,6 +107,15 @@ impl GroupHandle {
         let now = self.member.cluster.env.now();
         let state = self.member.controls.get(topic).and_then(|control| control.breaker_state(now));
         state.is_some_and(|state| state != BreakerState::Closed)
+    }
+
+    /// Whether a policy names this member's version as the group's canary.
+    #[doc(hidden)]
+    pub fn has_canary_version(&self) -> bool {
+        let options = &self.member.options;
+        let policies = self.member.cluster.policies.watch().borrow().clone();
+        let mut canaries = policies.set.policies().iter().filter_map(|active| active.policy.canary.as_ref());
+        canaries.any(|canary| canary.group == options.group && options.version.as_ref() == Some(&canary.version))
     }
 
     /// Whether a record that has been read is in flight, or waits for a delivery.

@@ -235,7 +235,7 @@ impl PartitionReader {
         if must_find_other {
             self.window.replace_all(BufferedRecord::detach);
         }
-        while self.dispatcher.prefers_new_record(turn, clock)
+        while self.window.prefers_new()
             && (self.window.prepare_read(clock) || (must_find_other && self.window.may_read_for_probe()))
         {
             match self.read(owned, clock) {

@@ -330,6 +330,14 @@ impl Received {
         self.source.extend(&self.member, &self.record, by)
     }
 
+    /// For `busbar push`, whose requests have their own timeout. The future renews the lease without a limit, and ends
+    /// when a renewal fails.
+    #[doc(hidden)]
+    pub fn renew_until_settled(&self) -> impl Future<Output = LeaseEnd> + Send + use<> {
+        let renewal = self.renewal();
+        async move { renewal.renew_for(Duration::MAX).await }
+    }
+
     /// Awaits `work` for at most `limit`, and renews the lease meanwhile. A policy's lease replaces that limit, because
     /// an operator has set it as a timeout.
     ///

@@ -118,6 +118,10 @@ impl Renewal {
     async fn renew(&self, limit: Duration) -> LeaseEnd {
         let settings = self.source.settings(&self.member, &self.record);
         let limit = if settings.lease_policy.is_some() { settings.lease } else { limit };
+        self.renew_for(limit).await
+    }
+
+    pub(super) async fn renew_for(&self, limit: Duration) -> LeaseEnd {
         let env = &self.member.cluster.env;
         let end = env.now() + limit.min(FAR);
 

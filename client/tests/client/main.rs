@@ -48,6 +48,7 @@ mod requests;
 mod resilience;
 mod responders;
 mod send_slots;
+mod shares;
 mod starting;
 #[cfg(unix)]
 mod stop_signal;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
-use busbar_client::{Client, PullOptions, Queue, Record, Settle, TopicOptions};
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, PullOptions, Queue, Record, Settle, StartAt, TopicOptions};
 use busbar_tests::{
     cli::Busbar,
     process::ProcessCluster,
@@ -46,6 +46,34 @@ async fn workers_wait_for_a_rate_limit_before_their_leases_begin() -> anyhow::Re
 
     let deliveries = within(LIMIT, "all jobs are done", try_join_all((0..WORKERS).map(|_| work(&queue)))).await?;
     assert_eq!(deliveries, [1; WORKERS]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_is_handed_back_uses_no_rate_limit() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[]).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    // Compression can't make this job much smaller.
+    let job: Vec<u8> = (0..50_000_u32).flat_map(|number| number.wrapping_mul(0x9E37_79B9).to_le_bytes()).collect();
+    client.producer("t").build().await?.send(Record::new(job)).await?.await?;
+    let queue = client.queue("q");
+    eventually(LIMIT, "the cluster has queues", || async { Ok(queue.start(&["t"], StartAt::Earliest).await?) }).await?;
+    // One delivery takes the limit of more than a minute.
+    let policy = r#"{"name": "slow", "topics": ["t"], "rate_limit": {"consume_bytes_per_second": 1024}}"#;
+    client.admin().policies().apply(policy).await?;
+
+    let mut options = PullOptions::default();
+    options.wait = Duration::from_secs(30);
+    let release = Settle::Release { after: Duration::ZERO };
+    let nack = Settle::Nack { after: Some(Duration::ZERO), reason: "failed".to_owned() };
+    for settle in [release.clone(), release, nack] {
+        let leased = queue.pull(&["t"], options.clone()).await?.pop().context("a released job was charged")?;
+        queue.settle(vec![(leased.receipt, settle)]).await.remove(0)?;
+    }
+
+    options.wait = Duration::from_millis(500);
+    assert!(queue.pull(&["t"], options).await?.is_empty(), "a failed job was not charged");
     cluster.finish().await
 }
 

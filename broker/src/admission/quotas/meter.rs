@@ -102,6 +102,10 @@ impl Meter {
         payment
     }
 
+    pub(crate) fn account(&self, source: u64) -> Account {
+        Account { flow: Flow { principal: self.principal.clone(), source }, rates: self.rates.clone() }
+    }
+
     fn empty_payment(&self, quotas: &Arc<Quotas>, source: u64) -> Payment {
         Payment { quotas: quotas.clone(), flow: Flow { principal: self.principal.clone(), source }, parts: Vec::new() }
     }
@@ -112,6 +116,30 @@ impl Meter {
         match self.rates.iter().max_by(|a, b| seconds(a).total_cmp(&seconds(b))) {
             Some(rate) => rate.key.refusal(rate.limit, why),
             None => ErrorCode::Throttled.refusal(why),
+        }
+    }
+}
+
+/// A payer, and the limits at which it has paid.
+#[derive(Debug)]
+pub(crate) struct Account {
+    flow: Flow,
+    rates: Vec<Arc<RateLimiter>>,
+}
+
+/// The part of a payment that is for one record.
+#[derive(Clone, Debug)]
+pub(crate) struct Charge {
+    pub(crate) account: Arc<Account>,
+    pub(crate) cost: Cost,
+}
+
+impl Charge {
+    /// Credits the cost to the payer. The credit also counts towards a payment that is still waiting.
+    pub(crate) fn refund(self, quotas: &Quotas) {
+        let now = quotas.clock.now();
+        for limiter in &self.account.rates {
+            limiter.bucket.lock().refund(&self.account.flow, None, self.cost.tokens(limiter.key.resource), now);
         }
     }
 }

@@ -55,7 +55,7 @@ use self::{
 pub(crate) use self::{
     clients::KafkaClient,
     key::{QuotaKey, Resource},
-    meter::{Cost, Meter, Payment},
+    meter::{Account, Charge, Cost, Meter, Payment},
 };
 use crate::env::Clock;
 

@@ -4,6 +4,7 @@ mod backlog;
 mod leases;
 mod model;
 mod outage;
+mod shares;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +23,7 @@ use super::{
     job::Record,
     request::Room,
     settings::{DeadLetterTarget, PartitionSettings, Rules},
+    suspects::{self, Choice},
     workers::Workers,
 };
 use crate::{env::clock::timer_now, partition::reader::Isolation};
@@ -159,7 +161,10 @@ impl Fixture {
             bytes_max: usize::MAX,
         };
         self.workers.note_version(&want.version, self.clock.now, self.clock.now + LEASE);
-        let room = Room { records: records_max, bytes: usize::MAX, is_empty_response: true };
+        let choice = suspects::choose([(0, &self.partition)].into_iter(), &want, &mut self.workers, self.clock.now);
+        let records = if choice == Choice::Nothing { 0 } else { records_max };
+        let takes_suspect = choice == Choice::Suspect(0);
+        let room = Room { records, bytes: usize::MAX, is_empty_response: true, takes_suspect };
         let leases = self.partition.lease(&want, room, &mut self.workers, &self.clock);
         self.commit();
         leases.iter().flat_map(|leases| &leases.records).map(|record| record.offset.get()).collect()

@@ -12,7 +12,7 @@ use busbar_proto::{Offset, Refusal, TopicId, batch, policy::Scope};
 use tokio::sync::Notify;
 
 use crate::{
-    admission::quotas::{Cost, Meter, Payment, Resource},
+    admission::quotas::{Account, Cost, Meter, Payment, Resource},
     cluster::LocalNode,
     partition::{Replica, reader::Run},
     service::RequestContext,
@@ -98,6 +98,11 @@ impl FetchPacer {
 
     pub(crate) fn has_rates(&self) -> bool {
         self.meter.has_rates()
+    }
+
+    /// Where the refunds for this pacer's payments go.
+    pub(crate) fn account(&self) -> Arc<Account> {
+        Arc::new(self.meter.account(self.source))
     }
 
     /// Waits until the records of a lease are paid.

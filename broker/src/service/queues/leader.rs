@@ -328,6 +328,7 @@ impl Leader {
         state.slot(&self.handle)?;
         state.dispatch(self.handle.key, &clock);
         let ended_isolations = std::mem::take(&mut state.workers.ended_isolations);
+        let drain_end = state.workers.wake_at(clock.now);
         let slot = state.slot(&self.handle)?;
         let partition = slot.partition.as_mut()?;
         let backlog = &mut partition.backlog;
@@ -347,12 +348,16 @@ impl Leader {
             isolation,
             has_letters: backlog.has_letters(),
             has_suspended_jobs: !backlog.awaited_records().is_empty(),
-            wake_at: partition.wake_at(&clock),
+            wake_at: partition.wake_at(&clock).into_iter().chain(drain_end).min(),
         };
         let injected = std::mem::take(&mut partition.gate.injected);
         let outage = std::mem::take(&mut partition.outage.report);
+        let refunds = std::mem::take(&mut partition.refunds);
         drop(state);
         self.report_outage(&outage);
+        for charge in refunds {
+            charge.refund(&node.admission.quotas);
+        }
         if needs_commit {
             self.shared.committer.request(shard, &self.queue, &self.handle);
         }

@@ -8,6 +8,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::clock;
 use crate::{
+    admission::quotas::Cost,
     cluster::LocalNode,
     queue::{Action, Grant, LocalQueue, Payer, Settled, Settlement, Version, Want, WorkerKind},
     service::{RequestContext, fetch::pacer::FetchPacer},
@@ -57,6 +58,13 @@ impl<'a> Unsent<'a> {
     /// Ends one debt of `payer` once the rate limits allow that much.
     fn pay(&self, context: &RequestContext, grant: &Grant, payer: Payer, records: usize, bytes: usize) {
         let pacer = FetchPacer::new(self.node.clone(), context, &grant.handle.batches.replica);
+        if let Ok(pacer) = &pacer
+            && let Some(partition) = self.queue.state.lock().partition(&grant.handle)
+        {
+            let cost = Cost { records: records as u64, bytes: bytes as u64 };
+            partition.charge(&grant.leases, self.lease_id, &pacer.account(), cost);
+        }
+
         let queue = self.queue.clone();
         let mut payment = Box::pin(async move {
             // A new limit on connections refuses the next request.

@@ -78,6 +78,7 @@ use self::{
 use crate::{
     delayed_ranges::DelayedRanges,
     ranges::Ranges,
+    shares::RedeliveryStreak,
     state::{DeliveryHistory, MARKER_BYTES_MAX, STATE_BYTES_MAX, State, WAIT_MAX},
     times::Times,
 };
@@ -117,6 +118,7 @@ pub struct Window<R> {
     isolated_offset: Option<Offset>,
     /// `ready` is served before `redeliveries`.
     prefers_first_deliveries: bool,
+    streak: RedeliveryStreak,
     /// Set while `redeliveries` is not served: when to ask again.
     redeliveries_held: Option<Instant>,
     /// When leases and redelivery delays end.
@@ -180,6 +182,7 @@ impl<R> Window<R> {
             poison_candidates: BTreeSet::new(),
             isolated_offset: None,
             prefers_first_deliveries: false,
+            streak: RedeliveryStreak::default(),
             redeliveries_held: None,
             timers: BTreeSet::new(),
             delayed: BTreeSet::new(),
@@ -549,10 +552,24 @@ impl<R> Window<R> {
         if slot.is_some() {
             self.announce_batch();
         }
-        match self.peek_regular(slot)? {
-            (_, true) => self.ready.pop_first(),
-            (_, false) => self.redeliveries.pop_first().map(|(_, offset)| offset),
+
+        let (offset, is_ready) = self.peek_regular(slot)?;
+        if is_ready {
+            self.ready.pop_first();
+            self.streak.delivered_new(!self.redeliveries.is_empty());
+        } else {
+            self.redeliveries.pop_first();
+            // A delayed record that a rescan took back is delivered for the first time.
+            if self.entries.get(&offset).is_some_and(|entry| entry.deliveries.total > 0) {
+                self.streak.redelivered();
+            }
         }
+        Some(offset)
+    }
+
+    /// Whether a record that was never delivered goes before the next redelivery, so that one should be read.
+    pub fn prefers_new(&self) -> bool {
+        self.prefers_first_deliveries || self.streak.prefers_new()
     }
 
     /// The record that a regular delivery gets now, and whether it is from `ready`.
@@ -562,7 +579,7 @@ impl<R> Window<R> {
             |(since, offset): &&(Version, Offset)| *since <= self.durable && *offset < self.delivered_up_to;
         let redelivery = self.redeliveries.first().filter(is_allowed).map(|&(_, offset)| (offset, false));
         let redelivery = redelivery.filter(|_| self.redeliveries_held.is_none());
-        if redelivery.is_some() && !self.prefers_first_deliveries {
+        if redelivery.is_some() && !self.prefers_new() {
             return redelivery;
         }
         let is_held = self.has_candidate_due() || self.is_suspect_held(slot);

@@ -158,7 +158,7 @@ impl<C> Dispatcher<C> {
     }
 
     /// Whether a record that has not failed yet goes first, because its result says more about the handlers.
-    pub(in crate::group) fn prefers_new_record(&self, turn: Turn, clock: &Clock) -> bool {
+    fn prefers_new_record(&self, turn: Turn, clock: &Clock) -> bool {
         turn != Turn::Regular || self.control.outage.sampling(clock.now) == Sampling::BeforeRedeliveries
     }
 

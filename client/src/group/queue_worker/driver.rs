@@ -315,7 +315,11 @@ impl Driver {
             Event::Leased(node, settled, records, error) => {
                 self.leased(node, &settled, records.is_empty(), error, now);
                 if !records.is_empty() {
-                    worker.state.lock().arrive(records, now);
+                    let has_declined = worker.state.lock().arrive(records, now);
+                    // The leader would offer the same suspect again at once.
+                    if has_declined && let Some(leader) = self.leaders.get_mut(&node) {
+                        leader.retry_at = now + TURN;
+                    }
                     worker.member.inbox.wake();
                 }
             }

@@ -79,10 +79,14 @@ impl QueueWorker {
 
     fn admission(&self, now: Instant) -> Admission {
         match &self.breaker {
-            _ if self.is_closing() => Admission::Nothing(None),
+            _ if self.is_closing() || self.member.is_paused.load(Ordering::Acquire) => Admission::Nothing(None),
             Some(breaker) => breaker.admission(now),
             None => Admission::All,
         }
+    }
+
+    pub(super) fn pause_changed(&self) {
+        self.wake_driver.notify_one();
     }
 
     /// The next record, or the time to ask again unless the member's inbox is woken before.

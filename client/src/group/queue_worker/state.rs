@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::shares::IsolationTurns;
 use tokio::time::Instant;
 
 use super::demand::Demand;
@@ -69,6 +70,10 @@ pub(super) struct State {
     extended: BTreeSet<u64>,
     /// Whether an isolated record is buffered or held.
     is_isolating: bool,
+    /// A leader does not see what the worker holds from other leaders, so the worker limits the suspects' time too.
+    turns: IsolationTurns,
+    /// When the application took the isolated record that it holds.
+    isolated_at: Option<Instant>,
     /// The settlements that no call has.
     pub(super) unsent: Vec<Pending>,
     unconfirmed: BTreeSet<u64>,
@@ -94,7 +99,9 @@ impl State {
         if self.is_isolating { 0 } else { self.demand.wanted(self.buffered.len(), now) }
     }
 
-    pub(super) fn arrive(&mut self, records: Vec<LeasedRecord>, now: Instant) {
+    /// Returns whether an isolated record was given back, because the other records have their turn.
+    pub(super) fn arrive(&mut self, records: Vec<LeasedRecord>, now: Instant) -> bool {
+        let mut has_declined = false;
         let mut is_asked_for = self.demand.is_waiting;
         self.demand.arrived(records.len());
         for leased in records {
@@ -103,16 +110,34 @@ impl State {
                 continue;
             }
             if leased.is_isolated {
-                self.release_buffered(|_| true, now);
-                self.is_isolating = true;
+                self.arrive_isolated(leased, now);
+                has_declined = !self.is_isolating;
+                continue;
             }
-            let timeout = if std::mem::take(&mut is_asked_for) || leased.is_isolated {
-                leased.lease / 2
-            } else {
-                AHEAD_TIMEOUT.min(leased.lease / 4)
-            };
+            let timeout =
+                if std::mem::take(&mut is_asked_for) { leased.lease / 2 } else { AHEAD_TIMEOUT.min(leased.lease / 4) };
             self.buffered.push_back(Buffered { leased, arrived_at: now, release_at: now + timeout });
         }
+        has_declined
+    }
+
+    /// Keeps an isolated record while the application finishes the others, but only during the suspects' turn.
+    fn arrive_isolated(&mut self, leased: LeasedRecord, now: Instant) {
+        let half_lease = now + leased.lease / 2;
+        let release_at = if self.holds_nothing() { Some(half_lease) } else { self.turns.request(now) };
+        let Some(release_at) = release_at else { return self.release(leased.receipt, now) };
+
+        self.release_buffered(|_| true, now);
+        self.is_isolating = true;
+
+        // A lease that expired during the wait would count as a crash. So a whole lease follows a long turn.
+        let mut arrived_at = now;
+        if release_at > half_lease {
+            let by = Some(release_at - now + leased.lease);
+            self.send(leased.receipt.clone(), Settle::Extend { by }, now);
+            arrived_at = release_at;
+        }
+        self.buffered.push_back(Buffered { leased, arrived_at, release_at });
     }
 
     /// How many records to lease for a probe. A leader leases failed records first, and those may be poison.
@@ -150,6 +175,10 @@ impl State {
             self.demand.is_waiting = true;
             return None;
         };
+        if leased.is_isolated {
+            self.turns.started(now);
+            self.isolated_at = Some(now);
+        }
         self.demand.took(now);
         self.last_number += 1;
         let receipt = leased.receipt.clone();
@@ -193,6 +222,9 @@ impl State {
         let Some(held) = self.held.remove(&id) else { return false };
         self.extended.remove(&id);
         self.is_isolating &= !held.is_isolated;
+        if let Some(started_at) = self.isolated_at.take() {
+            self.turns.finished(started_at, now);
+        }
         let is_final = matches!(settle, Settle::Ack | Settle::Reject { .. });
         self.awaits_redelivery = !is_final;
         let may_apply = is_final || held.is_running(now);
@@ -329,6 +361,30 @@ mod tests {
         assert_eq!((released(&state), state.wanted(now)), (vec![1, 3], 0));
         state.settle(isolated, Settle::Ack, now);
         assert!(state.wanted(now) > 0);
+    }
+
+    #[test]
+    fn a_suspect_from_another_leader_stops_a_busy_worker_only_in_turns_and_keeps_its_lease() {
+        let mut state = State::default();
+        let mut now = Instant::now();
+        state.arrive(vec![leased(0, false)], now);
+        let (long_job, _) = state.take(now).unwrap();
+
+        let mut stopped_seconds = 0;
+        for _ in 0..350 {
+            now += Duration::from_secs(1);
+            state.release_buffered(|at| at <= now, now);
+            if !state.is_isolating {
+                state.arrive(vec![leased(1, true)], now);
+            }
+            assert!(state.take(now).is_none());
+            stopped_seconds += u32::from(state.wanted(now) == 0);
+        }
+        assert!(stopped_seconds <= 70, "{stopped_seconds} of 350 s");
+        assert!(matches!(state.unsent.last().unwrap().settle, Settle::Extend { by } if by > Some(2 * LEASE)));
+
+        state.settle(long_job, Settle::Ack, now);
+        assert!(state.take(now).unwrap().1.is_isolated);
     }
 
     #[test]

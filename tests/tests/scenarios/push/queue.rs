@@ -1,10 +1,12 @@
 //! `busbar push --queue`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use busbar_client::Record;
 use busbar_tests::wait::eventually;
+use rustix::process::Signal;
+use tokio::time::timeout;
 
 use super::{LIMIT, Setup, shows};
 
@@ -13,10 +15,11 @@ async fn in_a_queue_an_outage_makes_no_dead_letter_and_a_refusal_makes_one() -> 
     let setup = Setup::start().await?;
     setup.apply("redelivery: {max_deliveries: 1, backoff: 5ms}").await?;
     setup.client.queue("billing").configure(vec![("busbar.key.order".into(), Some("true".into()))]).await?;
-    let _sidecar = setup.push(&["--queue"]).await?;
+    let mut sidecar = setup.push(&["--queue"]).await?;
     let jobs = [Record::new("first"), Record::new("poison").header("status", "422"), Record::new("last")];
     setup.publish(jobs.map(|record| record.key("k"))).await?;
     shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 1"#).await?;
+    sidecar.wait_for_stderr("leasing no jobs until the service takes connections").await?;
 
     let _service = setup.serve().await?;
     let accepted = setup.responded(204, 2).await?;
@@ -44,5 +47,26 @@ async fn probes_find_the_job_behind_a_bad_batch_and_only_requests_are_attempts()
         *count += 1;
         assert_eq!(request["busbar-attempt"], count.to_string(), "{request}");
     }
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_renews_a_short_lease_and_loses_its_job_when_it_is_killed() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let queue = setup.client.queue("billing");
+    queue.configure(vec![("share.record.lock.duration.ms".into(), Some("3000".into()))]).await?;
+    setup.publish([Record::new("long").header("hold", "1")]).await?;
+    let _service = setup.serve().await?;
+    let sidecar = setup.push(&["--queue", "--timeout", "1h"]).await?;
+    setup.responded(204, 1).await?;
+
+    let mut other = setup.client.group("billing").topics(["orders"]).queue().build().await?;
+    assert!(timeout(Duration::from_secs(4), other.next()).await.is_err(), "the lease was not renewed");
+    sidecar.signal(Signal::KILL)?;
+
+    let job = timeout(LIMIT, other.next()).await??.context("the job")?;
+    assert_eq!(job.attempt(), 2);
+    job.ack()?;
+    other.close().await?;
     setup.cluster.finish().await
 }
