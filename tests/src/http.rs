@@ -20,10 +20,26 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(60);
 /// # Errors
 /// No HTTP response arrives.
 pub async fn get(address: &str, path: &str) -> anyhow::Result<(u16, String)> {
-    within(RESPONSE_LIMIT, &format!("GET http://{address}{path}"), async {
+    send("GET", address, path, "").await
+}
+
+/// Sends a POST request, and returns the status and the body.
+///
+/// # Errors
+/// No HTTP response arrives.
+pub async fn post(address: &str, path: &str, body: &str) -> anyhow::Result<(u16, String)> {
+    send("POST", address, path, body).await
+}
+
+async fn send(method: &str, address: &str, path: &str, body: &str) -> anyhow::Result<(u16, String)> {
+    let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
+
+    within(RESPONSE_LIMIT, &format!("{method} http://{address}{path}"), async {
         let mut stream = TcpStream::connect(address).await?;
         // With HTTP/1.0, the body is not chunked and ends with the connection.
-        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n{length}\r\n{body}").as_bytes())
+            .await?;
         let mut response = String::new();
         stream.read_to_string(&mut response).await?;
         let (head, body) = response.split_once("\r\n\r\n").context("the response has no head")?;

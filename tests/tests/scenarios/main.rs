@@ -21,6 +21,7 @@ mod contexts;
 mod damage;
 mod data_dir;
 mod dead_letters;
+mod delivery;
 mod demo_policies;
 mod deployment;
 mod detach;

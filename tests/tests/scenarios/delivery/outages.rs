@@ -1,0 +1,169 @@
+//! A short outage makes no dead letters, and a bad record makes one.
+
+use anyhow::{bail, ensure};
+use busbar_client::Record;
+
+use super::{
+    SECOND,
+    app::{App, Health},
+    differences::{CANNOT_REJECT, FIXED_GRACE, NEEDS_A_SUCCESS, REPLIES_WITH_ERRORS},
+    fixture::{Fixture, QUICK_RETRIES, Scenario, delivery_limit, numbered, poll_until},
+};
+
+const DEFAULT_DELIVERIES: usize = 5;
+/// The fewest records whose failures are an outage.
+const JOBS: [&str; 3] = ["a", "b", "c"];
+
+fn one_in_each_partition(values: [&'static str; 3]) -> Vec<Record> {
+    values.into_iter().zip(0..).map(|(value, partition)| Record::new(value).partition(partition)).collect()
+}
+
+/// Ends the outage after more failures than a limit of `deliveries` allows, and expects all of [`JOBS`] to succeed.
+async fn outlast(fixture: &Fixture<'_>, app: &App, deliveries: usize) -> anyhow::Result<()> {
+    poll_until("more failures than the limit allows", async || {
+        fixture.expect_dead_letters(0).await?;
+        let failures: usize = JOBS.iter().map(|job| app.calls().count(job)).sum();
+        Ok(failures > JOBS.len() * deliveries)
+    })
+    .await?;
+
+    app.set_health(Health::Up);
+    app.wait_until_done(&JOBS).await?;
+    fixture.expect_dead_letters(0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_outage_makes_no_dead_letters() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.apply(&[QUICK_RETRIES]).await?;
+        fixture.publish(&JOBS).await?;
+
+        let app = App::new(Health::Down);
+        let _consumer = fixture.start(&app)?;
+        outlast(fixture, &app, DEFAULT_DELIVERIES).await
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delivery_limit_turns_the_grace_period_off() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.apply(&[&delivery_limit(3)]).await?;
+        fixture.publish(&JOBS).await?;
+
+        let app = App::new(Health::Down);
+        let _consumer = fixture.start(&app)?;
+        if fixture.has(&NEEDS_A_SUCCESS) {
+            return outlast(fixture, &app, 3).await;
+        }
+        fixture.expect_dead_letters(3).await
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_count_again_after_the_grace_period() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.set_outage_grace(SECOND).await?;
+        fixture.apply(&["redelivery: {backoff: 100ms, backoff_max: 200ms}"]).await?;
+        fixture.publish(&JOBS).await?;
+
+        let _consumer = fixture.start(&App::new(Health::Down))?;
+        fixture.expect_dead_letters(3).await
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).except(&NEEDS_A_SUCCESS).except(&FIXED_GRACE).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_breaker_covers_an_outage_with_one_record_in_each_partition() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.apply(&[&delivery_limit(5), "breaker: {failures: 5, open_for: 20ms}"]).await?;
+        let app = App::new(Health::Up);
+        let _consumer = fixture.start(&app)?;
+
+        // No job may fail before all partitions are open and have theirs, or the first would be a lone bad record.
+        let first = ["first-0", "first-1", "first-2"];
+        fixture.publish_records(one_in_each_partition(first)).await?;
+        app.wait_until_done(&first).await?;
+        app.set_health(Health::Hung);
+        fixture.publish_records(one_in_each_partition(JOBS)).await?;
+
+        app.set_health(Health::Down);
+        outlast(fixture, &app, 5).await
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).partitions(3).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_bad_record_becomes_a_dead_letter_at_the_limit() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.apply(&[QUICK_RETRIES]).await?;
+        fixture.publish(&["bad"]).await?;
+        let app = App::new(Health::Up);
+        let _consumer = fixture.start(&app)?;
+
+        if fixture.has(&REPLIES_WITH_ERRORS) {
+            fixture.publish(&["invalid", "oversized"]).await?;
+            fixture.expect_error_replies(3).await?;
+            return fixture.expect_dead_letters(0).await;
+        }
+
+        if fixture.has(&NEEDS_A_SUCCESS) {
+            app.wait_for_calls(DEFAULT_DELIVERIES + 2).await?;
+            fixture.expect_dead_letters(0).await?;
+            return poll_until("a dead letter between successes", async || {
+                fixture.publish(&["good"]).await?;
+                Ok(fixture.dead_letters().await? == 1)
+            })
+            .await;
+        }
+
+        fixture.expect_dead_letters(1).await?;
+        ensure!(app.calls().total() == DEFAULT_DELIVERIES, "wrong number of deliveries: {:?}", app.calls());
+        Ok(())
+    };
+    Scenario::for_all_ways().run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejection_acts_at_once_during_an_outage() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.publish(&numbered("job", 4)).await?;
+        let app = App::new(Health::Down);
+        let _consumer = fixture.start(&app)?;
+        app.wait_for_calls(6).await?;
+
+        fixture.publish(&["invalid"]).await?;
+        app.wait_until("the rejection", |calls| calls.count("invalid") > 0).await?;
+        fixture.expect_dead_letters(1).await?;
+        ensure!(app.calls().count("invalid") == 1, "the rejected record came again");
+        Ok(())
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).except(&CANNOT_REJECT).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_that_crashes_its_consumers_becomes_a_dead_letter() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.set_lease(SECOND).await?;
+        fixture.apply(&[&delivery_limit(1)]).await?;
+        fixture.publish(&["job"]).await?;
+
+        // Up to two crashes precede the one that is certain to be this record's fault.
+        for _ in 0..=3 {
+            let app = App::new(Health::Hung);
+            let consumer = fixture.start(&app)?;
+            poll_until("a delivery or a dead letter", async || {
+                Ok(app.calls().total() > 0 || fixture.dead_letters().await? > 0)
+            })
+            .await?;
+            consumer.crash();
+
+            if fixture.dead_letters().await? > 0 {
+                return Ok(());
+            }
+        }
+        bail!("the record has crashed four consumers")
+    };
+    Scenario::for_all_ways().short_sessions().run(steps).await
+}
