@@ -13,7 +13,7 @@ use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
     Command, Group, Outcome, ShardLimits, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
-    queue::QueueCommand,
+    queue::{self, QueueCommand},
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
 
@@ -129,6 +129,8 @@ impl GroupCoordinator {
                 let machine = shard.read();
                 shard.queue_sessions().lock().expire(&machine, self.node.clock.now())
             };
+            note_lost_workers(shard, &changes);
+
             let now_ms = self.node.clock.unix_ms();
             let command = |change| Command::Queue(Box::new(QueueCommand { now_ms, topics: None, change }));
             if let Err(refusal) = propose_all(shard, changes.into_iter().map(command).collect()).await {
@@ -313,6 +315,18 @@ fn note_lost_canary(shard: &Shard, name: &GroupName, id: MemberId, now: Instant)
     }
 }
 
+/// Asks for a rollback if a worker whose session has expired belongs to its queue's canary.
+fn note_lost_workers(shard: &Shard, expiries: &[queue::Change]) {
+    let mut states = shard.canaries().lock();
+    for expiry in expiries {
+        if let queue::Change::Leave { group, workers } = expiry
+            && let Some(state) = states.get_mut(group)
+        {
+            workers.iter().for_each(|(id, _)| state.queue.note_expired_session(id));
+        }
+    }
+}
+
 /// The commands that give the shard's groups the canary rules of `policies`. There are none without a policy, and so
 /// none below feature level 3.
 fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Command> {
@@ -328,7 +342,8 @@ fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Comm
     states.retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
     let ruled = rules.keys().filter_map(|name| GroupName::from_free_text(name).ok());
     let running = machine.active_groups().filter(|(_, group)| group.canary().is_some()).map(|(name, _)| name.clone());
-    let names: BTreeSet<GroupName> = ruled.chain(running).collect();
+    // A queue with only HTTP workers is not among the active groups, but the reports about its canary give it a state.
+    let names: BTreeSet<GroupName> = ruled.chain(running).chain(states.keys().cloned()).collect();
     for (name, group) in names.iter().filter_map(|name| Some((name, machine.group(name)?))) {
         let holds = || group.partitions().values().filter_map(|position| position.holder).any(|id| group.is_canary(id));
         let is_paused = states.get_mut(name).is_some_and(|state| {

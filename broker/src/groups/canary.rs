@@ -1,4 +1,4 @@
-//! What a shard's leader decides about a canary: its rule, its pauses and its rollback. Pure.
+//! The rules for the canary of a consumer group or a queue: its policy, its pauses and its rollback. Pure.
 //!
 //! A canary makes no dead letters. When it has given records up it is *paused*: its share is 0 for a while, so that the
 //! stable members deliver those records.
@@ -6,17 +6,21 @@
 //! Invariant: the rule of a canary that is rolled back is not replaced by one with the same version.
 
 use std::{
+    collections::BTreeSet,
     ops::Range,
     time::{Duration, Instant},
 };
 
 use busbar_machine::group::{Canary, CanaryRollback, CanaryRule, Member};
 use busbar_proto::{
-    MemberId,
+    GroupName, MemberId,
     policy::{self, Percent, Period, PolicySet},
 };
 
-use super::failure_rate::{FailureRate, Outcomes};
+use super::{
+    failure_rate::{FailureRate, Outcomes},
+    queue_canary::QueueCanary,
+};
 
 /// The default of `rollback_after_stall`, unless the member's lease is longer.
 const STALL_DEFAULT: Duration = Duration::from_secs(30);
@@ -38,8 +42,48 @@ pub struct Report {
 
 impl Report {
     pub(crate) fn is_stalled(&self, section: &policy::Canary) -> bool {
-        let limit = section.rollback_after_stall.map_or(self.lease.max(STALL_DEFAULT), Period::get);
-        may_roll_back(section) && self.stalled >= limit
+        is_stall(section, self.stalled, self.lease)
+    }
+}
+
+/// Whether a canary has stalled if it holds a record for this long.
+pub(crate) fn is_stall(section: &policy::Canary, held: Duration, lease: Duration) -> bool {
+    let limit = section.rollback_after_stall.map_or(lease.max(STALL_DEFAULT), Period::get);
+    may_roll_back(section) && held >= limit
+}
+
+/// Whether a canary's recent deliveries fail more often than its policy allows.
+pub(crate) fn fails_too_often(section: &policy::Canary, sample: Outcomes) -> bool {
+    section.rollback_above_failure_percent.is_some_and(|limit| sample.exceed(limit))
+}
+
+/// Where a group has stable members or workers, as seen from one topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StableReaders {
+    InTopic,
+    InOtherTopics,
+    Nowhere,
+}
+
+impl StableReaders {
+    pub(crate) fn of<T: Ord>(topic: &T, stable_topics: &BTreeSet<T>) -> Self {
+        if stable_topics.contains(topic) {
+            Self::InTopic
+        } else if stable_topics.is_empty() {
+            Self::Nowhere
+        } else {
+            Self::InOtherTopics
+        }
+    }
+
+    /// Whether an active canary with this share must leave the topic's dead letters to a stable version.
+    pub(crate) fn decide_dead_letters(self, share: Percent) -> bool {
+        match self {
+            Self::InTopic => true,
+            Self::InOtherTopics => false,
+            // Until the canary is promoted, the stable version may only be restarting.
+            Self::Nowhere => share != Percent::ALL,
+        }
     }
 }
 
@@ -82,6 +126,7 @@ pub(crate) struct CanaryState {
     pub(crate) failure_rate: FailureRate,
     /// A member whose session has expired before it reached this leader. Its rollback has not started yet.
     pub(crate) lost: Option<(MemberId, Member)>,
+    pub(crate) queue: QueueCanary,
     pause: Option<Range<Instant>>,
 }
 
@@ -111,6 +156,11 @@ pub(crate) fn rules(policies: &PolicySet) -> impl Iterator<Item = (CanaryRule, &
             section,
         ))
     })
+}
+
+/// The canary that the policies give a group. A group has at most one.
+pub(crate) fn of_group<'a>(policies: &'a PolicySet, group: &GroupName) -> Option<(CanaryRule, &'a policy::Canary)> {
+    rules(policies).find(|(_, section)| section.group == group.as_str())
 }
 
 /// Whether a policy asks for automatic rollbacks.

@@ -12,6 +12,7 @@ pub mod consumer_times;
 mod deliveries;
 pub mod failure_rate;
 mod handover;
+pub(crate) mod queue_canary;
 pub(crate) mod queue_sessions;
 pub mod sessions;
 pub mod shard;

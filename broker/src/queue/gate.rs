@@ -1,39 +1,38 @@
 //! Which kind of job a partition may lease now, under its breaker, its retry budget, its canary's share and injected
 //! faults. Pure.
 //!
-//! Invariant: beside a stable worker, a canary gets only new records, and its failures don't count.
+//! Invariant: in a topic with a stable worker, a canary gets only new records, and its failures don't count.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
+    budget::{Budget, BudgetSettings, whole_percent},
+    faults,
     shares::RedeliveryStreak,
     window::Clock,
 };
 use busbar_machine::group::Canary;
 use busbar_proto::{
-    Offset, PartitionId,
-    backoff::Backoff,
+    Offset, PartitionId, TopicId,
     policy::{Fault, Percent, PolicyRef},
 };
 use tokio::time::Instant;
 use twox_hash::XxHash64;
 
-use super::{Want, job::Job, jobs::Pick, settings::Rules, workers::Workers};
-use crate::groups::failure_rate::Outcomes;
+use super::{
+    Want,
+    job::{Job, Lessee},
+    jobs::Pick,
+    settings::Rules,
+    workers::Workers,
+};
+use crate::groups::{canary::StableReaders, failure_rate::Outcomes};
 
 /// Shares count in millionths.
 const ONE_RECORD: u64 = 1_000_000;
 /// A canary that was idle may catch up by this many records.
 const CANARY_BURST: u64 = 100;
-/// As in a consumer group: a retry budget covers ten seconds, and always allows ten redeliveries a second.
-const BUDGET_SECONDS: u32 = 10;
-const BUDGET_MIN: i64 = 10 * BUDGET_SECONDS as i64;
-const SECOND: Duration = Duration::from_secs(1);
-/// The pause after injected aborts in a row. It is short at first, because the whole partition waits.
-const ABORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), SECOND);
-/// No fault holds a record back until closer than this to its expiry.
-const EXPIRY_MARGIN_MS: i64 = 1000;
 
 /// Which kinds of jobs a partition has for a worker.
 #[derive(Clone, Copy, Debug)]
@@ -50,20 +49,18 @@ pub(super) enum Injected {
     Abort,
 }
 
-/// The deliveries of one second.
-#[derive(Clone, Copy, Debug)]
-struct Second {
-    start: Instant,
-    first: u64,
-    /// Without those that have succeeded.
-    repeated: i64,
-}
-
 #[derive(Debug)]
 pub(crate) struct Gate {
     /// Those of the last request.
     pub(crate) rules: Arc<Rules>,
     pub(crate) canary: Option<Canary>,
+    pub(crate) topic: TopicId,
+    /// As of the last survey of the workers.
+    pub(super) stable_readers: StableReaders,
+    /// The canary's longest delivery that has failed since the last survey. A stall often ends with an expired lease.
+    pub(super) slowest_failure: Option<(Duration, Lessee)>,
+    /// The policies whose injected delays may still hold jobs.
+    pub(super) delaying_policies: BTreeSet<PolicyRef>,
     /// The canary's deliveries since the last commit.
     pub(crate) outcomes: Outcomes,
     /// The faults that were injected since the last report.
@@ -71,7 +68,8 @@ pub(crate) struct Gate {
     /// The records that the canary may lease, in millionths.
     canary_credit: u64,
     breaker: Breaker,
-    seconds: VecDeque<Second>,
+    /// Created at the first lease under a retry budget.
+    budget: Option<Budget>,
     streak: RedeliveryStreak,
     aborts_in_a_row: u32,
     aborted_until: Option<Instant>,
@@ -82,11 +80,15 @@ impl Gate {
         Self {
             rules,
             canary: None,
+            topic: TopicId::from_bytes([0; 16]),
+            stable_readers: StableReaders::Nowhere,
+            slowest_failure: None,
+            delaying_policies: BTreeSet::new(),
             outcomes: Outcomes::default(),
             injected: Vec::new(),
             canary_credit: 0,
             breaker: Breaker::default(),
-            seconds: VecDeque::new(),
+            budget: None,
             streak: RedeliveryStreak::default(),
             aborts_in_a_row: 0,
             aborted_until: None,
@@ -120,13 +122,12 @@ impl Gate {
     /// When it may allow more than now.
     pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
         let probe_at = if let Admission::Nothing(until) = self.admission(now) { until } else { None };
-        let oldest = self.recent(now).next().filter(|_| !self.has_budget(now));
-        let budget_at = oldest.map(|second| second.start + SECOND * BUDGET_SECONDS);
+        let budget_at = self.budget_spent_until(now);
         [probe_at, budget_at, self.aborted_until.filter(|until| now < *until)].into_iter().flatten().min()
     }
 
     pub(super) fn pick(&self, offer: Offer, want: &Want, workers: &Workers, now: Instant) -> Option<Pick> {
-        let is_canary = self.is_canary(want);
+        let is_canary = self.is_canary(&want.version);
         if self.is_closed(now) || (is_canary && self.canary_share() == 0) {
             return None;
         }
@@ -161,29 +162,28 @@ impl Gate {
             self.breaker.start_probe(record_id(offset), is_lone);
         }
         let credit = self.canary_credit + self.canary_share();
-        let cost = if self.is_canary(want) { ONE_RECORD } else { 0 };
+        let cost = if self.is_canary(&want.version) { ONE_RECORD } else { 0 };
         self.canary_credit = credit.saturating_sub(cost).min(CANARY_BURST * ONE_RECORD);
         self.aborts_in_a_row = 0;
+        self.count_for_budget(pick, now);
         if pick == Pick::New {
-            self.second(now).first += 1;
             self.streak.delivered_new(offer.redelivery);
-        } else {
-            self.second(now).repeated += 1;
-            if offer.new {
-                self.streak.redelivered();
-            }
+        } else if offer.new {
+            self.streak.redelivered();
         }
     }
 
     pub(super) fn succeeded(&mut self, offset: Offset, job: &Job, now: Instant) {
-        self.outcomes.deliveries += u64::from(job.lease().is_some_and(|lease| lease.is_canary));
+        self.outcomes.deliveries += u64::from(self.is_held_by_canary(job));
         self.breaker.succeeded(record_id(offset));
         self.refund(job, now);
     }
 
     /// Only redeliveries that fail use up the retry budget.
     pub(super) fn refund(&mut self, job: &Job, now: Instant) {
-        self.second(now).repeated -= i64::from(job.deliveries > 1);
+        if let Some(budget) = self.budget.as_mut().filter(|_| job.deliveries > 1) {
+            budget.refund(now);
+        }
     }
 
     /// Notes a delivery that says nothing about the workers.
@@ -193,10 +193,22 @@ impl Gate {
 
     /// Notes a failure or a rejection by a canary. Returns whether a stable worker should try the record.
     pub(super) fn is_canary_failure(&mut self, job: &Job, workers: &Workers, now: Instant) -> bool {
-        let is_canary = job.lease().is_some_and(|lease| lease.is_canary);
-        self.outcomes.deliveries += u64::from(is_canary);
-        self.outcomes.failures += u64::from(is_canary);
-        is_canary && self.has_stable_worker(workers, now)
+        let Some(lessee) = job.lessee().filter(|lessee| self.is_canary(&lessee.version)) else { return false };
+        self.outcomes.deliveries += 1;
+        self.outcomes.failures += 1;
+
+        let held = now.saturating_duration_since(lessee.since);
+        if self.slowest_failure.as_ref().is_none_or(|(longest, _)| *longest < held) {
+            self.slowest_failure = Some((held, lessee.clone()));
+        }
+
+        self.is_rolled_back() || self.has_stable_worker(workers, now)
+    }
+
+    /// Whether the job's worker is a canary that may make no dead letter.
+    pub(super) fn withholds_dead_letter(&self, job: &Job) -> bool {
+        let canary = self.canary.as_ref().filter(|_| self.is_held_by_canary(job));
+        canary.is_some_and(|canary| self.stable_readers.decide_dead_letters(canary.rule.percent))
     }
 
     /// Notes a failure, and returns whether it counts against the record.
@@ -211,12 +223,22 @@ impl Gate {
         }
     }
 
-    pub(super) fn is_canary(&self, want: &Want) -> bool {
-        self.canary.as_ref().is_some_and(|canary| canary.rule.version == *want.version)
+    pub(super) fn is_canary(&self, version: &str) -> bool {
+        self.canary.as_ref().is_some_and(|canary| canary.rule.version == version)
+    }
+
+    pub(super) fn is_held_by_canary(&self, job: &Job) -> bool {
+        job.lessee().is_some_and(|lessee| self.is_canary(&lessee.version))
+    }
+
+    pub(super) fn is_rolled_back(&self) -> bool {
+        self.canary.as_ref().is_some_and(|canary| canary.rollback.is_some())
     }
 
     fn has_stable_worker(&self, workers: &Workers, now: Instant) -> bool {
-        self.canary.as_ref().is_some_and(|canary| workers.has_other_version(&canary.rule.version, now))
+        self.canary
+            .as_ref()
+            .is_some_and(|canary| workers.presence.has_stable_worker(self.topic, &canary.rule.version, now))
     }
 
     fn canary_share(&self) -> u64 {
@@ -224,30 +246,29 @@ impl Gate {
         active.map_or(Percent::default(), |canary| canary.rule.percent).per_million().into()
     }
 
-    fn recent(&self, now: Instant) -> impl Iterator<Item = &Second> {
-        self.seconds.iter().filter(move |second| now < second.start + SECOND * BUDGET_SECONDS)
+    fn count_for_budget(&mut self, pick: Pick, now: Instant) {
+        if self.budget.is_none() && self.rules.retry_budget.is_none() {
+            return;
+        }
+
+        let budget = self.budget.get_or_insert_with(|| Budget::new(BudgetSettings::default(), now));
+        if pick == Pick::New { budget.deposit(now) } else { budget.withdraw(now) }
     }
 
-    fn second(&mut self, now: Instant) -> &mut Second {
-        if self.seconds.back().is_none_or(|last| last.start + SECOND <= now) {
-            self.seconds.retain(|second| now < second.start + SECOND * BUDGET_SECONDS);
-            self.seconds.push_back(Second { start: now, first: 0, repeated: 0 });
-        }
-        let last = self.seconds.len() - 1;
-        &mut self.seconds[last]
+    /// When to check again, if the retry budget allows no redelivery now.
+    fn budget_spent_until(&self, now: Instant) -> Option<Instant> {
+        let (percent, _) = self.rules.retry_budget.as_ref()?;
+        self.budget.as_ref()?.with_percent(whole_percent(*percent)).check(now).err()
     }
 
     pub(super) fn has_budget(&self, now: Instant) -> bool {
-        let Some((percent, _)) = &self.rules.retry_budget else { return true };
-        let first: u64 = self.recent(now).map(|second| second.first).sum();
-        let repeated: i64 = self.recent(now).map(|second| second.repeated).sum();
-        repeated < BUDGET_MIN + (first * u64::from(percent.per_million()) / ONE_RECORD).cast_signed()
+        self.budget_spent_until(now).is_none()
     }
 
     fn fault(&self, clock: &Clock) -> Option<(&Fault, &PolicyRef, Duration)> {
         let active = self.rules.fault.as_ref()?;
-        let fault = active.policy.fault.as_ref()?;
-        Some((fault, &active.id, fault.remaining(active.applied_at_ms, clock.shared_ms)?))
+        let fault = faults::in_force(active, clock.shared_ms)?;
+        Some((fault, &active.id, faults::time_left(active, clock.shared_ms)))
     }
 
     /// Draws the fault for a job that is about to be leased. An abort closes the gate for a moment.
@@ -255,8 +276,13 @@ impl Gate {
         let (fault, policy, left) = self.fault(clock).filter(|_| !job.is_duplicate)?;
         let policy = policy.clone();
         let expires_in_ms = job.expires_ms().map_or(i64::MAX, |at_ms| at_ms.saturating_sub(clock.shared_ms));
-        let time_max = Duration::from_millis(expires_in_ms.saturating_sub(EXPIRY_MARGIN_MS).try_into().ok()?).min(left);
+        let time_max = faults::hold_max(Duration::from_millis(expires_in_ms.try_into().ok()?)).min(left);
+        if time_max.is_zero() {
+            return None;
+        }
+
         if let Some(delay) = fault.draw_delay(draw(clock, offset, "delay")).filter(|_| !job.is_delay_drawn) {
+            self.delaying_policies.insert(policy.clone());
             self.injected.push((policy, "delay"));
             return Some(Injected::Delay(delay.min(time_max)));
         }
@@ -264,7 +290,7 @@ impl Gate {
             return None;
         }
         self.injected.push((policy, "abort"));
-        self.aborted_until = Some(clock.now + ABORT_BACKOFF.after(self.aborts_in_a_row).delay());
+        self.aborted_until = Some(clock.now + faults::abort_pause(self.aborts_in_a_row).min(time_max));
         self.aborts_in_a_row = self.aborts_in_a_row.saturating_add(1);
         if let Some((settings, _)) = &self.rules.breaker {
             if self.breaker.admission(*settings, clock.now) == Admission::Probe {

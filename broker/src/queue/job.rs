@@ -15,6 +15,7 @@ use busbar_delivery::{
 };
 use tokio::time::Instant;
 
+use super::settings::Rules;
 use crate::admission::quotas::Charge;
 
 /// The nodes' clocks agree within a second. An inherited lease gets this much more, so that it never ends early.
@@ -75,7 +76,8 @@ pub(super) struct Lease {
     /// The partition's next leader honours it. Otherwise that one leases the record again at once.
     pub(super) is_committed: bool,
     pub(super) is_alone: bool,
-    pub(super) is_canary: bool,
+    /// `None` for the lease of an earlier leader, until its worker extends or settles it.
+    pub(super) lessee: Option<Lessee>,
     /// The worker's limit and backoff, for the case that the lease is lost.
     pub(super) deliveries_max: Option<u32>,
     pub(super) backoff: Option<BackoffPolicy>,
@@ -83,6 +85,17 @@ pub(super) struct Lease {
     pub(super) worker: Option<u64>,
     /// What rate limits have charged for the lease.
     pub(super) charges: Vec<Charge>,
+}
+
+/// The worker that holds a lease, as policies select it.
+#[derive(Clone, Debug)]
+pub(crate) struct Lessee {
+    pub(crate) worker: u64,
+    pub(crate) version: Arc<str>,
+    /// The worker's rules when it got the lease.
+    pub(crate) rules: Arc<Rules>,
+    /// When the worker got the lease. An extension does not change this time.
+    pub(crate) since: Instant,
 }
 
 #[derive(Debug)]
@@ -153,7 +166,7 @@ impl Job {
                 until: end(until_ms, CLOCK_MARGIN),
                 is_committed: true,
                 is_alone,
-                is_canary: false,
+                lessee: None,
                 deliveries_max: Some(deliveries_max).filter(|max| *max > 0),
                 backoff: None,
                 worker: None,
@@ -184,6 +197,8 @@ impl Job {
         let mut holder = self.holder.filter(|_| self.losses > 0);
         let stage = match &self.phase {
             Phase::NotDue { .. } | Phase::Due { .. } => SavedStage::Due,
+            // The next leader could not tell a saved delay from a backoff, so the delay would outlast its policy.
+            Phase::Backoff { cause: Pause::InjectedDelay, .. } => SavedStage::Due,
             Phase::Backoff { until, cause } => {
                 SavedStage::Backoff { until_ms: unix_ms(*until), is_postponed: *cause == Pause::Postponed }
             }
@@ -209,6 +224,10 @@ impl Job {
     /// Whether the job was lost at least twice. A worker holds only a few such jobs at a time.
     pub(super) fn is_risky(&self) -> bool {
         self.losses >= 2
+    }
+
+    pub(super) fn lessee(&self) -> Option<&Lessee> {
+        self.lease()?.lessee.as_ref()
     }
 
     pub(super) fn is_given_up(&self) -> bool {

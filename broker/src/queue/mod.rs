@@ -15,6 +15,8 @@
 //! | `inspection` | what `busbar why` says about a record (pure) |
 //! | `workers` | what each worker holds on this node (pure) |
 //! | `suspects` | whether a request gets a job that must run alone (pure) |
+//! | `presence` | which versions of the workers read each topic (pure) |
+//! | `policies` | applies changed policies and settings to running leases and delays; finds a stalled canary (pure) |
 //! | `state` | a queue's partitions on this node, and the requests that wait for records |
 //! | `table` | the node's queues, and their memory budget |
 //! | `batches` | reads the keys and times of records, and the records of a lease |
@@ -28,6 +30,8 @@ mod job;
 mod jobs;
 mod outage;
 mod partition;
+mod policies;
+mod presence;
 mod request;
 mod saver;
 pub mod settings;
@@ -42,12 +46,14 @@ pub(crate) use self::{
     backlog::GivenUp,
     batches::Batches,
     inspection::inspect,
+    job::Lessee,
     outage::OutageReport,
     partition::QueuePartition,
+    policies::{adopt_rules, end_lapsed_faults, identify_holder, survey_canary},
     request::{Grant, Payer, Want},
     saver::{Snapshot, Version},
     state::{Handle, QueueState, Slot, Stage},
-    table::{LocalQueue, Memory},
+    table::{LocalQueue, Memory, RuleSources},
 };
 pub use self::{
     request::{Action, LeasedRecord, Settled, Settlement, WorkerKind},

@@ -22,7 +22,7 @@ use super::{
     Action, LeasedRecord, Settled, Settlement, Want, WorkerKind,
     backlog::Backlog,
     gate::{Gate, Injected, Offer},
-    job::{Job, Lease, Pause, Phase},
+    job::{Job, Lease, Lessee, Pause, Phase},
     jobs::Pick,
     outage::Outage,
     request::{Leases, Room},
@@ -38,6 +38,8 @@ const TRIED_WHEN_FULL: usize = 16;
 /// Beyond this many jobs, one keeps only the start of the reason for its failure.
 const WHOLE_REASONS_MAX: usize = 2_000;
 const SHORT_REASON_BYTES: usize = 64;
+/// How long a job that a canary may not give up waits for its next delivery.
+const WITHHELD_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct QueuePartition {
@@ -182,7 +184,12 @@ impl QueuePartition {
             // A Kafka worker can't settle at the next leader. Under key order it may still be at work, though.
             is_committed: want.kind == WorkerKind::Native || self.backlog.settings.by_key,
             is_alone,
-            is_canary: self.gate.is_canary(want),
+            lessee: Some(Lessee {
+                worker: want.worker,
+                version: want.version.clone(),
+                rules: rules.clone(),
+                since: clock.now,
+            }),
             deliveries_max: Some(rules.deliveries_max),
             backoff: Some(rules.backoff),
             worker: Some(want.worker),
@@ -319,7 +326,7 @@ impl QueuePartition {
                 if self.gate.is_canary_failure(job, workers, clock.now) {
                     self.retry(offset, Duration::ZERO, Pause::Retry, false, Some(reason.clone()), clock);
                 } else {
-                    self.backlog.give_up(offset, reason.clone(), false, clock);
+                    self.give_up(offset, reason.clone(), false, clock);
                 }
             }
         }
@@ -339,14 +346,17 @@ impl QueuePartition {
         let backoff = lease.backoff.unwrap_or(self.gate.rules.backoff);
         // Another record may have crashed the worker, so the last delivery counts only if it was alone.
         let may_count = job.attempts < deliveries_max || lease.is_alone;
+        let is_canary = self.gate.is_held_by_canary(job);
         let counts = if loss == Loss::Stop && !lease.is_alone {
-            let is_excused = lease.is_canary || self.gate.is_paused(clock.now);
+            let is_excused = is_canary || self.gate.is_paused(clock.now);
             self.refund(offset, clock.now);
             may_count && !is_excused
         } else {
             self.gate.failed(offset, job, workers, clock.now) && may_count
         };
         self.backlog.jobs.update(offset, |job| {
+            // A canary may not settle late, because a late rejection would make a dead letter.
+            job.holder = job.holder.filter(|_| !is_canary);
             job.losses = job.losses.saturating_add(1);
             job.is_suspect = job.losses >= LOSSES_MAX || job.attempts.saturating_add(1) >= deliveries_max;
         });
@@ -361,7 +371,7 @@ impl QueuePartition {
 
         let counts = counts && spared_backoff.is_none();
         if counts && attempts >= deliveries_max {
-            return self.backlog.give_up(offset, reason, true, clock);
+            return self.give_up(offset, reason, true, clock);
         }
 
         let cause = after.map_or(Pause::Retry, pause_of);
@@ -417,6 +427,27 @@ impl QueuePartition {
         });
     }
 
+    /// Gives a leased job up, unless its worker is a canary that must leave this decision to a stable version.
+    fn give_up(&mut self, offset: Offset, reason: Arc<str>, is_exhausted: bool, clock: &Clock) {
+        if !self.backlog.jobs.get(offset).is_some_and(|job| self.gate.withholds_dead_letter(job)) {
+            return self.backlog.give_up(offset, reason, is_exhausted, clock);
+        }
+
+        self.backlog.jobs.update(offset, |job| job.attempts = 0);
+        let reason = format!("a canary gave it up, which only a stable worker may do: {reason}");
+        self.retry(offset, WITHHELD_PAUSE, Pause::Retry, false, Some(reason.into()), clock);
+    }
+
+    /// Ends a lease early. The delivery does not count, and the worker can't settle it any more.
+    pub(super) fn revoke(&mut self, offset: Offset, reason: Arc<str>, workers: &mut Workers, clock: &Clock) {
+        let Some(job) = self.backlog.jobs.get(offset) else { return };
+        free_worker(job, workers);
+        self.gate.cancel_probe(offset);
+
+        self.backlog.jobs.update(offset, |job| job.holder = None);
+        self.retry(offset, Duration::ZERO, Pause::Retry, false, Some(reason), clock);
+    }
+
     fn remove(&mut self, offset: Offset) {
         self.gate.cancel_probe(offset);
         self.backlog.jobs.finish(offset);
@@ -435,7 +466,7 @@ impl QueuePartition {
         }
     }
 
-    fn leased(&self) -> impl Iterator<Item = (Offset, &Job)> {
+    pub(super) fn leased(&self) -> impl Iterator<Item = (Offset, &Job)> {
         let jobs = &self.backlog.jobs;
         jobs.index().leases.iter().filter_map(|(_, offset)| Some((*offset, jobs.get(*offset)?)))
     }

@@ -23,9 +23,6 @@ use super::{
     workers::Workers,
 };
 
-/// A worker counts as present for this long after its last request has ended.
-const PRESENCE: Duration = Duration::from_secs(10);
-
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
     /// It has no claim yet.
@@ -115,6 +112,18 @@ impl QueueState {
 
     pub(crate) fn partition(&mut self, handle: &Arc<Handle>) -> Option<&mut QueuePartition> {
         self.slot(handle)?.partition.as_mut()
+    }
+
+    /// The partitions that have their claim, and the workers that hold their records.
+    pub(crate) fn open_partitions(&mut self) -> (impl Iterator<Item = (&Handle, &mut QueuePartition)>, &mut Workers) {
+        let partitions = self.slots.values_mut().filter_map(|slot| Some((&*slot.handle, slot.partition.as_mut()?)));
+        (partitions, &mut self.workers)
+    }
+
+    pub(super) fn note_waiting_workers(&mut self, now: Instant) {
+        for waiter in &self.waiters {
+            self.workers.presence.note_request(&waiter.want, now);
+        }
     }
 
     pub(crate) fn add(&mut self, handle: Arc<Handle>, now: Instant) {
@@ -212,10 +221,9 @@ impl QueueState {
 
     /// Leases what there is. If there is nothing, the request waits until the receiver is closed. The sender is dropped
     /// when one of its partitions closes.
-    pub(crate) fn request(&mut self, want: Want, until: Instant, clock: &Clock) -> oneshot::Receiver<Vec<Grant>> {
+    pub(crate) fn request(&mut self, want: Want, clock: &Clock) -> oneshot::Receiver<Vec<Grant>> {
         let (sender, receiver) = oneshot::channel();
-        let lease = want.partitions.values().map(|rules| rules.lease).max().unwrap_or_default();
-        self.workers.note_version(&want.version, clock.now, until + lease.max(PRESENCE));
+        self.workers.presence.note_request(&want, clock.now);
         for (key, rules) in &want.partitions {
             let Some(slot) = self.slots.get_mut(key) else { return receiver };
             slot.partition.iter_mut().for_each(|partition| partition.follow(rules));

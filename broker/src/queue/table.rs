@@ -9,11 +9,11 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
-use busbar_machine::group::PartitionKey;
-use busbar_proto::{GroupName, Reason, Refusal};
+use busbar_machine::{catalog::EntityConfigs, group::PartitionKey};
+use busbar_proto::{GroupName, Reason, Refusal, policy::PolicySet};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, watch},
     time::Instant,
 };
 
@@ -38,6 +38,13 @@ impl LocalQueue {
     pub(crate) fn outage_of(&self, key: PartitionKey, partitions: u32, now: Instant) -> Outage {
         Outage::new(key.partition, partitions, self.detectors.lock().of(key.topic), now)
     }
+}
+
+/// The parts of the catalog from which the rules of all queues follow.
+#[derive(Clone, Default)]
+pub(crate) struct RuleSources {
+    pub(crate) policies: Arc<PolicySet>,
+    pub(crate) configs: Arc<EntityConfigs>,
 }
 
 /// The memory for jobs.
@@ -85,6 +92,7 @@ pub struct QueueTable {
     has_more_to_resume: Notify,
     /// The failures that used up no delivery because of an outage.
     pub(crate) spared_failures: AtomicU64,
+    rule_sources: watch::Sender<RuleSources>,
 }
 
 impl QueueTable {
@@ -99,11 +107,28 @@ impl QueueTable {
             to_resume: Mutex::default(),
             has_more_to_resume: Notify::new(),
             spared_failures: AtomicU64::new(0),
+            rule_sources: watch::Sender::default(),
         }
     }
 
     pub(crate) fn get(&self, name: &GroupName) -> Option<Arc<LocalQueue>> {
         self.queues.lock().get(name).cloned()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<LocalQueue>> {
+        self.queues.lock().values().cloned().collect()
+    }
+
+    /// Notifies the watchers if the policies or the settings have changed.
+    pub(crate) fn set_rule_sources(&self, sources: RuleSources) {
+        self.rule_sources.send_if_modified(|known| {
+            let before = std::mem::replace(known, sources);
+            before.policies.revision() != known.policies.revision() || !Arc::ptr_eq(&before.configs, &known.configs)
+        });
+    }
+
+    pub(crate) fn watch_rule_sources(&self) -> watch::Receiver<RuleSources> {
+        self.rule_sources.subscribe()
     }
 
     /// The queue, which stays in the table while a request or a partition's task has it.

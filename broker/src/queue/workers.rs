@@ -4,15 +4,12 @@
 //! until it is settled. A worker that always holds some would never qualify, so one at a time is *drained*: it gets
 //! nothing new until it has settled all, or the suspects' turn is over.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use busbar_delivery::shares::IsolationTurns;
 use tokio::time::Instant;
 
-use super::job::Job;
-
-/// The most versions whose last request is remembered.
-const VERSIONS_MAX: usize = 16;
+use super::{job::Job, presence::Presence};
 
 /// The most risky jobs that a worker holds. If the worker crashes, each of them has to be delivered alone.
 const RISKY_JOBS_MAX: usize = 32;
@@ -31,8 +28,7 @@ pub(crate) struct Workers {
     pub(super) turns: IsolationTurns,
     /// The worker that is drained, and until when.
     draining: Option<(u64, Instant)>,
-    /// Until when the workers of each version count as present.
-    versions: BTreeMap<Arc<str>, Instant>,
+    pub(crate) presence: Presence,
     /// Workers that were held back, and may get records again.
     pub(super) freed: Vec<u64>,
     /// The workers and tokens of the deliveries alone that have ended.
@@ -105,16 +101,5 @@ impl Workers {
         if self.draining.take_if(|(drained, _)| *drained == worker).is_some() || isolation.is_some() {
             self.freed.push(worker);
         }
-    }
-
-    pub(super) fn note_version(&mut self, version: &Arc<str>, now: Instant, until: Instant) {
-        self.versions.retain(|_, until| *until > now);
-        if self.versions.len() < VERSIONS_MAX || self.versions.contains_key(version) {
-            self.versions.entry(version.clone()).and_modify(|known| *known = until.max(*known)).or_insert(until);
-        }
-    }
-
-    pub(super) fn has_other_version(&self, version: &str, now: Instant) -> bool {
-        self.versions.iter().any(|(other, until)| **other != *version && *until > now)
     }
 }

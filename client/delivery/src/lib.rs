@@ -11,20 +11,25 @@
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`outage`] | which failures use up no delivery while nothing succeeds |
 //! | [`dead_letter`] | the format of a dead letter |
+//! | [`budget`], [`sliding_window`] | limits retries to a share of the recent first attempts |
+//! | [`faults`] | when injected faults act, and how long they may hold a record |
 //!
 //! Everything is pure: the caller supplies time and randomness.
 
 #![allow(missing_docs, reason = "public only to Busbar's crates: a name that says it all needs no comment")]
 
 pub mod breaker;
+pub mod budget;
 pub mod dead_letter;
 pub mod delayed_ranges;
+pub mod faults;
 pub mod outage;
 #[doc(hidden)]
 pub mod planted;
 pub mod queue_state;
 pub mod ranges;
 pub mod shares;
+pub mod sliding_window;
 pub mod state;
 #[cfg(test)]
 mod test_support;

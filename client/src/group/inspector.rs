@@ -112,10 +112,10 @@ impl Inspector {
             inspection.set_obstacle(Obstacle::Coordinator);
         } else if (inspection.stage(), inspection.obstacle()) == (RecordStage::Unread, Obstacle::Unspecified) {
             let policies = member.cluster.policies.watch().borrow().clone();
-            let limits_reads =
-                |limit: &RateLimit| limit.consume_records_per_second.or(limit.consume_bytes_per_second).is_some();
             let mut matching = policies.set.matching(policies.scope(&owned.topic, None));
-            if let Some(active) = matching.find(|active| active.policy.rate_limit.as_ref().is_some_and(limits_reads)) {
+            if let Some(active) =
+                matching.find(|active| active.policy.rate_limit.as_ref().is_some_and(RateLimit::limits_consuming))
+            {
                 inspection.set_obstacle(Obstacle::RateLimit);
                 inspection.policy = active.id.name.to_string();
                 inspection.policy_version = active.id.version;

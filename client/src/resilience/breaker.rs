@@ -14,10 +14,9 @@
 
 use std::time::Duration;
 
+use busbar_delivery::sliding_window::SlidingWindow;
 use busbar_proto::backoff::{Backoff, jitter};
 use tokio::time::Instant;
-
-use crate::resilience::sliding_window::SlidingWindow;
 
 /// If a probe has no result after this long, another may follow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

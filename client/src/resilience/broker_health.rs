@@ -11,13 +11,14 @@
 
 use std::collections::BTreeMap;
 
+use busbar_delivery::budget::Budget;
 use busbar_proto::{ErrorCode, NodeId, Reason, Refusal};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::resilience::{
     breaker::{Breaker, BreakerState, CircuitBreaker, Failure},
-    budget::{Budget, RetryBudget},
+    budget::RetryBudget,
 };
 
 /// A broker's health, as seen by all producers that share its circuit breaker and retry budget.
@@ -117,7 +118,7 @@ impl BrokerHealth {
         let mut nodes = self.nodes.lock();
         let HealthPolicy { retry_budget, circuit_breaker } = self.health_policy;
         let fresh = || NodeHealth {
-            budget: retry_budget.map(|policy| Budget::new(policy, now)),
+            budget: retry_budget.map(|policy| policy.start(now)),
             breaker: circuit_breaker.map(|policy| Breaker::new(policy, now)),
         };
         update(nodes.entry(node).or_insert_with(fresh))

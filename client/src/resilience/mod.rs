@@ -3,7 +3,6 @@
 pub(crate) mod breaker;
 pub(crate) mod broker_health;
 pub(crate) mod budget;
-pub(crate) mod sliding_window;
 
 use std::time::Duration;
 

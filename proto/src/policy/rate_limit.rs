@@ -17,6 +17,9 @@ pub struct RateLimit {
     /// Records published per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub publish_records_per_second: Option<u64>,
+    /// Records published per hour, evenly spaced: for rates below one a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub publish_records_per_hour: Option<u64>,
     /// Bytes published per second, after compression: a number, or a size such as `10MiB`.
     #[serde(default, deserialize_with = "bytes", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<Size>"))]
@@ -24,6 +27,9 @@ pub struct RateLimit {
     /// Records consumed per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consume_records_per_second: Option<u64>,
+    /// Records consumed per hour, evenly spaced: for rates below one a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consume_records_per_hour: Option<u64>,
     /// Bytes consumed per second, as stored: a number, or a size such as `10MiB`.
     #[serde(default, deserialize_with = "bytes", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<Size>"))]
@@ -38,6 +44,25 @@ impl RateLimit {
     pub fn key(&self, policy: &Policy) -> LimitKey {
         self.per.unwrap_or(if policy.principals.is_empty() { LimitKey::Topic } else { LimitKey::Principal })
     }
+
+    /// The records that may be published per second, whichever key sets the limit.
+    pub fn publish_record_rate(&self) -> Option<f64> {
+        record_rate(self.publish_records_per_second, self.publish_records_per_hour)
+    }
+
+    /// The records that may be consumed per second, whichever key sets the limit.
+    pub fn consume_record_rate(&self) -> Option<f64> {
+        record_rate(self.consume_records_per_second, self.consume_records_per_hour)
+    }
+
+    /// Whether consumers have a limit on records or bytes.
+    pub fn limits_consuming(&self) -> bool {
+        self.consume_record_rate().is_some() || self.consume_bytes_per_second.is_some()
+    }
+}
+
+fn record_rate(per_second: Option<u64>, per_hour: Option<u64>) -> Option<f64> {
+    per_second.map(|records| records as f64).or(per_hour.map(|records| records as f64 / 3600.0))
 }
 
 /// Who shares a limit.

@@ -38,6 +38,7 @@ pub(super) struct MemberKey {
     pub(super) group: String,
     pub(super) topics: Vec<String>,
     pub(super) filter: Option<String>,
+    pub(super) version: Option<String>,
 }
 
 pub(super) struct Member {
@@ -86,6 +87,7 @@ impl Member {
         // Each delivery's lease is extended from this to what its pull asks for.
         let builder = client.client.group(&key.group).from(from).topics(&key.topics).lease(LEASE_MIN);
         let builder = key.filter.iter().fold(builder, |builder, filter| builder.filter(filter));
+        let builder = key.version.iter().fold(builder, |builder, version| builder.version(version));
         let consumer = batches.scope(builder.build()).await?;
         Ok(Self {
             key,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::{extract::State, http::request::Parts, response::Response};
 use busbar_client::{ConsumedRecord, ErrorCode, LeasedRecord, PullOptions, Reason, Received, StartAt};
+use busbar_proto::policy::Canary;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -45,6 +46,10 @@ pub(super) struct Pull {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(default = false)]
     queue: bool,
+    /// The version of the worker's application, such as `v2`, for a policy's canary.
+    // Older nodes refuse a forwarded pull with this key too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -118,6 +123,9 @@ pub(super) async fn pull(
             return Err(Problem::invalid("to start a group at an offset, reset it"));
         }
     };
+    if pull.version.as_deref().is_some_and(|version| !Canary::is_version(version)) {
+        return Err(Problem::invalid(format_args!("version must have {}", Canary::VERSION_RULE)));
+    }
     pull.topics.sort();
     pull.topics.dedup();
     if pull.queue {
@@ -125,13 +133,14 @@ pub(super) async fn pull(
         options.max_records = max as u32;
         options.wait = wait;
         options.start = from;
+        options.version.clone_from(&pull.version);
         return pull_from_queue(&gateway, &caller, &group, &pull, (options, lease)).await;
     }
     if let Some(response) = forward(&caller, gateway.backend.home_of(&group), &head, &pull).await? {
         return Ok(response);
     }
-    let Pull { topics, filter, format, .. } = pull;
-    let key = MemberKey { principal: caller.identity().principal().to_owned(), group, topics, filter };
+    let Pull { topics, filter, format, version, .. } = pull;
+    let key = MemberKey { principal: caller.identity().principal().to_owned(), group, topics, filter, version };
     let mut failure = Problem::new(Reason::Overloaded, "the group's member on this node was closed: pull again");
     // A member may have failed for a cause that is past, such as the expiry of an earlier caller's certificate.
     for _ in 0..2 {

@@ -12,6 +12,7 @@ mod listeners;
 mod metadata;
 mod network;
 mod purge;
+mod queue_policies;
 mod queues;
 mod read_barrier;
 mod rebuild;

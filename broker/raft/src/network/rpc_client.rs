@@ -324,11 +324,11 @@ impl RpcClient {
         stall_timeout: Duration,
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
-            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Resume, Status, Update,
+            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status, Update,
         };
         let purpose = match call {
             Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } => Purpose::Queues,
-            Change(_) | Heartbeat { .. } | Describe(_) => Purpose::QueueWorkers,
+            Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
         };
         let mut client = self.peer_within(purpose, peer_address, stall_timeout)?;

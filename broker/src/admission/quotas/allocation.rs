@@ -51,7 +51,7 @@ pub(super) struct Usage {
 #[derive(Debug)]
 pub(super) struct Regulator {
     /// Tokens per second.
-    limit: f64,
+    pub(super) limit: f64,
     /// Allowed minus used, in seconds of the limit.
     balance: f64,
     /// This node's recent rate, as a part of the limit.
@@ -59,8 +59,8 @@ pub(super) struct Regulator {
 }
 
 impl Regulator {
-    pub(super) fn new(limit: u64) -> Self {
-        Self { limit: limit.max(1) as f64, balance: 0.0, recent: 0.0 }
+    pub(super) fn new(limit: f64) -> Self {
+        Self { limit: if limit > 0.0 { limit } else { 1.0 }, balance: 0.0, recent: 0.0 }
     }
 
     /// Records the tokens that another node has used.
@@ -84,7 +84,9 @@ impl Regulator {
 
     /// The tokens per second of the node at index `own` of `demands`.
     pub(super) fn rate(&self, demands: &[u64], own: usize) -> f64 {
-        let total = (1.0 + self.balance / CORRECTION_TIME).max(TOTAL_MIN);
+        // Below one token a second, the balance is too small to hold the cost of a token. A surplus would then refill an
+        // idle bucket faster than the limit, and never be taken back.
+        let total = if self.limit < 1.0 { 1.0 } else { (1.0 + self.balance / CORRECTION_TIME).max(TOTAL_MIN) };
         let share = allocate((total * WHOLE as f64) as u64, demands).get(own).copied().unwrap_or(0);
         self.limit * share as f64 / WHOLE as f64
     }

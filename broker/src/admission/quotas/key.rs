@@ -43,13 +43,14 @@ impl Resource {
         }
     }
 
-    pub(super) fn limit(self, section: &RateLimit) -> Option<u64> {
+    /// Tokens per second, or a number of connections.
+    pub(super) fn limit(self, section: &RateLimit) -> Option<f64> {
         match self {
-            Self::PublishRecords => section.publish_records_per_second,
-            Self::PublishBytes => section.publish_bytes_per_second,
-            Self::ConsumeRecords => section.consume_records_per_second,
-            Self::ConsumeBytes => section.consume_bytes_per_second,
-            Self::Connections => section.connections.map(u64::from),
+            Self::PublishRecords => section.publish_record_rate(),
+            Self::PublishBytes => section.publish_bytes_per_second.map(|bytes| bytes as f64),
+            Self::ConsumeRecords => section.consume_record_rate(),
+            Self::ConsumeBytes => section.consume_bytes_per_second.map(|bytes| bytes as f64),
+            Self::Connections => section.connections.map(f64::from),
         }
     }
 }
@@ -72,9 +73,14 @@ impl QuotaKey {
         self.policy.version == CLIENT_QUOTA_VERSION
     }
 
-    pub(super) fn refusal(&self, limit: u64, why: &str) -> Refusal {
+    pub(super) fn refusal(&self, limit: f64, why: &str) -> Refusal {
         let Self { policy, resource, subject } = self;
         let policy = if self.is_client_quota() { "a client quota".to_owned() } else { policy.to_string() };
-        ErrorCode::Throttled.refusal(format_args!("{policy} limits {subject:?} to {limit} {}: {why}", resource.name()))
+        let limit = match resource.name().strip_suffix("_per_second") {
+            // Only a limit per hour can be a fraction.
+            Some(unit) if limit.fract() > 0.0 => format!("{:.0} {unit}_per_hour", limit * 3600.0),
+            _ => format!("{limit} {}", resource.name()),
+        };
+        ErrorCode::Throttled.refusal(format_args!("{policy} limits {subject:?} to {limit}: {why}"))
     }
 }

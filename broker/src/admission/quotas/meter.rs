@@ -66,7 +66,7 @@ impl Meter {
 
     /// The seconds in which the tightest limit allows `cost`.
     pub(crate) fn seconds_for(&self, cost: Cost) -> f64 {
-        self.rates.iter().map(|rate| cost.tokens(rate.key.resource) / rate.limit as f64).fold(0.0, f64::max)
+        self.rates.iter().map(|rate| cost.tokens(rate.key.resource) / rate.limit).fold(0.0, f64::max)
     }
 
     /// Pays `cost` if every limit allows it now.
@@ -112,7 +112,7 @@ impl Meter {
 
     /// The error for a request of `cost` that can't wait any longer. It names the tightest limit.
     pub(crate) fn refusal(&self, cost: Cost, why: &str) -> Refusal {
-        let seconds = |rate: &&Arc<RateLimiter>| cost.tokens(rate.key.resource) / rate.limit as f64;
+        let seconds = |rate: &&Arc<RateLimiter>| cost.tokens(rate.key.resource) / rate.limit;
         match self.rates.iter().max_by(|a, b| seconds(a).total_cmp(&seconds(b))) {
             Some(rate) => rate.key.refusal(rate.limit, why),
             None => ErrorCode::Throttled.refusal(why),

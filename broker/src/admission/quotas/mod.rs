@@ -210,7 +210,7 @@ impl Quotas {
     pub(crate) fn add_client_quota(&self, meter: &mut Meter, client: Option<KafkaClient<'_>>, resource: Resource) {
         let mut table = self.table.lock();
         if let Some((key, limit)) = client.and_then(|client| client.quota(&table.entity_configs, resource)) {
-            meter.rates.push(table.rate_limiter(key, limit, self.clock.now()));
+            meter.rates.push(table.rate_limiter(key, limit as f64, self.clock.now()));
         }
     }
 
@@ -236,7 +236,7 @@ impl Quotas {
             let is_per_topic = section.key(&active.policy) == LimitKey::Topic;
             let subject: Arc<str> = if is_per_topic { scope.topic.into() } else { principal.clone() };
             let key = |resource| QuotaKey { policy: active.id.clone(), resource, subject: subject.clone() };
-            if let Some((limit, address)) = Resource::Connections.limit(section).zip(connection) {
+            if let Some((limit, address)) = section.connections.map(u64::from).zip(connection) {
                 meter.slots.push(table.connection_slot(key(Resource::Connections), limit, address)?);
             }
             for resource in resources {
@@ -322,7 +322,7 @@ impl Table {
         self.counters.entry((key.policy.clone(), key.resource)).or_default().clone()
     }
 
-    fn rate_limiter(&mut self, mut key: QuotaKey, limit: u64, now: Instant) -> Arc<RateLimiter> {
+    fn rate_limiter(&mut self, mut key: QuotaKey, limit: f64, now: Instant) -> Arc<RateLimiter> {
         if self.rates.len() >= RATE_LIMITS_MAX && !self.rates.contains_key(&key) {
             key.subject = Arc::default();
         }
@@ -337,7 +337,8 @@ impl Table {
         let (_, open) = self.connections.entry(key.clone()).or_insert_with(|| (limit, Connections::default()));
         open.admit(from, limit.saturating_sub(elsewhere)).ok_or_else(|| {
             self.counters(&key).throttled.fetch_add(1, Ordering::Relaxed);
-            key.refusal(limit, "all are in use; share a client, or raise the limit").retry_after(CONNECTION_RETRY)
+            key.refusal(limit as f64, "all are in use; share a client, or raise the limit")
+                .retry_after(CONNECTION_RETRY)
         })
     }
 }

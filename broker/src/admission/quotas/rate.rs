@@ -19,7 +19,7 @@ use super::{
 pub(super) struct RateLimiter {
     pub(super) key: QuotaKey,
     /// Tokens per second in the whole cluster.
-    pub(super) limit: u64,
+    pub(super) limit: f64,
     pub(super) bucket: Mutex<Bucket<Arc<Notify>>>,
     pub(super) counters: Arc<Counters>,
 }
@@ -41,7 +41,7 @@ impl RateShare {
     /// `own` is this node's index in `demands`.
     pub(super) fn new(
         key: QuotaKey,
-        limit: u64,
+        limit: f64,
         counters: Arc<Counters>,
         (demands, own): (Vec<u64>, usize),
         now: Instant,
@@ -71,6 +71,8 @@ impl RateShare {
     }
 
     pub(super) fn is_expired(&self, now: Instant) -> bool {
-        now > self.held_at + IDLE_KEPT
+        // A new limiter starts with a token, so this one stays until a low limit would have supplied that token.
+        let idle = now.saturating_duration_since(self.held_at);
+        idle > IDLE_KEPT && idle.as_secs_f64() * self.regulator.limit >= 1.0
     }
 }

@@ -142,6 +142,33 @@ fn idle_time_gives_only_a_small_burst() {
 }
 
 #[test]
+fn a_limit_per_hour_holds_for_busy_and_for_pausing_clients() {
+    for (nodes, pause_ms) in [(1, 0), (3, 0), (1, 4_000)] {
+        let mut cluster = Cluster::new(nodes, r#"{"publish_records_per_hour": 720}"#);
+        (0..nodes).for_each(|node| cluster.add(node as usize, "a", 1, pause_ms));
+
+        let sent: u64 = cluster.run(152_000).iter().sum();
+        assert_eq!(sent, 30 + nodes, "each node starts with one token; pauses of {pause_ms} ms");
+    }
+}
+
+#[test]
+fn a_low_limit_outlasts_its_clients() {
+    let mut cluster = Cluster::new(1, r#"{"publish_records_per_hour": 60}"#);
+    for (idle_ms, expected) in [(0, 1), (30_000, 0), (31_000, 1)] {
+        cluster.clients.clear();
+        cluster.run(idle_ms);
+
+        cluster.add(0, "a", 1, 0);
+        assert_eq!(cluster.run(100), [expected], "after {idle_ms} ms");
+    }
+
+    let client = &cluster.clients[0];
+    let refusal = client.meter.refusal(client.cost, "late");
+    assert!(refusal.message.contains("to 60 publish_records_per_hour"), "{refusal}");
+}
+
+#[test]
 fn the_tighter_of_two_limits_decides() {
     let mut cluster = Cluster::new(1, r#"{"publish_records_per_second": 1000, "publish_bytes_per_second": "80kB"}"#);
     cluster.add(0, "a", 200, 0);
@@ -259,7 +286,7 @@ fn the_most_specific_client_quota_applies_and_is_not_divided_among_nodes() {
         let _ = catalog.apply(Command::ConfigureEntity(EntityChange { entity, number, values, texts: [].into() }));
         node.set_client_quotas(catalog.entity_configs());
         let own = limiter("shop", "app").unwrap();
-        assert_eq!(own.limit, number * 1000);
+        assert_eq!(own.limit, number as f64 * 1000.0);
         let others = [limiter("bank", "app"), limiter("shop", "job")];
         let is_shared = others.map(|other| other.is_some_and(|other| Arc::ptr_eq(&own, &other)));
         assert_eq!(is_shared, [user.is_none(), client_id.is_none()]);

@@ -10,6 +10,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::{
     admission::quotas::{Demand, QuotaKey, Resource},
     cluster::LocalNode,
+    queue::RuleSources,
     raft::network::link::Lane,
 };
 
@@ -72,6 +73,8 @@ impl QuotaController {
         self.node.admission.quotas.set_policies(&policies);
         let configs = self.node.catalog.read(|catalog| catalog.entity_configs().clone());
         self.node.admission.quotas.set_client_quotas(&configs);
+        // This comes last, because the requests that it wakes must find the new limits.
+        self.node.queues.set_rule_sources(RuleSources { policies, configs });
         nodes
     }
 

@@ -148,7 +148,7 @@ fn a_full_shard_slows_leases_and_takes_every_acknowledgement() {
     assert_eq!(queue.lease(2, 100).len(), 16);
 }
 
-fn fault(section: &str) -> Option<Arc<ActivePolicy>> {
+pub(super) fn fault(section: &str) -> Option<Arc<ActivePolicy>> {
     let policy = format!(r#"{{"name": "f", "groups": ["q"], "fault": {{{section}, "expires_after": "1h"}}}}"#);
     Some(Arc::new(ActivePolicy::new(serde_json::from_str(&policy).unwrap(), 1, START_MS)))
 }

@@ -4,6 +4,7 @@ mod backlog;
 mod leases;
 mod model;
 mod outage;
+mod policies;
 mod shares;
 
 use std::{
@@ -160,7 +161,7 @@ impl Fixture {
             records_max,
             bytes_max: usize::MAX,
         };
-        self.workers.note_version(&want.version, self.clock.now, self.clock.now + LEASE);
+        self.workers.presence.note(self.partition.gate.topic, worker, &want.version, self.clock.now);
         let choice = suspects::choose([(0, &self.partition)].into_iter(), &want, &mut self.workers, self.clock.now);
         let records = if choice == Choice::Nothing { 0 } else { records_max };
         let takes_suspect = choice == Choice::Suspect(0);

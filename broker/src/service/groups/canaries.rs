@@ -1,13 +1,13 @@
 //! Canary versions of consumer groups: judges the members' reports, describes a canary, and lifts its rollback.
 //! `controller/group_coordinator.rs` copies the rules from the policies to the shards.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use busbar_machine::{
     catalog::Access,
     group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard, kafka::KafkaGroup},
 };
-use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops, policy::Percent};
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, TopicName, ops};
 
 use super::{
     canary_rollback::{Rollbacks, VersionedMember, rollback_text, rule_text},
@@ -16,8 +16,9 @@ use super::{
 use crate::{
     cluster::LocalNode,
     groups::{
-        canary::{Cause, Report},
+        canary::{Cause, Report, StableReaders, fails_too_often},
         failure_rate::Outcomes,
+        queue_canary::QueueCanary,
     },
     service::{RequestContext, authorization::Authorizer},
 };
@@ -59,7 +60,7 @@ impl CanaryHandler {
             let mut states = shard.canaries().lock();
             let state = states.entry(name.clone()).or_default();
             let sample = state.failure_rate.record(&rule, report.outcomes);
-            if section.rollback_above_failure_percent.is_some_and(|limit| sample.exceed(limit)) {
+            if fails_too_often(&section, sample) {
                 cause = Some(Cause::Failures(sample));
             } else if report.has_withheld_records {
                 state.request_pause(self.node.clock.now());
@@ -72,13 +73,11 @@ impl CanaryHandler {
             let version = rule.version;
             self.rollbacks.start(VersionedMember { shard, group, id, joins: member.joins, version, context }, cause);
         }
-        let has_stable = |topic: &TopicName| {
-            group.members().values().any(|other| other.version != member.version && other.topics.contains(topic))
-        };
-        // Until the canary is promoted, the stable members may only be restarting.
-        let awaits_stable =
-            section.percent != Percent::ALL && group.members().values().all(|other| other.version == member.version);
-        let topics = member.topics.iter().filter(|topic| is_rolled_back || awaits_stable || has_stable(topic));
+        let stable = group.members().values().filter(|other| other.version != member.version);
+        let stable_topics: BTreeSet<&TopicName> = stable.flat_map(|other| &other.topics).collect();
+        let topics = member.topics.iter().filter(|topic| {
+            is_rolled_back || StableReaders::of(topic, &stable_topics).decide_dead_letters(section.percent)
+        });
         let mut topics: Vec<String> = topics.map(ToString::to_string).collect();
         drop(machine);
         topics.retain(|topic| self.authorizer.allows(context, Access::DescribeTopic(topic)));
@@ -124,7 +123,11 @@ impl CanaryHandler {
             response.members.push(entry);
         }
         let Some(canary) = group.canary().cloned() else { return Ok(response) };
-        let mut status = status(&machine, group, &canary);
+        let readers = match shard.canaries().lock().get(name).filter(|_| group.queue().is_some()) {
+            Some(state) => Readers::of_queue(&machine, &state.queue, self.node.clock.now()),
+            None => Readers::of_group(group),
+        };
+        let mut status = status(&machine, group, &canary, readers);
         let reach = Reach::of(group);
         drop(machine);
         let may_see = |topic: &String| self.authorizer.allows(context, Access::DescribeTopic(topic));
@@ -145,6 +148,8 @@ impl CanaryHandler {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
     Full,
+    /// The share is one of records, not of partitions.
+    Queue,
     WithoutRollback,
     /// With the cause.
     None(&'static str),
@@ -153,6 +158,7 @@ enum Reach {
 impl Reach {
     fn of(group: &Group) -> Self {
         match group.kafka().filter(|kafka| kafka.member_count() > 0) {
+            None if group.queue().is_some() => Self::Queue,
             None => Self::Full,
             Some(KafkaGroup::Consumer(consumer)) if consumer.follows_canary => Self::WithoutRollback,
             Some(KafkaGroup::Consumer(_)) => Self::None("Kafka groups follow a canary from feature level 5 on"),
@@ -173,14 +179,36 @@ fn members(group: &Group) -> Vec<(MemberId, &str, Vec<&TopicName>)> {
     }
 }
 
-fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStatus {
-    let members = members(group);
-    let topics_of = |is_canary: bool| -> BTreeSet<&TopicName> {
-        let side = members.iter().filter(|(id, ..)| group.is_canary(*id) == is_canary);
-        side.flat_map(|(.., topics)| topics.iter().copied()).collect()
-    };
-    let canary_topics = topics_of(true);
-    let stable_topics = topics_of(false);
+/// Who reads a group's topics.
+struct Readers<'a> {
+    canary_members: usize,
+    canary_topics: BTreeSet<&'a TopicName>,
+    stable_topics: BTreeSet<&'a TopicName>,
+}
+
+impl<'a> Readers<'a> {
+    fn of_group(group: &'a Group) -> Self {
+        let (canaries, stable): (Vec<_>, Vec<_>) =
+            members(group).into_iter().partition(|(id, ..)| group.is_canary(*id));
+        Self {
+            canary_members: canaries.len(),
+            canary_topics: canaries.into_iter().flat_map(|(.., topics)| topics).collect(),
+            stable_topics: stable.into_iter().flat_map(|(.., topics)| topics).collect(),
+        }
+    }
+
+    fn of_queue(shard: &'a GroupShard, queue: &QueueCanary, now: Instant) -> Self {
+        let names = |ids: BTreeSet<TopicId>| ids.iter().filter_map(|id| Some(&shard.topics().get(id)?.name)).collect();
+        Self {
+            canary_members: queue.worker_count(now),
+            canary_topics: names(queue.canary_topics(now)),
+            stable_topics: names(queue.stable_topics(now)),
+        }
+    }
+}
+
+fn status(shard: &GroupShard, group: &Group, canary: &Canary, readers: Readers<'_>) -> ops::CanaryStatus {
+    let Readers { canary_members, canary_topics, stable_topics } = readers;
     let is_read = |name| canary_topics.contains(name) || stable_topics.contains(name);
     let slots = Group::consumer(Some(group)).into_iter().flat_map(|kafka| kafka.slots.values());
     let targets = group.partitions().values().filter_map(|it| it.target).chain(slots.filter_map(|it| it.target));
@@ -189,7 +217,7 @@ fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStat
     status.policy_version = canary.rule.policy_version;
     status.version = canary.rule.version.clone();
     status.percent = canary.rule.percent.into();
-    status.members = members.iter().filter(|(id, ..)| group.is_canary(*id)).count() as u32;
+    status.members = canary_members as u32;
     status.partitions = targets.filter(|target| group.is_canary(*target)).count() as u32;
     status.total_partitions =
         shard.topics().values().filter(|topic| is_read(&topic.name)).map(|topic| topic.partitions).sum();
@@ -216,6 +244,10 @@ fn summary(status: &ops::CanaryStatus, canary: &Canary, reach: Reach) -> String 
             format!("was rolled back at {}: {}", humantime::format_rfc3339_seconds(at), rollback_text(why))
         }
         None if status.members == 0 => "has no members".to_owned(),
+        None if reach == Reach::Queue => {
+            let share = status.percent;
+            format!("gets up to {share} % of the new records; {failures} of its last {deliveries} deliveries failed")
+        }
         None if reach == Reach::WithoutRollback => {
             format!("has {partitions} of {total_partitions} partitions; to roll Kafka members back, set percent to 0")
         }

@@ -67,25 +67,27 @@ impl Rollbacks {
         }
     }
 
-    /// Rolls back the canaries of queues that fail too often. The partitions' leaders report that with their commits.
+    /// Rolls back the canaries of queues that fail too often, stall or crash.
     fn check_queues(&self, shard: &Arc<Shard>, context: &RequestContext) {
         let samples: Vec<_> = {
             let machine = shard.read();
-            let states = shard.canaries().lock();
-            let samples = states.iter().filter_map(|(name, state)| {
+            let mut states = shard.canaries().lock();
+            let samples = states.iter_mut().filter_map(|(name, state)| {
                 let canary = machine.group(name).filter(|group| group.queue().is_some())?.canary()?;
                 let sample = state.failure_rate.sample(&canary.rule);
-                canary.rollback.is_none().then(|| (name.clone(), canary.rule.version.clone(), sample))
+                let cause = state.queue.take_cause(&canary.rule.version);
+                canary.rollback.is_none().then(|| (name.clone(), canary.rule.version.clone(), sample, cause))
             });
             samples.collect()
         };
-        for (group, version, sample) in samples {
-            let limit = self.policy(&group, &version).and_then(|(_, section)| section.rollback_above_failure_percent);
-            if limit.is_some_and(|limit| sample.exceed(limit)) {
+        for (group, version, sample, cause) in samples {
+            let Some((_, section)) = self.policy(&group, &version) else { continue };
+            let failures = canary::fails_too_often(&section, sample).then_some(Cause::Failures(sample));
+            if let Some(cause) = failures.or(cause) {
                 let shard = shard.clone();
                 let id = MemberId::new(0);
                 let context = context.clone();
-                self.start(VersionedMember { shard, group, id, joins: 0, version, context }, Cause::Failures(sample));
+                self.start(VersionedMember { shard, group, id, joins: 0, version, context }, cause);
             }
         }
     }
@@ -93,8 +95,7 @@ impl Rollbacks {
     /// The rule and the section of the policy that makes `version` the group's canary.
     pub(super) fn policy(&self, group: &GroupName, version: &str) -> Option<(CanaryRule, policy::Canary)> {
         let policies = self.node.catalog.read(|catalog| catalog.policies().active().clone());
-        let found =
-            canary::rules(&policies).find(|(rule, section)| section.group == group.as_str() && rule.version == version);
+        let found = canary::of_group(&policies, group).filter(|(rule, _)| rule.version == version);
         found.map(|(rule, section)| (rule, section.clone()))
     }
 
@@ -146,7 +147,12 @@ impl Rollbacks {
         let rule = member.read(|found| {
             let active =
                 found.canary().filter(|canary| canary.rollback.is_none() && canary.rule.version == *version)?;
-            let has_stable = shard.sessions().lock().has_stable_member(group, found, self.node.clock.now());
+            let now = self.node.clock.now();
+            let has_stable = if found.queue().is_some() {
+                shard.canaries().lock().get(group).is_some_and(|state| !state.queue.stable_topics(now).is_empty())
+            } else {
+                shard.sessions().lock().has_stable_member(group, found, now)
+            };
             (matches!(cause, Cause::Failures(_)) || has_stable).then(|| active.rule.clone())
         });
         let Some(rule) = rule else { return };
@@ -163,7 +169,8 @@ impl Rollbacks {
 
     /// Ends the session of a stalled member that is rolled back. It would keep its partitions while it renews a lease.
     async fn evict(&self, member: VersionedMember) {
-        if member.read(|group| group.canary()?.rollback).is_none() {
+        // In a queue, the partitions' leaders take the stalled leases back.
+        if member.read(|group| group.canary()?.rollback.filter(|_| group.queue().is_none())).is_none() {
             return;
         }
         let VersionedMember { shard, group, id, joins, .. } = member;

@@ -92,7 +92,7 @@ impl PolicyHandler {
         action: Result<PolicyAction, Refusal>,
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
-        let command = action.and_then(|action| self.command(context, action, options.expected_version));
+        let command = async { self.command(context, action?, options.expected_version).await }.await;
         if options.dry_run {
             return self.dry_run(command?).await;
         }
@@ -102,12 +102,18 @@ impl PolicyHandler {
         Ok(self.node.catalog.read(|catalog| describe(catalog.policies(), &outcome)))
     }
 
-    pub(crate) fn command(
+    pub(crate) async fn command(
         &self,
         context: &RequestContext,
         action: PolicyAction,
         expected_version: Option<u64>,
     ) -> Result<PolicyCommand, Refusal> {
+        if let PolicyAction::Apply(documents) = &action
+            && let Some(level) = documents.iter().filter_map(document::required_level).max()
+        {
+            self.node.catalog.require_level(level).await?;
+        }
+
         let author = context.caller.principal().to_owned();
         let now_ms = self.node.clock.unix_ms();
         let command = PolicyCommand { number: rand::random(), author, now_ms, expected_version, action };

@@ -1,7 +1,11 @@
 //! Serves the calls about queues on the node that leads their shard or partition. The caller has checked the feature
 //! level and the client's rights.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_delivery::{
     queue_state::{SavedQueue, SavedStage},
@@ -9,9 +13,12 @@ use busbar_delivery::{
 };
 use busbar_machine::group::{
     Command, Committed, Group, Outcome, PartitionKey,
-    queue::{Call, Change, Description, LeaderStatus, PartitionStatus, QueueCommand, QueueUpdate, Reply, Worker},
+    queue::{
+        Call, CanaryReport, Change, Description, LeaderStatus, PartitionStatus, QueueCommand, QueueUpdate, Reply,
+        Worker,
+    },
 };
-use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal, limits};
+use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal, TopicId, limits};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
@@ -76,6 +83,7 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             let until = now + Duration::from_millis(duration_ms).min(busbar_delivery::state::WAIT_MAX);
             Ok(Reply::Isolated(shard.queue_sessions().lock().isolate((group, worker), (caller, token), now, until)))
         }
+        Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
         Call::Describe(group) => describe(node, &group).await.map(Reply::Described),
         Call::Status { group, partitions } => {
             let statuses = futures::stream::iter(partitions).map(|(key, offset)| status(node, &group, key, offset));
@@ -90,6 +98,22 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         }
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
     }
+}
+
+/// Returns the topics that the queue's stable workers read.
+fn record_canary(node: &LocalNode, name: GroupName, report: CanaryReport) -> Result<BTreeSet<TopicId>, Refusal> {
+    let shard = shard_of(node, &name)?;
+    let machine = shard.read();
+    let is_current = |group: &&Group| group.canary().is_some_and(|canary| canary.rule.version == report.version);
+    let Some(queue) = machine.group(&name).filter(is_current).and_then(Group::queue) else {
+        return Ok(BTreeSet::new());
+    };
+
+    let now = node.clock.now();
+    let mut states = shard.canaries().lock();
+    let state = &mut states.entry(name).or_default().queue;
+    state.record(report, queue, now);
+    Ok(state.stable_topics(now))
 }
 
 fn require_newest(node: &LocalNode, key: PartitionKey, term: u64) -> Result<(), Refusal> {

@@ -17,21 +17,23 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupName, Offset, Reason, Refusal, TopicId, TopicName};
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::Instant;
-use twox_hash::XxHash64;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     Shared, calls, clock,
     committer::Committer,
     leader::{self, Leader, Opener},
+    policies,
     unsent::Unsent,
 };
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id, shards::RETRY_DELAY},
     env::clock::deadline_after,
+    groups::queue_canary::worker_number,
     partition::remote::within_download_time,
     queue::{
-        Action, Grant, Handle, LeasedRecord, LocalQueue, Settled, Settlement, Version, Want, WorkerKind,
+        Action, Grant, Handle, LeasedRecord, Lessee, LocalQueue, RuleSources, Settled, Settlement, Version, Want,
+        WorkerKind, identify_holder,
         settings::{self, Rules, Settings, Start},
     },
     service::{
@@ -65,7 +67,7 @@ pub struct Worker {
 
 impl Worker {
     fn number(&self) -> u64 {
-        if self.id.is_empty() { rand::random() } else { XxHash64::oneshot(0, self.id.as_bytes()) }
+        if self.id.is_empty() { rand::random() } else { worker_number(&self.id) }
     }
 }
 
@@ -118,6 +120,8 @@ struct Request<'a> {
     start: Start,
     lookup: TopicLookup<'a>,
     rules: BTreeMap<TopicId, (TopicName, Arc<Rules>)>,
+    /// Tells when `rules` and the rate limits must be read again.
+    rule_sources: watch::Receiver<RuleSources>,
 }
 
 pub struct QueueHandler {
@@ -137,6 +141,7 @@ impl QueueHandler {
             outage_log: Default::default(),
         });
         shared.node.tasks.spawn("resume queues", leader::resume_partitions(shared.clone()));
+        shared.node.tasks.spawn("follow the policies of queues", policies::follow(shared.node.clone()));
         Self { shared }
     }
 
@@ -162,7 +167,12 @@ impl QueueHandler {
             start: exchange.start,
             lookup: TopicLookup::new(node, authorizer, context, |topic| Access::Subscribe(topic)),
             rules: BTreeMap::new(),
+            rule_sources: node.queues.watch_rule_sources(),
         };
+        if !worker.id.is_empty() && !worker.version.is_empty() {
+            request.queue.state.lock().workers.presence.introduce(request.number, &worker.version, clock(node).now);
+        }
+
         let mut applied = Vec::new();
         let deadline = deadline_after(COMMIT_TIMEOUT);
         for (key, settlements) in &exchange.settlements {
@@ -233,6 +243,11 @@ impl QueueHandler {
             handle.committed(Version::default()).await?;
             let worker = (request.number, request.worker.kind);
             let mut state = request.queue.state.lock();
+            if let Some(partition) = state.partition(&handle) {
+                let version = request.worker.version.clone();
+                let lessee = Lessee { worker: request.number, version, rules: rules.clone(), since: clock(node).now };
+                identify_holder(partition, settlements, &lessee);
+            }
             if state.slot(&handle).is_some()
                 && let Some((results, version)) = state.settle(key, settlements, worker, Some(&rules), &clock(node))
             {
@@ -262,8 +277,17 @@ impl QueueHandler {
             } else {
                 deadline
             };
-            let mut unsent = Unsent::new(node, &request.queue, &want, until);
-            unsent.wait(request.context, until).await;
+            let mut unsent = Unsent::new(node, &request.queue, &want);
+            let have_rules_changed = tokio::select! {
+                biased;
+                () = unsent.wait(request.context, until) => false,
+                _ = request.rule_sources.changed() => true,
+            };
+            if have_rules_changed {
+                // Ends the wait, and keeps what was leased just before the change.
+                unsent.wait(request.context, clock(node).now).await;
+            }
+
             let deliveries = unsent.grants.iter().map(|grant| self.deliver(request, &want, &unsent, grant));
             let delivered = join_all(deliveries).await;
             let now = clock(node).now;
@@ -283,6 +307,7 @@ impl QueueHandler {
             if !results.is_empty() || now >= until {
                 break;
             }
+            request.rules.clear();
         }
         results
     }

@@ -22,7 +22,9 @@ use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Shared, WorkerKind, calls, clock, dead_letters, has_level_10, letter_target, reopen};
+use super::{
+    Shared, WorkerKind, calls, clock, dead_letters, has_level_10, letter_target, policies::current_canary, reopen,
+};
 use crate::{
     cluster::shards::locate,
     partition::{Replica, reader::Isolation},
@@ -172,7 +174,8 @@ impl Leader {
         let mut partition = QueuePartition::new(&claimed.committed, settings.clone(), rules, &clock);
         partition.backlog.configure(settings, has_level_10(node));
         partition.backlog.totals = claimed.totals;
-        partition.gate.canary = claimed.canary;
+        partition.gate.topic = self.handle.key.topic;
+        partition.gate.canary = current_canary(node, &self.queue.name, claimed.canary);
         let partitions = node.catalog.read(|all| all.topics().by_id(self.handle.key.topic).map(Topic::partition_count));
         partition.outage = self.queue.outage_of(self.handle.key, partitions.unwrap_or(1), clock.now);
         if let Some(slot) = self.queue.state.lock().slot(&self.handle) {

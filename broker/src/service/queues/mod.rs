@@ -10,6 +10,7 @@
 //! | `unsent` | a request's leases until they are in its response, and their payment under a rate limit |
 //! | `admin` | workers' sessions, descriptions, settings and offsets |
 //! | `leader` | the task of an open partition: its claim, its reads and its timers |
+//! | `policies` | keeps the open partitions under the current policies, and reports on canaries |
 //! | `committer` | combines the commits of a node for each shard |
 //! | `dead_letters` | copies the records that are given up |
 //! | `letter_target` | where they may go, and who has allowed that |
@@ -26,6 +27,7 @@ mod dead_letters;
 mod handler;
 mod leader;
 mod letter_target;
+mod policies;
 mod unsent;
 
 use std::sync::Arc;

@@ -27,12 +27,12 @@ pub(super) struct Unsent<'a> {
 }
 
 impl<'a> Unsent<'a> {
-    pub(super) fn new(node: &'a Arc<LocalNode>, queue: &'a Arc<LocalQueue>, want: &Want, until: Instant) -> Self {
-        let receiver = Some(queue.state.lock().request(want.clone(), until, &clock(node)));
+    pub(super) fn new(node: &'a Arc<LocalNode>, queue: &'a Arc<LocalQueue>, want: &Want) -> Self {
+        let receiver = Some(queue.state.lock().request(want.clone(), &clock(node)));
         Self { node, queue, lease_id: want.lease_id, receiver, grants: Vec::new() }
     }
 
-    /// Waits for leases, and begins to pay for their records.
+    /// Waits for leases, and begins to pay for their records. Cancel safe.
     pub(super) async fn wait(&mut self, context: &RequestContext, until: Instant) {
         let Some(receiver) = &mut self.receiver else { return };
         self.grants = match tokio::time::timeout_at(until, &mut *receiver).await {

@@ -64,6 +64,6 @@ fn change(name: &str, before: Option<&Policy>, after: Option<&Policy>) -> Settin
 }
 
 async fn rehearse(plan: &mut Plan<'_>, action: PolicyAction) -> Result<(), Refusal> {
-    let command = plan.broker.policies.command(plan.context, action, None)?;
+    let command = plan.broker.policies.command(plan.context, action, None).await?;
     plan.rehearse(Command::Policies(command)).await
 }

@@ -14,6 +14,8 @@ use std::{
 
 use busbar_delivery::{
     breaker::Admission,
+    budget::Budget,
+    faults,
     outage::Sampling,
     state::WAIT_MAX,
     window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
@@ -26,11 +28,10 @@ use tokio::time::Instant;
 
 use super::{
     events::{DeliveryAction, DeliveryEvent},
-    faults::{self, Decision, Faults},
+    faults::{Decision, Faults},
     settings::DeliverySettings,
     topic::TopicControl,
 };
-use crate::resilience::budget::Budget;
 
 /// Why a partition is asked for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,35 +6,18 @@
 //!
 //! Invariant: no fault settles a record, uses up a delivery or changes the order of a key's records.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use busbar_delivery::{
+    faults::{abort_pause, hold_max},
     state::WAIT_MAX,
     window::{DeliveryId, Upcoming, Window},
 };
 use busbar_proto::{
     Offset,
-    backoff::Backoff,
-    policy::{ActivePolicy, Fault, FaultTarget, PolicyRef},
+    policy::{Fault, PolicyRef},
 };
 use tokio::time::Instant;
-
-/// The pause after consecutive aborts of one record. It is short at first, because the whole partition waits.
-const ABORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
-/// A record is released this long before it would expire.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
-
-/// The policy's faults, if they act on deliveries at this time by the brokers' clock.
-pub(super) fn in_force(active: &ActivePolicy, now_ms: i64) -> Option<&Fault> {
-    let fault = active.policy.fault.as_ref().filter(|fault| fault.acts_on(&active.policy, FaultTarget::Delivery));
-    fault.filter(|_| !time_left(active, now_ms).is_zero())
-}
-
-/// The time until the policy's faults expire.
-pub(super) fn time_left(active: &ActivePolicy, now_ms: i64) -> Duration {
-    let left = active.policy.fault.as_ref().and_then(|fault| fault.remaining(active.applied_at_ms, now_ms));
-    left.unwrap_or_default().min(WAIT_MAX)
-}
 
 /// What the faults do to the upcoming record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +115,7 @@ impl<C> Faults<C> {
                 hold
             }
         };
-        let release_at = next.expires_in.map(|left| now + left.saturating_sub(EXPIRY_MARGIN));
+        let release_at = next.expires_in.map(|left| now + hold_max(left));
         if release_at == Some(now) {
             return Decision::Deliver;
         }
@@ -142,7 +125,7 @@ impl<C> Faults<C> {
         if !fault.draw_abort(random()) {
             return Decision::Deliver;
         }
-        hold.until = now + ABORT_BACKOFF.after(hold.aborts).delay();
+        hold.until = now + abort_pause(hold.aborts);
         hold.aborts = hold.aborts.saturating_add(1);
         self.hold = Some(hold);
         Decision::Abort
@@ -200,6 +183,8 @@ impl<C> Faults<C> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::json;
 
     use super::*;

@@ -5,7 +5,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use busbar_delivery::{
-    outage,
+    budget::whole_percent,
+    faults, outage,
     state::WAIT_MAX,
     window::{BackoffPolicy, LEASE_MIN, Policy},
 };
@@ -86,8 +87,7 @@ impl DeliverySettings {
         if let Some((section, active)) = set.find(scope, |policy| policy.breaker.as_ref()) {
             settings.apply_breaker(section, &active.id);
         }
-        settings.fault_policy =
-            set.matching(scope).find(|active| super::faults::in_force(active, now_ms).is_some()).cloned();
+        settings.fault_policy = set.matching(scope).find(|active| faults::in_force(active, now_ms).is_some()).cloned();
         settings
     }
 
@@ -103,8 +103,7 @@ impl DeliverySettings {
             self.lease_policy = Some(id.clone());
         }
         if let Some(percent) = section.budget_percent {
-            self.retry_budget =
-                Some(RetryBudget { percent: f64::from(percent).round() as u32, ..RetryBudget::default() });
+            self.retry_budget = Some(RetryBudget { percent: whole_percent(percent), ..RetryBudget::default() });
             self.retry_budget_policy = Some(id.clone());
         }
         let base = section.backoff.map(bounded);

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use busbar_delivery::faults;
 use parking_lot::Mutex;
 
-use super::{events::EventLog, faults, settings::DeliverySettings, topic::TopicControl};
+use super::{events::EventLog, settings::DeliverySettings, topic::TopicControl};
 use crate::group::member::Member;
 
 /// How often the expiry of a fault is checked at least, because the estimate of the brokers' clock may change.

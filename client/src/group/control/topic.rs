@@ -6,6 +6,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
+    budget::Budget,
     outage::Spared,
 };
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
@@ -17,10 +18,7 @@ use super::{
     outage::SharedDetector,
     settings::DeliverySettings,
 };
-use crate::{
-    group::failures::Unreported,
-    resilience::{breaker::BreakerState, budget::Budget},
-};
+use crate::{group::failures::Unreported, resilience::breaker::BreakerState};
 
 #[derive(Debug)]
 struct Inner {
@@ -93,7 +91,7 @@ impl TopicControl {
     pub(super) fn with_budget<T>(&self, now: Instant, access: impl FnOnce(&mut Budget, Instant) -> T) -> Option<T> {
         let mut inner = self.inner.lock();
         let settings = inner.settings.retry_budget?;
-        Some(access(inner.budget.get_or_insert_with(|| Budget::new(settings, now)), now))
+        Some(access(inner.budget.get_or_insert_with(|| settings.start(now)), now))
     }
 
     pub(in crate::group) fn admission(&self, now: Instant) -> Admission {

@@ -27,10 +27,10 @@ const UNTIMED_SECONDS: f64 = 0.000_1;
 const UNTIMED_RECORDS_MAX: usize = 64;
 
 /// A limit on publishing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rate {
     policy: PolicyRef,
-    per_second: u64,
+    per_second: f64,
     counts_bytes: bool,
 }
 
@@ -40,10 +40,11 @@ impl Rate {
         let mut rates = Vec::new();
         for active in set.matching(scope) {
             let Some(section) = &active.policy.rate_limit else { continue };
-            let limits = [(section.publish_records_per_second, false), (section.publish_bytes_per_second, true)];
+            let byte_rate = section.publish_bytes_per_second.map(|bytes| bytes as f64);
+            let limits = [(section.publish_record_rate(), false), (byte_rate, true)];
             for (limit, counts_bytes) in limits {
                 let rate = |per_second| Self { policy: active.id.clone(), per_second, counts_bytes };
-                rates.extend(limit.filter(|limit| *limit > 0).map(rate));
+                rates.extend(limit.filter(|limit| *limit > 0.0).map(rate));
             }
         }
         rates
@@ -55,7 +56,7 @@ impl Rate {
     }
 
     fn seconds_for(&self, load: Load) -> f64 {
-        (if self.counts_bytes { load.payload } else { load.records }) as f64 / self.per_second as f64
+        (if self.counts_bytes { load.payload } else { load.records }) as f64 / self.per_second
     }
 }
 
@@ -96,7 +97,7 @@ impl Load {
     fn untimed_max(rates: &[Rate]) -> Self {
         let least = |counts_bytes: bool| {
             let rates = rates.iter().filter(|rate| rate.counts_bytes == counts_bytes);
-            rates.map(|rate| (rate.per_second as f64 * UNTIMED_SECONDS) as usize).min().unwrap_or(usize::MAX)
+            rates.map(|rate| (rate.per_second * UNTIMED_SECONDS) as usize).min().unwrap_or(usize::MAX)
         };
         Self { records: least(false).min(UNTIMED_RECORDS_MAX), payload: least(true), held: usize::MAX }
     }
@@ -248,7 +249,7 @@ mod tests {
     /// Runs producers that send all they may for 20 s, against a broker that stores `stored_per_ms` records in order of
     /// arrival after `latency_ms`. Returns the records accepted, and the longest time that one took.
     fn run(producers: usize, limit: u64, stored_per_ms: usize, latency_ms: u64) -> (usize, Duration) {
-        let rates = [Rate { policy: PolicyRef::new("p", 1), per_second: limit, counts_bytes: false }];
+        let rates = [Rate { policy: PolicyRef::new("p", 1), per_second: limit as f64, counts_bytes: false }];
         let start = Instant::now();
         let options = PaceOptions { linger: Duration::ZERO, is_compressed: false };
         let mut paces: Vec<_> = (0..producers).map(|_| Pace::new(&rates, options, start)).collect();

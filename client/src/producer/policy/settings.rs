@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_delivery::budget::whole_percent;
 use busbar_proto::{
     backoff::Backoff,
     policy::{self, Period, PolicyRef},
@@ -136,7 +137,7 @@ fn backoff_under(section: &policy::Retries) -> Backoff {
 
 fn budget_under(section: &policy::Retries, code: Option<RetryBudget>) -> Option<RetryBudget> {
     let Some(percent) = section.budget_percent else { return code };
-    Some(RetryBudget { percent: f64::from(percent).round() as u32, ..code.unwrap_or_default() })
+    Some(RetryBudget { percent: whole_percent(percent), ..code.unwrap_or_default() })
 }
 
 fn breaker_under(section: &policy::Breaker, code: Option<CircuitBreaker>) -> Option<CircuitBreaker> {

@@ -82,3 +82,29 @@ async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> any
     ensure!(warned.stderr.contains("the dead-letter topic 'missing' does not exist"), "{warned:?}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_names_its_version_in_a_queue_and_in_a_group() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.shards", "1")]).await?;
+    let (client, nodes) = prepare(&cluster, 1).await?;
+    let node = &nodes[0];
+
+    for group in ["queue", "group"] {
+        let policy = json!({"name": group, "canary": {"group": group, "version": "v2", "percent": 10}}).to_string();
+        eventually(LIMIT, "a policy", || async { Ok(client.admin().policies().apply(policy.as_str()).await?) }).await?;
+
+        let path = format!("/v1/groups/{group}/pull");
+        let body = |version: &str| {
+            json!({"topics": ["t"], "queue": group == "queue", "wait_ms": 0, "version": version}).to_string()
+        };
+        node.post(&path, &[], body("v 2")).await?.problem(400, "INVALID_ARGUMENT")?;
+        eventually(LIMIT, "the canary has a member", || async {
+            node.post(&path, &[], body("v2")).await?.json()?;
+            let described = node.send("GET", &format!("/v1/groups/{group}"), None).await?.json()?;
+            ensure!(described["canary"]["members"] == 1, "the worker is not counted: {described}");
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.finish().await
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use busbar_proto::{GroupName, Offset, TopicName};
+use busbar_proto::{GroupName, Offset, TopicId, TopicName};
 use bytes::Bytes;
 
 use super::{Change, Claimed, CommitResult, Queue, QueueCommit, QueueUpdate, Totals, Worker};
@@ -68,6 +68,13 @@ pub enum Call {
         token: u64,
         /// For how long; 0 ends it.
         duration_ms: u64,
+    },
+    /// Reports on the workers of a queue that has a canary. Needs feature level 12.
+    ReportCanary {
+        /// The queue.
+        group: GroupName,
+        /// What the caller sees.
+        report: CanaryReport,
     },
     /// Describes a queue.
     Describe(GroupName),
@@ -135,6 +142,8 @@ pub enum Reply {
     Status(Vec<Option<LeaderStatus>>),
     /// An encoded `RecordInspection`; `None` if the partition has no open window.
     Inspected(Option<Bytes>),
+    /// The topics that stable workers read, at any node.
+    StableTopics(BTreeSet<TopicId>),
 }
 
 impl Reply {
@@ -150,6 +159,21 @@ impl Reply {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         field::decode("a reply about queues", bytes)
     }
+}
+
+/// What one node sees of a queue's canary and stable workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CanaryReport {
+    /// The version that the node takes for the canary.
+    pub version: String,
+    /// The numbers of the canary's workers that have an id.
+    pub workers: BTreeSet<u64>,
+    /// The topics that the canary reads.
+    pub canary_topics: BTreeSet<TopicId>,
+    /// The topics that other versions read.
+    pub stable_topics: BTreeSet<TopicId>,
+    /// Whether the canary has held a record for longer than its policy allows.
+    pub is_stalled: bool,
 }
 
 /// A queue, as its shard and its partitions' leaders see it.
@@ -220,6 +244,7 @@ variants!(Call {
     9 => Publish { key, batch },
     10 => Resume { group, key, term },
     11 => Update { updates, outcomes },
+    12 => ReportCanary { group, report },
 });
 variants!(Reply {
     1 => Done,
@@ -230,7 +255,31 @@ variants!(Reply {
     6 => Described(description),
     7 => Status(partitions),
     8 => Inspected(inspection),
+    9 => StableTopics(topics),
 });
+fields!(CanaryReport { version, workers, canary_topics, stable_topics, is_stalled });
 fields!(Description { queue, partitions });
 fields!(PartitionStatus { key, topic, offset, totals, unfinished, leader });
 fields!(LeaderStatus { log_start, end, oldest_ms, is_open, leased, delayed, given_up, is_paused, dead_letter_error });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_canary_report_and_its_reply_keep_their_bytes() {
+        let topics = BTreeSet::from([TopicId::from_bytes(*b"0123456789abcdef")]);
+        let report = CanaryReport {
+            version: "v2".into(),
+            workers: [7].into(),
+            canary_topics: topics.clone(),
+            stable_topics: BTreeSet::new(),
+            is_stalled: true,
+        };
+        let call = Call::ReportCanary { group: "q".parse().unwrap(), report };
+
+        assert_eq!(call.encode(), &b"\x0c\x01q\x02v2\x01\x07\x010123456789abcdef\x00\x01"[..]);
+        assert_eq!(Call::decode(&call.encode()), Ok(call));
+        assert_eq!(Reply::StableTopics(topics).encode(), &b"\x09\x010123456789abcdef"[..]);
+    }
+}

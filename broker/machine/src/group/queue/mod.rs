@@ -23,7 +23,7 @@ use bytes::BytesMut;
 
 pub(super) use self::apply::apply;
 pub use self::{
-    call::{Call, Description, LeaderStatus, PartitionStatus, Reply},
+    call::{Call, CanaryReport, Description, LeaderStatus, PartitionStatus, Reply},
     command::{Change, Claimed, CommitResult, QueueCommand, QueueCommit, QueueUpdate, Totals},
 };
 use super::{PartitionKey, indexed, kafka::Client};

@@ -41,7 +41,7 @@ impl Policies<'_> {
             let policy = &active.policy;
             let routes = !is_kafka && !active.policy.routes_to(topic);
             let limits = |it: &RateLimit| {
-                it.publish_records_per_second.or(it.publish_bytes_per_second).is_some() || it.connections.is_some()
+                it.publish_record_rate().is_some() || it.publish_bytes_per_second.is_some() || it.connections.is_some()
             };
             let sections = [
                 ("timeouts", !is_kafka && policy.timeouts.is_some()),
@@ -77,7 +77,7 @@ impl Policies<'_> {
             if !(is_visible && selects(&policy.topics, topic) && selects(&policy.groups, group)) {
                 continue;
             }
-            let limits = |it: &RateLimit| it.consume_records_per_second.or(it.consume_bytes_per_second).is_some();
+            let is_limited = policy.rate_limit.as_ref().is_some_and(RateLimit::limits_consuming);
             let sections = [
                 ("breaker", !is_kafka && policy.breaker.is_some()),
                 ("redelivery", !is_kafka && policy.redelivery.is_some()),
@@ -87,7 +87,7 @@ impl Policies<'_> {
                     members != Members::Kafka && policy.canary.as_ref().is_some_and(|canary| canary.group == group),
                 ),
             ];
-            if let Some(mut applied) = applied(active, policy.rate_limit.as_ref().is_some_and(limits), &sections) {
+            if let Some(mut applied) = applied(active, is_limited, &sections) {
                 applied.conditional = !policy.principals.is_empty();
                 all.push(applied);
             }

@@ -4,7 +4,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-use busbar_machine::catalog::{Footprint, PolicyDocument};
+use busbar_machine::catalog::{FeatureLevel, Footprint, PolicyDocument};
 use busbar_proto::{
     Reason, Refusal,
     policy::{LimitKey, Policy, limits},
@@ -47,12 +47,26 @@ pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Prob
             Problem::new("expected one policy, found a list: separate policies with a line `---`").at(root.line)
         );
     }
-    let policy = Policy::deserialize(&root).map_err(|problem| problem.at(root.line))?;
+    let policy = Policy::deserialize(&root).map_err(|problem| suggest_hourly_rate(problem).at(root.line))?;
     rules::check(&policy).map_err(|rules::Violation { path, message }| {
         let keys = path.split('.').filter(|key| !key.is_empty() && key.parse::<usize>().is_err());
         Problem { line: Some(root.line_of(&path)), path: keys.map(str::to_owned).collect(), message }
     })?;
     Ok(PolicyDocument { json: policy.to_json(), footprint: footprint(&policy), name: policy.name, text })
+}
+
+/// Names the key for low rates if a rate per second is not a whole number.
+fn suggest_hourly_rate(mut problem: Problem) -> Problem {
+    if let Some(direction) = problem.path.last().and_then(|key| key.strip_suffix("_records_per_second")) {
+        problem.message += &format!("; for less than one a second, use `{direction}_records_per_hour`");
+    }
+    problem
+}
+
+/// The feature level that a document's keys need, if policies alone need less. An older node would ignore such a key.
+pub(super) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
+    let limit = Policy::from_json(&document.json).ok()?.rate_limit?;
+    limit.publish_records_per_hour.or(limit.consume_records_per_hour).map(|_| FeatureLevel::V12)
 }
 
 fn footprint(policy: &Policy) -> Footprint {

@@ -172,6 +172,16 @@ fn check_rate_limit(policy: &Policy, limit: &RateLimit) -> Checked {
     ] {
         check_positive(&format!("rate_limit.{key}"), value)?;
     }
+    for (direction, per_second, per_hour) in [
+        ("publish", limit.publish_records_per_second, limit.publish_records_per_hour),
+        ("consume", limit.consume_records_per_second, limit.consume_records_per_hour),
+    ] {
+        let path = format!("rate_limit.{direction}_records_per_hour");
+        check_positive(&path, per_hour)?;
+
+        let conflict = format!("`{direction}_records_per_second` sets the same limit: keep one of the two");
+        require(per_second.is_none() || per_hour.is_none(), &path, conflict)?;
+    }
     require(policy.groups.is_empty(), "rate_limit", "it can never apply: limits hold per topic or principal, not group")
 }
 

@@ -115,6 +115,11 @@ fn a_mistake_names_its_line() {
         ("redelivery:\n  lease: 0s", "line 3: redelivery.lease: 0s is out of range"),
         ("redelivery:\n  max_deliveries: 0", "line 3: redelivery.max_deliveries: it must be at least 1"),
         ("rate_limit:\n  connections: 0", "line 3: rate_limit.connections: it must be at least 1"),
+        ("rate_limit: {consume_records_per_hour: 0}", "line 2: rate_limit.consume_records_per_hour: it must be"),
+        (
+            "rate_limit: {publish_records_per_hour: 9, publish_records_per_second: 1}",
+            "line 2: rate_limit.publish_records_per_hour: `publish_records_per_second` sets the same limit",
+        ),
         ("rate_limit: {per: user}", "line 2: rate_limit.per: `user` is not one of topic, principal"),
         ("shadow: {topic: a, percent: 20%}", "line 2: shadow.percent: expected a number without a unit"),
         ("shadow: {topic: a, percent: nan}", "line 2: shadow.percent: NaN is no percentage"),
@@ -138,6 +143,7 @@ fn a_mistake_names_its_line() {
         let found = message(format!("name: p\n{rest}\n"));
         assert!(found.starts_with(expected), "{rest}\n{found}");
     }
+    assert!(message("name: p\nrate_limit: {consume_records_per_second: 0.2}").ends_with("`consume_records_per_hour`"));
     assert_eq!(message("# nothing\n"), "the file has no policy document");
     assert_eq!(message("topics: [a]"), "line 1: the key `name` is missing");
     assert!(message("name: a b").starts_with("line 1: name: a name has"));

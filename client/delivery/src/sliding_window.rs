@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const SLOTS: usize = 20;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SlidingWindow<T> {
+pub struct SlidingWindow<T> {
     zero: Instant,
     slot: Duration,
     /// The number of the current slot, counted from `zero`.
@@ -20,13 +20,13 @@ pub(crate) struct SlidingWindow<T> {
 
 impl<T: Copy + Default> SlidingWindow<T> {
     /// Counts over `span`, beginning now.
-    pub(crate) fn new(span: Duration, now: Instant) -> Self {
+    pub fn new(span: Duration, now: Instant) -> Self {
         let slot = (span / SLOTS as u32).max(Duration::from_millis(1));
         Self { zero: now, slot, current: 0, slots: [T::default(); SLOTS] }
     }
 
     /// The current slot. Time that runs backwards is treated as standing still.
-    pub(crate) fn now(&mut self, now: Instant) -> &mut T {
+    pub fn now(&mut self, now: Instant) -> &mut T {
         let begun = now.saturating_duration_since(self.zero).as_nanos() / self.slot.as_nanos();
         let begun = u64::try_from(begun).unwrap_or(u64::MAX);
         let passed = begun.saturating_sub(self.current).min(SLOTS as u64);
@@ -38,12 +38,12 @@ impl<T: Copy + Default> SlidingWindow<T> {
     }
 
     /// All unexpired slots, as of the last [`Self::now`].
-    pub(crate) fn slots(&self) -> &[T] {
+    pub fn slots(&self) -> &[T] {
         &self.slots
     }
 
     /// When the current slot ends, as of the last [`Self::now`].
-    pub(crate) fn next_slot(&self) -> Instant {
+    pub fn next_slot(&self) -> Instant {
         let slots = u32::try_from(self.current.saturating_add(1)).unwrap_or(u32::MAX);
         self.zero + self.slot.saturating_mul(slots)
     }
