@@ -1,7 +1,12 @@
 //! Tests of responders in a group. Each request is handled by one of them, and is acknowledged once its reply is
 //! stored.
 
-use std::{cell::Cell, convert::Infallible, time::Duration};
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    time::Duration,
+};
 
 use busbar_client::{
     Client, ClientError, Reason, Record, ReplyError, Request, RequestError, Requester, Responder, StartAt,
@@ -30,6 +35,12 @@ async fn requester(client: &Client) -> Requester {
 
 async fn next(responder: &mut Responder) -> Request {
     soon("a request", responder.next()).await.expect("readable").expect("not closed")
+}
+
+/// A topic's size limit applies after compression.
+fn incompressible(bytes: usize) -> Vec<u8> {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    (0..bytes.div_ceil(8)).flat_map(|index| hasher.hash_one(index).to_le_bytes()).collect()
 }
 
 fn group_stats(responder: &Responder) -> busbar_client::GroupStats {
@@ -116,8 +127,8 @@ async fn a_panic_or_an_oversized_reply_fails_one_request_with_and_without_a_grou
             assert_ne!(request.value(), "early", "a secret");
             async move {
                 assert_ne!(request.value(), "late", "a secret");
-                let bytes = if request.value() == "large" { 16 << 20 } else { 1 };
-                Ok::<_, Infallible>(Record::new(vec![0_u8; bytes]))
+                let bytes = if request.value() == "large" { 2 << 20 } else { 1 };
+                Ok::<_, Infallible>(Record::new(incompressible(bytes)))
             }
         };
         let asking = async {
