@@ -418,7 +418,7 @@ impl GroupBuilder {
             // A second try would be another member, and the first may still be accepted.
             let timeout = cluster.request_timeout.max(cluster.waits_until.saturating_duration_since(cluster.env.now()));
             let member = Member::new(cluster, options, dlq);
-            let consumer = GroupConsumer::new(member.clone(), None);
+            let mut consumer = GroupConsumer::new(member.clone(), None);
             Controls::update(&member);
             member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
             member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
@@ -442,8 +442,12 @@ impl GroupBuilder {
                 reporter.report().await;
                 member.tasks.spawn(Kind::GroupOutcomes, reporter.run());
             }
-            if member.options.from.needs_leader() {
-                start_offsets::wait_until_committed(&consumer, &member, &watches).await?;
+            if member.options.from.needs_leader()
+                && let Err(error) = start_offsets::wait_until_committed(&consumer, &member, &watches).await
+            {
+                // A dropped member would hold its partitions until its session timeout, and block the next attempt.
+                drop(consumer.close().await);
+                return Err(error);
             }
             Ok(consumer)
         })

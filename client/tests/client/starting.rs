@@ -103,7 +103,8 @@ async fn the_wait_for_nodes_ends_and_a_small_cluster_causes_none() {
     let cluster = Cluster::start(2);
     let client = cluster.builder().wait_for_cluster(120 * SECOND).build().await.unwrap();
     refuse_topics(&cluster);
-    soon("an error", client.ensure_topic("t", TopicOptions::default())).await.expect_err("the cluster is too small");
+    let refused = soon("an error", client.ensure_topic("t", TopicOptions::default())).await;
+    assert_eq!(refused.expect_err("the cluster is too small").reason(), Some(Reason::FailedPrecondition));
 
     let waiting = client.ensure_topic("t", TopicOptions { replicas: 2, ..TopicOptions::default() });
     timeout(200 * SECOND, waiting).await.expect("the wait ends").expect_err("a node stays down");

@@ -27,7 +27,9 @@ impl Service {
         let wanted: Vec<_> = match names {
             [] if lags => Vec::new(),
             [] => state.topics.keys().cloned().collect(),
-            names => names.to_vec(),
+            [name] => vec![name.clone()],
+            // A broker refuses an unknown name only if the request has no other.
+            names => names.iter().filter(|name| !lags && state.topics.contains_key(*name)).cloned().collect(),
         };
         let topic = |name: String| state.topic(&name).filter(|_| !lags).ok_or_else(|| unknown_topic(&name));
         Ok(v1::MetadataResponse {
