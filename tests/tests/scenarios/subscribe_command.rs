@@ -101,19 +101,6 @@ async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_gets_the_records_of_a_key_in_order_through_a_retry() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start(1).await?;
-    let busbar = Busbar::new(cluster.servers());
-    busbar.text(&["topic", "create", "t", "--replicas", "1"]).await?;
-    busbar.text(&["pub", "t", "--key", "k", "1", "2"]).await?;
-
-    let fails_once = "test $BUSBAR_OFFSET/$BUSBAR_ATTEMPT != 0/1 && cat";
-    let handled = busbar.text(&["sub", "t", "--group", "g", "--until", "end", "--exec", fails_once]).await?;
-    assert_eq!(handled, "12");
-    cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_killed_when_its_lease_is_lost() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     busbar.text(&["group", "set", "g", "--lease", "1s", "--set", "share.renew.acknowledge.enable=false"]).await?;

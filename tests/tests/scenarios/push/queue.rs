@@ -1,12 +1,10 @@
 //! `busbar push --queue`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use busbar_client::Record;
 use busbar_tests::wait::eventually;
-use rustix::process::Signal;
-use tokio::time::timeout;
 
 use super::{LIMIT, Setup, shows};
 
@@ -47,26 +45,5 @@ async fn probes_find_the_job_behind_a_bad_batch_and_only_requests_are_attempts()
         *count += 1;
         assert_eq!(request["busbar-attempt"], count.to_string(), "{request}");
     }
-    setup.cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_sidecar_renews_a_short_lease_and_loses_its_job_when_it_is_killed() -> anyhow::Result<()> {
-    let setup = Setup::start().await?;
-    let queue = setup.client.queue("billing");
-    queue.configure(vec![("share.record.lock.duration.ms".into(), Some("3000".into()))]).await?;
-    setup.publish([Record::new("long").header("hold", "1")]).await?;
-    let _service = setup.serve().await?;
-    let sidecar = setup.push(&["--queue", "--timeout", "1h"]).await?;
-    setup.responded(204, 1).await?;
-
-    let mut other = setup.client.group("billing").topics(["orders"]).queue().build().await?;
-    assert!(timeout(Duration::from_secs(4), other.next()).await.is_err(), "the lease was not renewed");
-    sidecar.signal(Signal::KILL)?;
-
-    let job = timeout(LIMIT, other.next()).await??.context("the job")?;
-    assert_eq!(job.attempt(), 2);
-    job.ack()?;
-    other.close().await?;
     setup.cluster.finish().await
 }

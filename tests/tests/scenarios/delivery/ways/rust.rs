@@ -40,7 +40,10 @@ pub(super) async fn respond(adapter: &Adapter) -> anyhow::Result<()> {
 
     let handler = |request: Request| async move {
         let bytes = if request.value() == "oversized" { OVERSIZED_BYTES } else { 1 };
-        handle(&adapter.app, request.value()).await.map(|()| Record::new(vec![0_u8; bytes]))
+        // Compression can't make random bytes fit.
+        let mut reply = vec![0_u8; bytes];
+        rand::fill(&mut reply[..]);
+        handle(&adapter.app, request.value()).await.map(|()| Record::new(reply))
     };
     tokio::select! {
         served = responder.serve(options.concurrency, handler) => served?,
