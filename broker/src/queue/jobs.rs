@@ -20,6 +20,11 @@ use super::job::{Job, Pause, Phase, Record};
 const RANK_LEASED: i64 = -2;
 const RANK_TRIED: i64 = -1;
 
+/// The turn of all jobs that were handed back untried. They go before later redeliveries, in offset order.
+const TURN_HANDED_BACK: u64 = 1;
+/// A job that is handed back more often loses its place, or the job could starve all others.
+const HAND_BACKS_MAX: u32 = 32;
+
 /// A kind of job that can be leased.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pick {
@@ -126,7 +131,7 @@ impl Jobs {
             changed: Ranges::default(),
             by_key,
             keys: BTreeSet::new(),
-            counter: 0,
+            counter: TURN_HANDED_BACK,
             newest_ms: 0,
         }
     }
@@ -256,6 +261,20 @@ impl Jobs {
         self.counter += 1;
         let turn = self.counter;
         self.update(offset, |job| job.phase = Phase::Due { turn });
+    }
+
+    /// Lets a job that was released without a delay keep its place, unless the job has failed before. Workers lease
+    /// ahead and release the surplus, which would otherwise send the same job to the back again and again.
+    pub(super) fn hand_back(&mut self, offset: Offset) {
+        self.update(offset, |job| {
+            if job.failure.is_none() && job.deliveries <= HAND_BACKS_MAX {
+                job.phase = Phase::Due { turn: TURN_HANDED_BACK };
+            }
+        });
+    }
+
+    pub(super) fn is_handed_back(&self, offset: Offset) -> bool {
+        self.get(offset).is_some_and(|job| matches!(job.phase, Phase::Due { turn: TURN_HANDED_BACK }))
     }
 
     /// Marks a job as done.

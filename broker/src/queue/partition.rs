@@ -146,6 +146,8 @@ impl QueuePartition {
                 break;
             }
             let is_lone = self.backlog.jobs.deliverable() <= 1;
+            // New jobs get no share beside untried older ones, or the jobs that are leased ahead would pile up.
+            offer.new &= !self.backlog.jobs.is_handed_back(offset);
             self.gate.leased(offset, offer, pick, want, is_lone, clock.now);
             leases.bytes = bytes;
             risky += usize::from(self.backlog.jobs.get(offset).is_some_and(Job::is_risky));
@@ -319,6 +321,9 @@ impl QueuePartition {
                 let reason = reason.clone().or_else(|| job.last_failure());
                 self.refund(offset, clock.now);
                 self.retry(offset, *after, pause_of(*after), false, reason, clock);
+                if after.is_zero() {
+                    self.backlog.jobs.hand_back(offset);
+                }
             }
             // A rejection is about the record, and says nothing about the workers.
             Action::Reject { reason } => {

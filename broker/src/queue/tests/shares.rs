@@ -107,6 +107,35 @@ fn under_a_backlog_of_long_jobs_neither_suspects_nor_others_wait_without_bound()
 }
 
 #[test]
+fn jobs_that_are_leased_ahead_and_handed_back_keep_their_place() {
+    let mut queue = Fixture::plain(500);
+    let release = Action::Release { after: Duration::ZERO, reason: None };
+
+    for round in 0..10 {
+        let first = queue.lease(WORKER, 10);
+        assert_eq!(first, Vec::from_iter(round * 10..round * 10 + 10));
+        let ahead = queue.lease(WORKER, if round == 0 { 100 } else { 50 });
+        queue.settle_all(WORKER, &first, &Action::Ack);
+        queue.settle_all(WORKER, &ahead, &release);
+    }
+}
+
+#[test]
+fn a_job_that_is_always_handed_back_does_not_starve_the_others() {
+    let mut queue = Fixture::plain(2);
+    let release = Action::Release { after: Duration::ZERO, reason: None };
+
+    let mut leased = Vec::new();
+    for _ in 0..70 {
+        let offsets = queue.lease(WORKER, 1);
+        queue.settle_all(WORKER, &offsets, &release);
+        leased.extend(offsets);
+    }
+
+    assert!(leased.contains(&1));
+}
+
+#[test]
 fn only_a_kafka_session_that_breaks_opens_the_breaker() {
     for (has_stopped, leased_next) in [(true, 20), (false, 0)] {
         let mut queue = Fixture::plain(20).with_kafka_workers();
