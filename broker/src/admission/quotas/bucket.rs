@@ -215,11 +215,18 @@ impl<W> Bucket<W> {
         paid
     }
 
-    /// The usage since the last call. Also drops the credit that has expired.
+    /// The usage since the last call. Also drops the credit that has expired, of which up to one token becomes spare.
     pub(super) fn take_usage(&mut self, now: Instant) -> Usage {
         self.accounts.retain(|_, account| {
-            !account.waiters.is_empty() || (account.credit > 0.0 && now < account.refunded_at + CREDIT_KEPT)
+            let has_credit = account.credit > 0.0 && now < account.refunded_at + CREDIT_KEPT;
+            let is_kept = has_credit || !account.waiters.is_empty();
+            if !is_kept {
+                // Under a low limit, a client that gives up and returns later would otherwise never reach one token.
+                self.spare = self.spare.max((self.spare + account.credit).min(1.0));
+            }
+            is_kept
         });
+
         let unpaid = |account: &Account<W>| {
             (account.waiters.iter().map(|waiter| waiter.cost).sum::<f64>() - account.credit).max(0.0)
         };
