@@ -215,17 +215,9 @@ impl<W> Bucket<W> {
         paid
     }
 
-    /// The usage since the last call. Also drops the credit that has expired, of which up to one token becomes spare.
+    /// The usage since the last call. Also drops the credit that has expired.
     pub(super) fn take_usage(&mut self, now: Instant) -> Usage {
-        self.accounts.retain(|_, account| {
-            let has_credit = account.credit > 0.0 && now < account.refunded_at + CREDIT_KEPT;
-            let is_kept = has_credit || !account.waiters.is_empty();
-            if !is_kept {
-                // Under a low limit, a client that gives up and returns later would otherwise never reach one token.
-                self.spare = self.spare.max((self.spare + account.credit).min(1.0));
-            }
-            is_kept
-        });
+        self.expire_credit(now);
 
         let unpaid = |account: &Account<W>| {
             (account.waiters.iter().map(|waiter| waiter.cost).sum::<f64>() - account.credit).max(0.0)
@@ -233,6 +225,28 @@ impl<W> Bucket<W> {
         let backlog = self.accounts.values().map(unpaid).sum();
         let next = Usage { has_waited: self.waiting > 0, ..Usage::default() };
         Usage { backlog, ..mem::replace(&mut self.usage, next) }
+    }
+
+    fn expire_credit(&mut self, now: Instant) {
+        let mut expired = 0.0;
+        self.accounts.retain(|_, account| {
+            let has_credit = account.credit > 0.0 && now < account.refunded_at + CREDIT_KEPT;
+            let is_kept = has_credit || !account.waiters.is_empty();
+            if !is_kept {
+                expired += account.credit;
+            }
+            is_kept
+        });
+
+        // At a low rate, a token takes longer than a request waits. If each request that gives up destroyed the part of
+        // the token that has accrued, no request would ever pass.
+        if self.rate < 1.0 && !self.has_spare_token() {
+            self.spare = (self.spare + expired).min(1.0);
+        }
+    }
+
+    pub(super) fn has_spare_token(&self) -> bool {
+        self.spare >= 1.0
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::{
     Counters, QuotaKey,
-    allocation::{Regulator, Usage},
+    allocation::{Regulator, Usage, WHOLE},
     bucket::Bucket,
 };
 
@@ -66,6 +66,13 @@ impl RateShare {
         let mut bucket = self.limiter.bucket.lock();
         let usage = bucket.take_usage(now);
         demands[own] = self.regulator.record_own(usage, elapsed.as_secs_f64());
+
+        // Under a low limit, recent usage is zero between two requests. With only an idle node's share, the next token
+        // would be minutes late for a client that keeps to the limit.
+        if self.regulator.limit < 1.0 && !bucket.has_spare_token() {
+            demands[own] = demands[own].max(WHOLE);
+        }
+
         bucket.set_rate(self.regulator.rate(&demands, own), now);
         (usage, demands[own])
     }

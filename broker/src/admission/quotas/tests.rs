@@ -169,6 +169,30 @@ fn a_low_limit_outlasts_its_clients() {
 }
 
 #[test]
+fn requests_that_give_up_do_not_use_up_a_low_limit() {
+    let mut cluster = Cluster::new(1, r#"{"publish_records_per_hour": 60}"#);
+
+    let mut sent = Vec::new();
+    for _ in 0..4 {
+        cluster.add(0, "a", 1, 0);
+        sent.extend(cluster.run(2_000));
+
+        cluster.clients.clear();
+        cluster.run(20_000);
+    }
+
+    assert_eq!(sent, [1, 0, 0, 1]);
+}
+
+#[test]
+fn a_client_within_a_low_limit_does_not_wait_for_the_shares_of_idle_nodes() {
+    let mut cluster = Cluster::new(3, r#"{"publish_records_per_hour": 60}"#);
+    cluster.add(0, "a", 1, 65_000);
+
+    assert_eq!(cluster.run(131_000), [3]);
+}
+
+#[test]
 fn the_tighter_of_two_limits_decides() {
     let mut cluster = Cluster::new(1, r#"{"publish_records_per_second": 1000, "publish_bytes_per_second": "80kB"}"#);
     cluster.add(0, "a", 200, 0);
