@@ -381,13 +381,15 @@ impl QueuePartition {
 
         let cause = after.map_or(Pause::Retry, pause_of);
         let delay = if let Some(delay) = spared_backoff {
+            outage::spared_delay(after, delay)
+        } else if let Some(delay) = after {
             delay
         } else if backoff.base.is_zero() {
             Duration::ZERO
         } else {
             backoff.delay(attempts, clock.random)
         };
-        self.retry(offset, after.unwrap_or(delay), cause, counts, Some(reason), clock);
+        self.retry(offset, delay, cause, counts, Some(reason), clock);
     }
 
     /// Returns the backoff if the failure uses up no delivery, because of an outage.

@@ -59,6 +59,18 @@ fn rejections_and_crashes_count_during_an_outage() {
 }
 
 #[test]
+fn nacks_without_a_delay_do_not_spin_during_an_outage() {
+    let mut queue = with_default_rule(3);
+    for _ in 0..2 {
+        round(&mut queue, 3, &nack_after(Duration::ZERO), Duration::ZERO);
+    }
+    assert!(queue.lease(1, 3).is_empty());
+
+    queue.advance(SECOND);
+    assert_eq!(queue.lease(1, 3), [0, 1, 2]);
+}
+
+#[test]
 fn the_backlog_guard_covers_long_delays() {
     let mut queue = Fixture::plain(2_500);
     queue.rules.deliveries_max = 1;

@@ -107,6 +107,11 @@ pub struct Spared {
     pub is_first: bool,
 }
 
+/// The delay after a spared nack. No delivery limit ends these retries, so a `requested` delay has a minimum too.
+pub fn spared_delay(requested: Option<Duration>, backoff: Duration) -> Duration {
+    requested.map_or(backoff, |delay| delay.max(BACKOFF_MIN))
+}
+
 /// Whether the detector needs the result of a record that has not been tried yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sampling {

@@ -12,7 +12,7 @@ use super::{
     Clock, DeliveryId, DlqEntry, Entry, Expired, FailureOutcome, NewRecord, Phase, Stale, Suspicion, WAIT_MAX, Window,
     postponed,
 };
-use crate::outage::{Nack, Spared};
+use crate::outage::{Nack, Spared, spared_delay};
 
 /// How a record became done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl<R> Window<R> {
         reason: Arc<str>,
         clock: &Clock,
     ) -> Result<(), Stale> {
-        self.nack_uncounted(id.offset, id.delivery, Some(after.unwrap_or(spared.backoff)), reason, clock)?;
+        self.nack_uncounted(id.offset, id.delivery, Some(spared_delay(after, spared.backoff)), reason, clock)?;
 
         // Only the application postpones a record. A backoff keeps its place, so that the window bounds the retries.
         if after.is_none() {

@@ -9,7 +9,7 @@ use std::{
 
 use busbar_delivery::{
     dead_letter::{Metadata, stored_name},
-    outage::{Detector, Nack},
+    outage::{Detector, Nack, spared_delay},
     state::WAIT_MAX,
     times::Times,
     window::{Clock, LEASE_EXPIRED},
@@ -190,7 +190,8 @@ impl Leases {
                 let nack = job.describe_nack(partition, &self.rules);
                 let spared = self.rules.outage.and_then(|rule| detector.failed(&nack, rule, clock));
                 job.attempts -= u32::from(spared.is_some());
-                job.fail(duration.or(spared.map(|spared| spared.backoff)), reason, &self.rules, clock);
+                let delay = spared.map(|spared| spared_delay(duration, spared.backoff)).or(duration);
+                job.fail(delay, reason, &self.rules, clock);
             }
             (kind @ (SettlementKind::NackUncounted | SettlementKind::Release), Phase::Leased { .. }) => {
                 if kind == SettlementKind::NackUncounted {
