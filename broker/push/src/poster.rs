@@ -280,7 +280,7 @@ impl State {
         let delay = overload_delay(attempt, retry_after);
         match verdict {
             Verdict::Done => record.ack(),
-            Verdict::Throttled => record.release(delay, reason),
+            Verdict::Throttled => record.release_throttled(delay, reason),
             Verdict::DeadLetter => record.reject(reason),
             Verdict::Overload => {
                 // After a `Retry-After` the record is due when the pause ends, or new records would use up the allowance.
@@ -288,7 +288,7 @@ impl State {
                 if self.limiter.is_exhausted() {
                     record.nack_uncounted(wait, reason)
                 } else {
-                    record.release(wait, reason)
+                    record.release_throttled(wait, reason)
                 }
             }
             Verdict::Retry { counts, suggests_outage } => {

@@ -318,8 +318,16 @@ impl QueuePartition {
                 );
             }
             Action::Release { after, reason } => {
+                // A reason means that the worker tried. A refund would let a throttling service get more than the limit.
+                let was_tried = reason.is_some();
                 let reason = reason.clone().or_else(|| job.last_failure());
-                self.refund(offset, clock.now);
+                if was_tried {
+                    self.gate.cancel_probe(offset);
+                    self.gate.refund(job, clock.now);
+                } else {
+                    self.refund(offset, clock.now);
+                }
+
                 self.retry(offset, *after, pause_of(*after), false, reason, clock);
                 if after.is_zero() {
                     self.backlog.jobs.hand_back(offset);

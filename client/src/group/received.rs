@@ -312,6 +312,16 @@ impl Received {
         self.release_inner(after, reason.into())
     }
 
+    /// As [`Self::release`], after a service has refused the work for now, as with HTTP 429. The attempt counts towards
+    /// a queue's rate limits.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub fn release_throttled(mut self, after: Duration, reason: impl Into<Arc<str>>) -> Result<(), SettleError> {
+        self.settled = true;
+        self.apply(Settlement::Throttled { after, reason: reason.into() })
+    }
+
     /// Reports that the record can never be processed. It becomes a dead letter now.
     ///
     /// # Errors
@@ -409,6 +419,7 @@ impl Received {
         if let Settlement::Nack { after: Some(delay), .. }
         | Settlement::NackUncounted { after: Some(delay), .. }
         | Settlement::NackPastBreaker { after: Some(delay), .. }
+        | Settlement::Throttled { after: delay, .. }
         | Settlement::Release { after: delay, .. } = &settlement
         {
             let retention = self.member.cluster.retention_of(self.topic());

@@ -28,6 +28,7 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
         Settle::Nack { after, reason } => (SettlementKind::Nack, *after, &**reason),
         Settle::NackUncounted { after, reason } => (SettlementKind::NackUncounted, *after, &**reason),
         Settle::Release { after } => (SettlementKind::Release, Some(*after), ""),
+        Settle::Throttled { after } => (SettlementKind::Release, Some(*after), "the worker's service is throttling"),
         Settle::Reject { reason } => (SettlementKind::Reject, None, &**reason),
         Settle::Extend { by } => (SettlementKind::Extend, *by, ""),
     };
@@ -52,6 +53,7 @@ pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_
     for (index, (receipt, settle)) in all.iter().enumerate() {
         if let Settle::Nack { after: Some(delay), .. }
         | Settle::NackUncounted { after: Some(delay), .. }
+        | Settle::Throttled { after: delay }
         | Settle::Release { after: delay } = settle
             && let Some(topic) = queue.known_watch(receipt.topic)
         {

@@ -90,6 +90,11 @@ pub enum Settle {
         /// For at least this long from now; `None` for the queue's lease.
         by: Option<Duration>,
     },
+    /// The worker tried, and was told to slow down. That is no failure, but the attempt counts towards rate limits.
+    Throttled {
+        /// The delay before the next delivery.
+        after: Duration,
+    },
 }
 
 /// The durable result of a [`Settle`].

@@ -59,11 +59,31 @@ pub(in crate::group) enum Gate<C> {
 #[derive(Debug)]
 pub(in crate::group) enum Settlement {
     Ack,
-    Nack { after: Option<Duration>, reason: Arc<str> },
-    NackUncounted { after: Option<Duration>, reason: Arc<str> },
-    NackPastBreaker { after: Option<Duration>, reason: Arc<str>, counts: bool },
-    Release { after: Duration, reason: Arc<str> },
-    Reject { reason: Arc<str> },
+    Nack {
+        after: Option<Duration>,
+        reason: Arc<str>,
+    },
+    NackUncounted {
+        after: Option<Duration>,
+        reason: Arc<str>,
+    },
+    NackPastBreaker {
+        after: Option<Duration>,
+        reason: Arc<str>,
+        counts: bool,
+    },
+    /// A release after an attempt, for which a queue refunds no rate limit.
+    Throttled {
+        after: Duration,
+        reason: Arc<str>,
+    },
+    Release {
+        after: Duration,
+        reason: Arc<str>,
+    },
+    Reject {
+        reason: Arc<str>,
+    },
 }
 
 /// `C` is a record as the application gets it.
@@ -276,7 +296,8 @@ impl<C> Dispatcher<C> {
         clock: &Clock,
     ) -> Result<(), Stale> {
         let DeliveryId { offset, delivery, .. } = id;
-        let is_failure = !id.is_duplicate && !matches!(settlement, Settlement::Ack | Settlement::Release { .. });
+        let is_failure = !id.is_duplicate
+            && !matches!(settlement, Settlement::Ack | Settlement::Release { .. } | Settlement::Throttled { .. });
         // The limit on deliveries bounds these. If push's default budget did too, bad records would fill the window.
         let is_exempt =
             matches!(settlement, Settlement::Nack { .. } | Settlement::NackPastBreaker { counts: true, .. })
@@ -298,7 +319,7 @@ impl<C> Dispatcher<C> {
                 }
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }
-            Settlement::Release { after, reason } => {
+            Settlement::Release { after, reason } | Settlement::Throttled { after, reason } => {
                 window.release(id, after, reason, clock)?;
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }

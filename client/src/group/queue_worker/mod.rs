@@ -280,6 +280,7 @@ impl From<Settlement> for Settle {
                 Self::NackUncounted { after, reason: reason.to_string() }
             }
             Settlement::Release { after, .. } => Self::Release { after },
+            Settlement::Throttled { after, .. } => Self::Throttled { after },
             Settlement::Reject { reason } => Self::Reject { reason: reason.to_string() },
         }
     }

@@ -59,6 +59,28 @@ async fn a_released_record_uses_no_rate_limit() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_throttled_attempt_uses_the_rate_limit() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.limit_rate("consume_records_per_hour: 1").await?;
+        fixture.publish(&["job"]).await?;
+
+        let queue = fixture.queue();
+        let pull = async || Ok(queue.pull(&[&fixture.name], PullOptions::default()).await?.pop());
+        let mut next = Some(poll("a lease", pull).await?);
+        let mut attempts = 0;
+        while let Some(leased) = next {
+            attempts += 1;
+            // A lease is paid for afterwards, so one may be on credit.
+            anyhow::ensure!(attempts <= 2, "{attempts} attempts under a limit of one");
+            queue.settle(vec![(leased.receipt, Settle::Throttled { after: Duration::ZERO })]).await.remove(0)?;
+            next = pull().await?;
+        }
+        Ok(())
+    };
+    Scenario::for_all_ways().except(&OWNS_PARTITIONS).run(steps).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_paused_worker_holds_no_job() -> anyhow::Result<()> {
     let steps = async |fixture: &mut Fixture<'_>| {
         fixture.set_lease(HOUR).await?;
