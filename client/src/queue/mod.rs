@@ -14,7 +14,7 @@ pub(crate) mod settle;
 mod types;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
@@ -71,6 +71,8 @@ struct Shared {
     name: String,
     /// At most [`limits::MEMBER_TOPICS_MAX`].
     topics: Mutex<BTreeMap<String, Arc<TopicWatch>>>,
+    /// The topics whose partitions a pull has opened. At most [`limits::MEMBER_TOPICS_MAX`].
+    opened: Mutex<BTreeSet<TopicId>>,
     /// Chooses the leader that a pull asks first.
     rotation: AtomicUsize,
     long_delays: LongDelays,
@@ -81,7 +83,13 @@ impl Queue {
         let rotation = AtomicUsize::new(cluster.env.random() as usize);
         Self {
             cluster,
-            shared: Arc::new(Shared { name, topics: Mutex::default(), rotation, long_delays: LongDelays::default() }),
+            shared: Arc::new(Shared {
+                name,
+                topics: Mutex::default(),
+                opened: Mutex::default(),
+                rotation,
+                long_delays: LongDelays::default(),
+            }),
         }
     }
 
@@ -309,8 +317,18 @@ impl Queue {
         Ok(watch)
     }
 
-    fn is_watched(&self, topic: &str) -> bool {
-        self.shared.topics.lock().contains_key(topic)
+    fn is_opened(&self, topic: &TopicWatch) -> bool {
+        let id = topic.view().id;
+        self.shared.opened.lock().contains(&id)
+    }
+
+    fn note_opened(&self, topics: &[Arc<TopicWatch>]) {
+        let ids: BTreeSet<TopicId> = topics.iter().map(|topic| topic.view().id).collect();
+        let mut opened = self.shared.opened.lock();
+        opened.extend(&ids);
+        if opened.len() > limits::MEMBER_TOPICS_MAX {
+            *opened = ids;
+        }
     }
 
     pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {

@@ -65,19 +65,25 @@ pub(super) fn pull<'a>(
         }
         let request = queue.request(&options)?;
         let deadline = queue.cluster.env.now() + options.wait.min(FAR);
-        let is_first = !names.iter().all(|name| queue.is_watched(name));
         let mut topics = Vec::new();
         for name in names {
             topics.push(queue.watch(name).await?);
         }
-        // A pull may reach only one leader, and the queue would not count the records of the others.
-        let is_moving_start = options.start.needs_leader();
-        if is_first && (is_moving_start || exchange::by_leader(&topics).len() > 1) {
-            let opened = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
-            if opened.is_err() && is_moving_start {
-                queue.require_start_offsets(&topics, &request).await?;
+
+        if !topics.iter().all(|topic| queue.is_opened(topic)) {
+            // A pull may reach only one leader, and the queue would not count the records of the others.
+            let is_moving_start = options.start.needs_leader();
+            if is_moving_start || exchange::by_leader(&topics).len() > 1 {
+                let opened = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
+                if opened.is_err() && is_moving_start {
+                    queue.require_start_offsets(&topics, &request).await?;
+                }
             }
+
+            // Noted last, so that a concurrent pull, or the retry of a failed one, waits for the start offsets too.
+            queue.note_opened(&topics);
         }
+
         let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
         let (outcomes, received) = mpsc::channel(1);
         let leaders = BTreeMap::new();
