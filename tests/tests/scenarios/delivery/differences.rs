@@ -29,6 +29,13 @@ table! {
         reason: "Push promises that an outage of any length makes no dead letters.",
     };
 
+    IGNORES_CRASHES = Difference {
+        rules: "1",
+        ways: &[PushGroup],
+        behaviour: "A crash of the sidecar uses up no delivery, and makes no suspects.",
+        reason: "No record can crash the sidecar. A queue's broker can't tell a sidecar from another worker.",
+    };
+
     REPLIES_WITH_ERRORS = Difference {
         rules: "1, 2, 3, 6",
         ways: &[Responder],

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Client, Producer, Queue, Reason, Record, StartAt, TopicOptions};
+use busbar_client::{Client, ClientError, Producer, Queue, Reason, Record, StartAt, TopicOptions};
 use busbar_tests::{http::HTTP_PORT, process::ProcessCluster, wait::within};
 use futures::future::{join_all, try_join_all};
 use tokio::sync::Barrier;
@@ -49,7 +49,7 @@ impl Scenario {
     pub(super) async fn run(self, steps: impl AsyncFn(&mut Fixture<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let settings = [HTTP_PORT, ("groups.shards", "1"), ("groups.session_timeout_ms", self.session_timeout)];
         let cluster = ProcessCluster::start_kafka(1, &settings).await?;
-        let client = cluster.client().await?;
+        let client = connect(&cluster.servers()).await?;
         let barrier = Barrier::new(self.ways.len());
 
         let run_way = async |way: Way| {
@@ -169,7 +169,9 @@ impl<'a> Fixture<'a> {
 
     async fn apply_to(&self, selector: &str, sections: &str) -> anyhow::Result<()> {
         let name = &self.name;
-        self.client.admin().policies().apply(format!("name: {name}\n{selector}: [{name}]\n{sections}")).await?;
+        let document = format!("name: {name}\n{selector}: [{name}]\n{sections}");
+        poll("the policy is applied", async || Ok(Some(self.client.admin().policies().apply(&document).await?)))
+            .await?;
         Ok(())
     }
 
@@ -215,11 +217,13 @@ impl<'a> Fixture<'a> {
     }
 
     pub(super) async fn dead_letters(&self) -> anyhow::Result<u64> {
-        match self.client.admin().describe_topic(format!("{}.dlq", self.name)).await {
-            Ok(topic) => Ok(topic.partitions.iter().map(|partition| partition.high_watermark).sum()),
-            Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(0),
+        let name = format!("{}.dlq", self.name);
+        poll("the number of dead letters", async || match self.client.admin().describe_topic(&name).await {
+            Ok(topic) => Ok(Some(topic.partitions.iter().map(|partition| partition.high_watermark).sum::<u64>())),
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(Some(0)),
             Err(error) => Err(error.into()),
-        }
+        })
+        .await
     }
 
     /// Waits for `expected` dead letters, and fails if there are more.
@@ -261,6 +265,12 @@ impl<'a> Fixture<'a> {
     }
 }
 
+/// Connects with timeouts that outlast a stall.
+pub(super) async fn connect(address: &str) -> anyhow::Result<Client> {
+    let builder = Client::builder().servers(address).without_environment();
+    Ok(builder.wait_for_cluster(LIMIT).request_timeout(LIMIT).build().await?)
+}
+
 pub(super) async fn create_topic(client: &Client, name: &str, partitions: u32) -> anyhow::Result<()> {
     client.admin().create_topic(name, TopicOptions { partitions, replicas: 1, ..TopicOptions::default() }).await?;
     Ok(())
@@ -279,12 +289,17 @@ pub(super) fn delivery_limit(deliveries: u32) -> String {
     format!("redelivery: {{backoff: 10ms, backoff_max: 20ms, max_deliveries: {deliveries}}}")
 }
 
-/// Repeats `step` until it returns a value or an error.
+/// Repeats `step` until it returns a value or a permanent error. A stall can make any request time out.
 pub(super) async fn poll<T>(what: &str, mut step: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
     within(LIMIT, what, async {
         loop {
-            if let Some(found) = step().await? {
-                return Ok(found);
+            match step().await {
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => {}
+                Err(error) if error.downcast_ref().is_some_and(ClientError::is_retryable) => {
+                    eprintln!("{what}: {error}")
+                }
+                Err(error) => return Err(error),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -292,7 +307,7 @@ pub(super) async fn poll<T>(what: &str, mut step: impl AsyncFnMut() -> anyhow::R
     .await
 }
 
-/// Repeats `step` until it returns `true` or an error.
+/// Repeats `step` until it returns `true` or a permanent error.
 pub(super) async fn poll_until(what: &str, mut step: impl AsyncFnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     poll(what, async || Ok(step().await?.then_some(()))).await
 }

@@ -1,12 +1,12 @@
 //! A short outage makes no dead letters, and a bad record makes one.
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use busbar_client::Record;
 
 use super::{
     SECOND,
-    app::{App, Health},
-    differences::{CANNOT_REJECT, FIXED_GRACE, NEEDS_A_SUCCESS, REPLIES_WITH_ERRORS},
+    app::{App, Calls, Health},
+    differences::{CANNOT_REJECT, FIXED_GRACE, IGNORES_CRASHES, NEEDS_A_SUCCESS, REPLIES_WITH_ERRORS},
     fixture::{Fixture, QUICK_RETRIES, Scenario, delivery_limit, numbered, poll_until},
 };
 
@@ -20,12 +20,8 @@ fn one_in_each_partition(values: [&'static str; 3]) -> Vec<Record> {
 
 /// Ends the outage after more failures than a limit of `deliveries` allows, and expects all of [`JOBS`] to succeed.
 async fn outlast(fixture: &Fixture<'_>, app: &App, deliveries: usize) -> anyhow::Result<()> {
-    poll_until("more failures than the limit allows", async || {
-        fixture.expect_dead_letters(0).await?;
-        let failures: usize = JOBS.iter().map(|job| app.calls().count(job)).sum();
-        Ok(failures > JOBS.len() * deliveries)
-    })
-    .await?;
+    let failures = |calls: &Calls| JOBS.iter().map(|job| calls.count(job)).sum::<usize>();
+    app.wait_until("more failures than the limit allows", |calls| failures(calls) > JOBS.len() * deliveries).await?;
 
     app.set_health(Health::Up);
     app.wait_until_done(&JOBS).await?;
@@ -160,10 +156,14 @@ async fn a_record_that_crashes_its_consumers_becomes_a_dead_letter() -> anyhow::
             consumer.crash();
 
             if fixture.dead_letters().await? > 0 {
-                return Ok(());
+                break;
             }
         }
-        bail!("the record has crashed four consumers")
+
+        let expected = if fixture.has(&IGNORES_CRASHES) { 0 } else { 1 };
+        let found = fixture.dead_letters().await?;
+        ensure!(found == expected, "{found} dead letters after the crashes, instead of {expected}");
+        Ok(())
     };
     Scenario::for_all_ways().short_sessions().run(steps).await
 }

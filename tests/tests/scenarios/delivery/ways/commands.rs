@@ -24,6 +24,7 @@ while read -r id statement <&1; do
 done
 exit 1
 "#;
+const START_RETRIES: usize = 3;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn push(adapter: &Adapter) -> anyhow::Result<()> {
@@ -62,6 +63,20 @@ async fn run(adapter: &Adapter, mut command: Command) -> anyhow::Result<()> {
         command.args(["--version", version]);
     }
 
+    // A command fails fast if the node stalls while it joins. Any later exit is a fault.
+    let earlier_calls = adapter.app.calls().total();
+    for _ in 0..START_RETRIES {
+        match run_once(adapter, &mut command).await {
+            Err(error) if adapter.app.calls().total() == earlier_calls => {
+                eprintln!("{:?} starts again: {error}", options.way)
+            }
+            ended => return ended,
+        }
+    }
+    run_once(adapter, &mut command).await
+}
+
+async fn run_once(adapter: &Adapter, command: &mut Command) -> anyhow::Result<()> {
     let mut child = command.stderr(Stdio::inherit()).spawn()?;
     let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).context("no process id")?;
     let status = tokio::select! {

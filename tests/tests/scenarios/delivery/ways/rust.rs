@@ -1,16 +1,19 @@
 //! The Rust client's worker and responder.
 
-use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, HandlerError, Job, Record, Request, StartAt};
+use busbar_client::{DeadLetterPolicy, GroupBuilder, HandlerError, Job, Record, Request, StartAt};
 
 use super::{Adapter, Options, Order};
-use crate::delivery::app::{App, Outcome};
+use crate::delivery::{
+    app::{App, Outcome},
+    fixture::connect,
+};
 
 /// Twice the default limit of a topic's batches.
 const OVERSIZED_BYTES: usize = 2 << 20;
 
 pub(super) async fn work(adapter: &Adapter) -> anyhow::Result<()> {
     let options = &adapter.options;
-    let client = Client::connect(options.grpc_address.clone()).await?;
+    let client = connect(&options.grpc_address).await?;
     let group = configure(client.group(&options.group).topics([&options.topic]), options);
     let worker = group.worker().concurrency(options.concurrency).build().await?;
 
@@ -33,7 +36,7 @@ pub(super) async fn work(adapter: &Adapter) -> anyhow::Result<()> {
 
 pub(super) async fn respond(adapter: &Adapter) -> anyhow::Result<()> {
     let options = &adapter.options;
-    let client = Client::connect(options.grpc_address.clone()).await?;
+    let client = connect(&options.grpc_address).await?;
     let group = |group| configure(group, options).dead_letter(DeadLetterPolicy::Default);
     let mut responder =
         client.responder(&options.topic).from(StartAt::Earliest).group_with(&options.group, group).build().await?;
