@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Longer than the backoff, so that a retry is always due when a call ends.
-const JOB_TIME: Duration = Duration::from_millis(40);
+const JOB_TIME: Duration = Duration::from_millis(25);
 const LONG_JOB_TIME: Duration = Duration::from_millis(200);
 
 /// Waits until `value` is done, and fails if more than `calls_max` calls come before its last one.
@@ -32,7 +32,7 @@ async fn expect_done_within(app: &App, value: &str, calls_max: usize) -> anyhow:
 async fn a_retry_does_not_wait_for_the_backlog() -> anyhow::Result<()> {
     let steps = async |fixture: &mut Fixture<'_>| {
         fixture.apply(&[&delivery_limit(100)]).await?;
-        let backlog = (0..100).flat_map(|number| ["busy", "a", "b"].map(|kind| format!("{kind}-{number}")));
+        let backlog = (0..150).flat_map(|number| ["busy", "job"].map(|kind| format!("{kind}-{number}")));
         fixture.publish(&Vec::from_iter(backlog)).await?;
 
         let app = App::slow(JOB_TIME);
