@@ -25,15 +25,21 @@ async fn canary_status(fixture: &Fixture<'_>) -> anyhow::Result<CanaryStatus> {
     fixture.client.admin().describe_canary(&fixture.name).await?.canary.context("the group has no canary")
 }
 
-/// Publishes a few jobs at a time until `condition` holds, and returns them all.
+async fn wait_for_canary(fixture: &Fixture<'_>) -> anyhow::Result<()> {
+    poll_until("the canary has members", async || Ok(canary_status(fixture).await?.members > 0)).await
+}
+
+/// Once the canary has joined, publishes a few jobs at a time until `condition` holds, and returns them all.
 async fn publish_until(
     fixture: &Fixture<'_>,
     what: &str,
     condition: impl AsyncFn() -> anyhow::Result<bool>,
 ) -> anyhow::Result<Vec<String>> {
+    wait_for_canary(fixture).await?;
+
     let mut jobs = Vec::new();
     poll_until(what, async || {
-        let more = numbered(&format!("job-{}", jobs.len()), 3);
+        let more = numbered(&format!("job-{}", jobs.len()), 2);
         fixture.publish(&more).await?;
         jobs.extend(more);
         condition().await
@@ -61,7 +67,7 @@ async fn a_canary_gets_all_of_a_topic_that_no_stable_consumer_reads() -> anyhow:
         fixture.publish(&jobs).await?;
         canary.wait_until_done(&jobs).await?;
 
-        poll_until("the canary has members", async || Ok(canary_status(fixture).await?.members > 0)).await
+        wait_for_canary(fixture).await
     };
     Scenario::for_all_ways().run(steps).await
 }
