@@ -45,7 +45,7 @@ pub(crate) struct ControlParts {
     pub(crate) replica_tombstone: Option<Position>,
     pub(crate) rollback: Arc<Rollback>,
     pub(crate) conflicts: Arc<Conflicts>,
-    /// [`crate::Machine::is_tombstone_horizon`].
+    /// The machine's [`crate::Machine::is_tombstone_horizon`].
     pub(crate) is_horizon: fn(&[u8]) -> bool,
 }
 
@@ -73,7 +73,8 @@ impl RaftControl {
     /// knows a live leader.
     pub(crate) async fn campaign(&self) {
         if !self.vote_restriction.is_active() {
-            let _ = self.core.raft().trigger().elect(true).await;
+            let with_pre_vote = true;
+            let _ = self.core.raft().trigger().elect(with_pre_vote).await;
         }
     }
 
@@ -95,6 +96,7 @@ impl RaftControl {
         if !self.divergence.check_checkpoint(&at) || !self.conflict.admits_checkpoint(&vote, &at) {
             return Err("the group is stopping on this node".to_owned());
         }
+
         let meta = SnapshotMeta { last_log_id: Some(at), last_membership: checkpoint.membership };
         let response = raft.call(raft.install_full_snapshot(vote, Snapshot { meta, snapshot: checkpoint.state })).await;
         response.flatten().map(|response| response.vote).map_err(|fatal| fatal.to_string())

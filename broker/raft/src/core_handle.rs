@@ -25,11 +25,12 @@ pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 
 /// One replica's openraft core, and whether it is stopping or has exited.
 pub(crate) struct CoreHandle {
-    /// Copies, because scans over thousands of replicas would miss the CPU cache for each.
+    /// `id` and `lease` are copied out of openraft's handle, where a scan over thousands of replicas would miss the CPU
+    /// cache for each replica.
     id: u64,
     lease: Duration,
     raft: GuardedRaft,
-    /// Kept, because openraft's handle makes a new receiver for each read.
+    /// The metrics receivers are kept, because openraft's handle makes a new receiver for each read.
     metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     data_metrics: WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>,
     server_metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -63,7 +64,8 @@ impl CoreHandle {
         &self.raft
     }
 
-    /// This guard and the next two block the core. Hold one briefly, and never two at once.
+    /// The guards from `metrics`, `data_metrics` and `server_metrics` block the core. Hold a guard briefly, and never
+    /// two at once.
     pub(crate) fn metrics(&self) -> RwLockReadGuard<'_, RaftMetrics<TypeConfig>> {
         self.metrics.borrow_watched()
     }
@@ -88,7 +90,7 @@ impl CoreHandle {
         self.leadership_changes.clone()
     }
 
-    /// Cancelled once the core has exited, for any reason. Its last metrics are stale from then on.
+    /// A token that is cancelled once the core has exited, for any reason. The core's metrics are stale from then on.
     pub(crate) fn exited(&self) -> &CancellationToken {
         &self.exited
     }
@@ -162,7 +164,8 @@ impl CoreHandle {
         (voters, learners)
     }
 
-    /// This node's position among the voters other than `failed`, and their number. `None` if it is not one of them.
+    /// This node's position among the voters other than `failed`, and the number of these voters. `None` if this node
+    /// is not among them.
     pub(crate) fn position_among_candidates(&self, failed: Option<NodeId>) -> Option<(usize, usize)> {
         let membership = self.server_metrics().membership_config.clone();
         let candidates: Vec<u64> =

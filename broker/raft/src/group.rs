@@ -42,11 +42,9 @@ const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The dependencies and settings of a group.
 pub struct GroupOptions {
-    /// The group.
     pub id: GroupId,
     /// This node.
     pub node: NodeId,
-    /// The group's log.
     pub log: GroupLog,
     /// The store for the group's checkpoints.
     pub store: Arc<dyn StateStore>,
@@ -65,7 +63,6 @@ pub struct GroupOptions {
 /// One entry with records, as stored.
 #[derive(Clone, Debug)]
 pub struct StoredEntry {
-    /// The entry's index.
     pub index: LogIndex,
     /// The entry's summary.
     pub head: Bytes,
@@ -96,7 +93,6 @@ impl<M: Machine> Group<M> {
         Ok(Self { handle, machine })
     }
 
-    /// The applied machine.
     pub fn machine(&self) -> &Arc<AppliedMachine<M>> {
         &self.machine
     }
@@ -124,6 +120,7 @@ impl<M: Machine> Group<M> {
         if from >= end {
             return Ok((Vec::new(), from));
         }
+
         let entries = self.log().read(from.get(), end.get(), max_bytes, ReadMode::Full).await?;
         let next = entries.last().map_or(from, |last| LogIndex::new(last.index).next());
         let records = entries.into_iter().filter_map(|entry| {
@@ -149,7 +146,8 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Neither generic nor an `async fn`, or each crate that starts a group would compile openraft's core.
+/// Starts and registers the group's core. This function is neither generic nor an `async fn`, or each crate that starts
+/// a group would compile openraft's core.
 fn start_core(
     options: GroupOptions,
     applier: Arc<dyn Applier>,
@@ -159,29 +157,36 @@ fn start_core(
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
         wait_until_durable(&log).await.map_err(|error| failed(error.to_string()))?;
+
         let replica_tombstone = log.replica_tombstone();
         let rollback = links.rollback().clone();
         let is_in_doubt = catch_up::prepare(&rollback, id, &log);
-        let config = timing.to_config(format!("group-{id}"), replica_tombstone.is_none() && !is_in_doubt);
+        let may_campaign = replica_tombstone.is_none() && !is_in_doubt;
+        let config = timing.to_config(format!("group-{id}"), may_campaign);
         let config = config.map_err(|error| failed(error.to_string()))?;
+
         let mark_floor = Arc::new(AtomicU64::new(0));
         let parts =
             StateMachineParts { group: id, store: store.clone(), log: log.clone(), tasks, applier: applier.clone() };
         let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
+
         let read_retry = ReadRetry::disabled();
         let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
         let checkpoints = machine.checkpoints();
         let exited = machine.exited();
+
         let executor = Executor::default();
         let flush_gate = log_store.flush_gate.clone();
         let mut network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
         network.flush_gate = flush_gate.clone();
         network.ends = log_store.ends.clone();
         let followers = network.followers.clone();
+
         let raft = executor.scope(Raft::new(node.get(), config, network, log_store, machine)).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
         read_retry.enable();
         workarounds::wait_for_metrics(&raft).await.map_err(failed)?;
+
         if lazy {
             // The previous core had allowed these entries to be retired. Without this call, the follower of an idle
             // leader would keep them in the journal permanently.
@@ -190,11 +195,13 @@ fn start_core(
                 log.allow_retire_to(applied);
             }
         }
+
         let core = CoreHandle::new(raft.clone(), executor, exited);
         let conflicts = registry.conflicts().clone();
         let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts, is_horizon };
         let control = Arc::new(RaftControl::new(parts));
         registry.insert(id, control.clone());
+
         let leadership = LeadershipWatch::new(node, &control.core);
         Ok(GroupHandle {
             id,

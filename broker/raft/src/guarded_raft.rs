@@ -1,7 +1,7 @@
 //! openraft's handle, for callers that may race with the stop of its core.
 //!
 //! openraft logs an error for each call that a stopped core drops, and for each result whose caller was cancelled.
-//! Neither needs an operator. So calls end here once the stop has begun. Those to a failed core still reach openraft.
+//! Neither needs an operator. So calls end here once the stop has begun. Calls to a failed core still reach openraft.
 
 use std::{future::poll_fn, ops::Deref, pin::pin, task::Poll};
 
@@ -17,8 +17,8 @@ use super::{core_handle::RaftHandle, types::TypeConfig};
 
 type VoteResult = Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>>;
 
-/// Its methods replace openraft's of the same name. Metrics and triggers need no guard; any other call goes through
-/// [`GuardedRaft::call`].
+/// Wraps openraft's handle, and replaces some of its methods with guarded methods of the same name. Metrics and
+/// triggers need no guard; any other call goes through [`GuardedRaft::call`].
 pub(crate) struct GuardedRaft {
     raft: RaftHandle,
     /// Locked while a call is polled, so that the core can't stop between the check and the poll.
@@ -30,7 +30,7 @@ impl GuardedRaft {
         Self { raft, is_closed: RwLock::new(false) }
     }
 
-    /// Fails all calls from now on. The core must be stopped next, which wakes those that wait.
+    /// Fails all calls from now on. The core must be stopped next, which wakes the waiting calls.
     pub(crate) fn close(&self) {
         *self.is_closed.write() = true;
     }
@@ -45,7 +45,7 @@ impl GuardedRaft {
         .await
     }
 
-    /// Cancel safe.
+    /// Runs `read` on the core's state, in the core's task. Cancel safe.
     pub(crate) async fn with_raft_state<T: Send + 'static>(
         &self,
         read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,

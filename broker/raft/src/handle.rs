@@ -42,7 +42,8 @@ use super::{
 
 /// How long to wait for the apply task to finish its current work.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a replay for a peer may take. The peer waits three times as long, and a stored checkpoint may do for it.
+/// How long a replay for a peer may take. The peer waits about three times as long, which leaves time to send a stored
+/// checkpoint instead.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// When a client should try a partition with two histories again.
@@ -57,8 +58,8 @@ pub struct Lag {
     pub matched: Option<LogIndex>,
     /// The number of entries that the replica is not known to have.
     pub entries: u64,
-    /// The time since its last response in this group, or zero while the group sleeps. `None` if it has never responded
-    /// to this leader, is catching up after a restore, or is in conflict.
+    /// The time since the replica's last response in this group, or zero while the group sleeps. `None` if the replica
+    /// has never responded to this leader, is catching up after a restore, or is in conflict.
     pub since_response: Option<Duration>,
 }
 
@@ -97,7 +98,6 @@ pub struct GroupHandle {
 }
 
 impl GroupHandle {
-    /// The group's id.
     pub fn id(&self) -> GroupId {
         self.id
     }
@@ -153,7 +153,6 @@ impl GroupHandle {
         LeadershipWatch::new(self.node, &self.control.core)
     }
 
-    /// The current leadership.
     pub fn leadership(&self) -> Leadership {
         self.leadership.current()
     }
@@ -164,6 +163,7 @@ impl GroupHandle {
         self.control.sleep.wake_for_write().await;
         self.flush_gate.set_needs_followers(self.leadership.has_several_voters());
         self.control.core.executor().wake_delay().record_proposal();
+
         let (responder, result) = OneshotResponder::new_pair();
         let request = self.raft.write(proposal).responder(responder).with_leader(term.get());
         let queued = self.control.core.raft().call(request.into_future()).await;
@@ -181,14 +181,15 @@ impl GroupHandle {
         Proposed(result).outcome().await.map(|(_, applied)| applied)
     }
 
-    /// An entry at or after every one that was committed before this call. Succeeds only on the leader, once a quorum
-    /// has responded to new heartbeats within `limit`. It does not rely on the lease, which failover revokes early.
-    /// Cancel safe.
+    /// Returns a position at or after every entry that was committed before this call. Succeeds only on the leader,
+    /// once a quorum has responded to new heartbeats within `limit`. The lease is not relied on, because failover
+    /// revokes leases early. Cancel safe.
     pub async fn read_index(&self, limit: Duration) -> Result<LogPosition, ProposeError> {
         // openraft would send the heartbeats regardless, and they would keep the followers from electing a successor.
         if self.control.heartbeats.is_suppressing() {
             return Err(ProposeError::NoQuorum);
         }
+
         let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
         let confirmed = self.control.core.raft().call(self.raft.get_read_linearizer(option)).await;
         match confirmed.map_err(RaftError::Fatal).flatten() {
@@ -223,7 +224,8 @@ impl GroupHandle {
     pub fn lags(&self) -> Vec<Lag> {
         let mut lags = self.lags_in_core();
         for lag in &mut lags {
-            if self.followers.find(|follower, _| follower == lag.node).is_some() {
+            let is_recovering = self.followers.find(|follower, _| follower == lag.node).is_some();
+            if is_recovering {
                 lag.since_response = None;
             } else if lag.since_response.is_some() && self.control.sleep.sleeps_with(|peer| peer == lag.node) {
                 // The replica was caught up when the group fell asleep, and its node is still watched.
@@ -273,8 +275,11 @@ impl GroupHandle {
             };
             triggered.map_err(|fatal| self.failed(&fatal))?;
         }
-        // Until a purge is durable, a crash brings its entries back, and a checkpoint must list the rejected ones.
-        if let start @ 1.. = self.log.durable_start() {
+
+        // Until a purge is durable, a crash brings the purged entries back. So the machine must remember which of them
+        // were rejected, and forgets only the entries below the durable start.
+        let start = self.log.durable_start();
+        if start > 0 {
             self.applier.forget_below(LogIndex::new(start));
         }
         self.checkpoints.delete_purged().map_err(|error| self.failed(&error))
@@ -294,6 +299,7 @@ impl GroupHandle {
             let _ = sender.send(());
             Box::pin(async {})
         });
+
         let done = async { request.await.is_ok() && stored.await.is_ok() };
         // A group that waits for the repair of damaged entries must not delay the others.
         if !matches!(tokio::time::timeout(APPLY_TIMEOUT, done).await, Ok(true)) {
@@ -330,6 +336,7 @@ impl GroupHandle {
         if stored.as_ref().and_then(|row| row.last).is_some_and(|last| last.index == at.get()) {
             return Ok(stored);
         }
+
         let applied = self.progress().applied.map(|applied| applied.index.get());
         let replay = Replay { log: &self.log, checkpoints: &self.checkpoints, applier: &*self.applier, applied };
         let replayed = tokio::time::timeout(REPLAY_TIMEOUT, replay.state_at(at.get())).await;
@@ -384,6 +391,7 @@ impl GroupHandle {
         let Some(node) = self.followers.find(|_, status| status == wire::append_reply::Status::Conflict) else {
             return Ok(());
         };
+
         let message = format!(
             "the partition has two histories, and is not served until an operator resolves that: see the log of node \
              {node}"
@@ -409,7 +417,7 @@ impl GroupHandle {
         fatal::resign(&self.control.core, self.id, self.node, links);
     }
 
-    /// The last applied index, if this node is a leader that has later entries although a quorum responds to it.
+    /// The last applied index, if this node is a leader that has unapplied entries although a quorum responds.
     pub fn stalled_at(&self) -> Option<LogIndex> {
         let is_leader = self.leadership().is_self;
         let metrics = self.control.core.metrics();
@@ -431,12 +439,15 @@ impl GroupHandle {
         self.registry.remove(self.id);
         self.read_retry.disable();
         self.control.core.begin_stop();
+
         // An error only repeats why the core had failed before.
         let _ = self.raft.try_shutdown().await;
         // The apply task exits a little later. It must not overlap with a restart of the group.
         let _ = tokio::time::timeout(APPLY_TIMEOUT, self.control.core.exited().cancelled()).await;
+
         // The next core may have a lower commit index, and must be able to truncate the entries above it.
         self.log.revoke_retire();
+
         // Checkpoints of discarded entries would look valid once other entries have the same indexes.
         let committed = self.log.read_committed().map_or(0, |at| at.index);
         if self.control.divergence.is_detected()

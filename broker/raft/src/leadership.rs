@@ -23,7 +23,6 @@ type ServerMetrics = RaftServerMetrics<TypeConfig>;
 pub struct Leadership {
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// The term.
     pub term: Term,
     /// Whether this node is the leader.
     pub is_self: bool,
@@ -37,7 +36,7 @@ pub struct Leadership {
 pub(crate) struct LeadershipChanges(WatchReceiverOf<TypeConfig, Option<ServerMetrics>>);
 
 impl LeadershipChanges {
-    /// Starts the task that filters the metrics. It ends with the core.
+    /// Starts the task that filters the metrics. The task ends with the core.
     pub(crate) fn follow(raft: &RaftHandle, executor: &Executor) -> Self {
         let mut metrics = raft.server_metrics();
         let (sender, changes) = TypeConfig::watch_channel(None);
@@ -72,7 +71,6 @@ impl LeadershipWatch {
         }
     }
 
-    /// The current leadership.
     pub fn current(&self) -> Leadership {
         // Hold this guard only briefly: it blocks openraft's core.
         let metrics = self.metrics.borrow_watched();

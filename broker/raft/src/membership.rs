@@ -37,6 +37,7 @@ impl GroupHandle {
         if !leadership.is_self || committed_term != Some(leadership.term) {
             return false;
         }
+
         let metrics = self.control.core.server_metrics();
         metrics.committed_membership_config.log_id() == metrics.membership_config.log_id()
     }
@@ -48,7 +49,7 @@ impl GroupHandle {
         metrics.membership_config.membership().voter_sets().len() > 1
     }
 
-    /// Whether the nodes that are up are a quorum. During a change of voters, they must be one of both sets.
+    /// Whether the nodes that are up are a quorum. During a change of voters, they must be a quorum of both sets.
     pub fn is_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
         let membership = self.control.core.server_metrics().membership_config.clone();
         membership.membership().is_quorum(|voter| is_up(NodeId::new(voter)))

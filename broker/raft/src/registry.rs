@@ -28,9 +28,9 @@ pub struct Registry {
 /// The replicas on this node that do not take full part in their groups. The catalog may be among them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovering {
-    /// They are catching up after the node was restored from an older copy.
+    /// The groups whose replicas are catching up after the node was restored from an older copy.
     pub catching_up: Vec<GroupId>,
-    /// They have another history than their leader, and are not served.
+    /// The groups whose replicas have another history than their leader, and are not served.
     pub in_conflict: Vec<GroupId>,
 }
 

@@ -12,7 +12,7 @@ use crate::core_handle::RaftHandle;
 /// The timers of one core.
 pub(crate) struct Timers {
     raft: RaftHandle,
-    /// Locked until the switches agree with it.
+    /// Stays locked during an update until openraft's switches match the conditions.
     conditions: Mutex<Conditions>,
 }
 
@@ -45,12 +45,14 @@ impl Timers {
     fn update(&self, change: impl FnOnce(&mut Conditions)) {
         let mut conditions = self.conditions.lock();
         change(&mut conditions);
+
         // Setting a switch wakes the core even if its value stays, and scans call this for thousands of replicas.
         let switches = self.raft.runtime_config();
         let sends_heartbeats = conditions.are_needed && conditions.may_send_heartbeats;
         if switches.is_tick_enabled() != sends_heartbeats {
             switches.tick(sends_heartbeats);
         }
+
         let campaigns = conditions.are_needed && conditions.may_campaign;
         if switches.is_elect_enabled() != campaigns {
             switches.elect(campaigns);

@@ -12,7 +12,6 @@ use super::machine::Applied;
 #[derive(Debug, thiserror::Error)]
 #[error("raft group {group}: {message}")]
 pub struct GroupError {
-    /// The group.
     pub group: GroupId,
     /// The cause.
     pub message: String,
@@ -120,7 +119,8 @@ impl RaftTiming {
             allow_log_reversion: Some(true),
             // A restarted leader must not resume its term before its applied state is rebuilt.
             enable_leader_restore: Some(false),
-            // It would suppress the first heartbeats of a leader that wakes. `HeartbeatSuppression` replaces it.
+            // This option would suppress the first heartbeats of a leader that wakes. See `HeartbeatSuppression`
+            // instead.
             quorum_loss_probe_interval: None,
             ..Config::default()
         };

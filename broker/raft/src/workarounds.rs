@@ -48,7 +48,8 @@ const NO_CANDIDATE: u64 = 0;
 /// Waits until a new core has published its stored state.
 ///
 /// `Raft::new` returns before the core's task has run, and until then the metrics show no vote, no log and no voters. A
-/// restored replica would take itself for the only one. The core handles requests only after it has published them.
+/// restored replica would take itself for the only voter. The core handles requests only after publishing the metrics,
+/// so any response proves that they are current.
 pub(super) async fn wait_for_metrics(raft: &RaftHandle) -> Result<(), String> {
     raft.with_raft_state(|_| ()).await.map_err(|fatal| fatal.to_string())
 }
@@ -84,9 +85,10 @@ pub(super) async fn campaign_as_transfer_target(core: &CoreHandle, vote: RaftVot
 
 /// Makes a leader step down after a transfer whose target did not take over.
 ///
-/// After it has named a target, openraft's leader accepts no proposals and sends nothing for a group's election timeout,
-/// which is seconds. It may be the only replica with the whole log, so that no other can win. So it votes for an
-/// invented candidate in the next term. That makes it a follower, which can campaign. The unused vote is harmless.
+/// After naming a target, openraft's leader accepts no proposals and sends nothing for a group's election timeout,
+/// which is seconds. The leader may be the only replica with the whole log, so that no other replica can win. So the
+/// leader votes for an invented candidate in the next term, and becomes a follower that can campaign. The unused vote
+/// is harmless.
 pub(super) async fn step_down(core: &CoreHandle) {
     // The core refuses if the log has grown or the leader has changed. The next failover scan then decides again.
     raise_term(core, core.vote().leader_id().term() + 1).await;
@@ -100,6 +102,7 @@ pub(super) async fn raise_term(core: &CoreHandle, term: u64) -> bool {
     if own.leader_id().term() >= term {
         return true;
     }
+
     let request = VoteRequest::<TypeConfig> {
         vote: RaftVote::new(term, NO_CANDIDATE),
         last_log_id: core.last_log_id(),
@@ -112,7 +115,8 @@ pub(super) async fn raise_term(core: &CoreHandle, term: u64) -> bool {
 
 /// The higher vote that a follower has returned to the leader `node`, in a form that makes that leader step down.
 ///
-/// openraft's leader would continue in the higher term if the vote is for itself, as one from before a restore can be.
+/// A follower may hold a higher vote for `node` itself, from before `node` was restored. openraft's leader would
+/// continue in that higher term, so the candidate is replaced with [`NO_CANDIDATE`].
 pub(super) fn deposing(vote: RaftVote, node: u64) -> RaftVote {
     if *vote.leader_id().node_id() == node { RaftVote::new(vote.leader_id().term(), NO_CANDIDATE) } else { vote }
 }

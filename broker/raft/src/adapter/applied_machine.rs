@@ -41,7 +41,6 @@ impl<M: Machine> AppliedMachine<M> {
         self.applied.subscribe()
     }
 
-    /// The current applied state.
     pub fn applied(&self) -> AppliedState {
         *self.applied.borrow()
     }

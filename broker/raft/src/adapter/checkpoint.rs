@@ -31,7 +31,7 @@ pub struct Checkpoint {
     pub at: LogId,
     pub(crate) membership: StoredMembership,
     pub state: Bytes,
-    /// Whether it came from the leader instead of from applying the log here.
+    /// Whether the checkpoint came from a peer instead of from applying the log here.
     pub installed: bool,
 }
 
@@ -59,6 +59,7 @@ impl Checkpoint {
         bytes[4] = VERSION;
         bytes[5] = u8::from(self.installed);
         bytes.extend_from_slice(&self.to_wire().encode_to_vec());
+
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_be_bytes());
         bytes
@@ -73,6 +74,7 @@ impl Checkpoint {
         if header[4] != VERSION {
             return Err(Malformed("checkpoint version"));
         }
+
         let message = wire::Checkpoint::decode(message).map_err(|_| Malformed("checkpoint message"))?;
         Self::from_wire(message, header[5] == 1)
     }
@@ -89,7 +91,7 @@ fn key_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
     key(group, 0)..=key(group, u64::MAX)
 }
 
-/// The keys of a group's section index. It describes applied entries, so it is deleted with their checkpoints.
+/// The keys of a group's section index. The index describes applied entries, so it is deleted with the checkpoints.
 fn section_index_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
     let prefix = [b"ix".as_slice(), &group.get().to_be_bytes()].concat();
     prefix.clone()..=[prefix.as_slice(), &[u8::MAX; 64]].concat()

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use super::checkpoint::{self, Checkpoint, durable_end};
 use crate::types::LogId;
 
-/// The limit of checkpoints per group. Above it the older half is thinned out. A log that is never trimmed must not
-/// collect checkpoints without bound, and one that is trimmed later only lags a little more.
+/// The limit of checkpoints per group, so that a log that is never trimmed does not collect them without bound. Above
+/// the limit, the older half is thinned out. A later purge then only lags a little more.
 const CHECKPOINTS_MAX: usize = 64;
 /// A group with large checkpoints keeps only as many as fit into this many bytes, but at least [`CHECKPOINTS_MIN`].
 const KEPT_BYTES_MAX: usize = 256 << 20;
@@ -34,7 +34,7 @@ pub(crate) struct Checkpoints {
     store: Arc<dyn StateStore>,
     log: GroupLog,
     tasks: Tasks,
-    /// Stored rows, oldest first.
+    /// The positions of the stored checkpoints, oldest first. Each checkpoint is one *row* of the state store.
     rows: Mutex<Vec<LogId>>,
     /// The highest index that may be purged. The replicated log start raises it.
     purge_limit: AtomicU64,
@@ -85,6 +85,7 @@ impl Checkpoints {
         self.candidate(&self.rows.lock()).is_some()
     }
 
+    /// The newest row that could become the start of the log: within `purge_limit`, and not purged yet.
     fn candidate(&self, rows: &[LogId]) -> Option<LogId> {
         let limit = self.purge_limit.load(Ordering::Acquire);
         let purged = self.log.state().purged.map_or(0, |at| at.index);
@@ -124,15 +125,16 @@ impl Checkpoints {
         Ok(self.first_from(at.index())?.filter(|row| row.at == *at))
     }
 
-    /// The row at the start of the log. It is found and read in one store operation: a row that was selected earlier
-    /// could be deleted by now, and openraft stops a leader that has no snapshot to send.
+    /// The row at the start of the log. One store operation finds and reads the row, because a row that was selected
+    /// earlier could be deleted by now, and openraft stops a leader that has no snapshot to send.
     pub(super) fn current(&self) -> io::Result<Option<Checkpoint>> {
         self.first_from(self.start())
     }
 
-    /// Whether a new replica can start from the row at `index`. It can't if it would lack earlier records that are
-    /// still retained here. The current row can be that new if it came from a peer to replace a lost one, or follows a
-    /// damaged one.
+    /// Whether a new replica can start from the row at `index`. A refusal is recorded in `missed`.
+    ///
+    /// When the row at the start of the log is lost or damaged, the current row may be a later one. A replica that
+    /// started from there would lack the earlier records that are still retained here.
     pub(crate) fn can_seed_replica(&self, index: u64) -> bool {
         let has_records = self.log.state().last_mark.is_some_and(|mark| mark > 0);
         let is_too_new = has_records && index > self.start().max(self.purge_limit.load(Ordering::Acquire));
@@ -168,6 +170,7 @@ impl Checkpoints {
             if !planted(Bug::BelieveCheckpoint) && this.log.wait_durable(row.at.index()).await.is_err() {
                 return; // the engine is poisoned, and the process is exiting
             }
+
             let saver = this.clone();
             let saved = this.tasks.spawn_blocking(move || saver.save(&row)).await;
             if let Ok(Err(error)) = saved {
@@ -180,12 +183,14 @@ impl Checkpoints {
         if !planted(Bug::TrimBeforeCheckpoint) {
             checkpoint::save(&*self.store, self.group, row).map_err(io::Error::other)?;
         }
+
         let mut rows = self.rows.lock();
         rows.push(row.at);
         rows.sort_unstable_by_key(LogId::index);
         rows.dedup();
         let dropped = thin_out(&mut rows, self.start(), kept_max(row.state.len()));
         drop(rows);
+
         for at in dropped {
             checkpoint::delete(&*self.store, self.group, at.index()).map_err(io::Error::other)?;
         }
@@ -205,6 +210,7 @@ impl Checkpoints {
             }
             current
         };
+
         checkpoint::delete_below(&*self.store, self.group, keep_from).map_err(io::Error::other)
     }
 }
@@ -214,16 +220,20 @@ fn kept_max(state_bytes: usize) -> usize {
     (KEPT_BYTES_MAX / state_bytes.max(1)).clamp(CHECKPOINTS_MIN, CHECKPOINTS_MAX)
 }
 
-/// Removes rows from the older half until at most `max` are left, and returns them. Each is the one that leaves the
-/// shortest gap, because a log is purged only up to a row. Always keeps the first row at or after `start`: a new
-/// replica starts from it, and would otherwise lack the entries up to the next row.
+/// Removes rows from the older half until at most `max` are left, and returns the removed rows.
+///
+/// A log is purged only up to a row, so each step removes the row that leaves the shortest gap. The first row at or
+/// after `start` always stays: a new replica starts there, and would otherwise lack the entries up to the next row.
 fn thin_out(rows: &mut Vec<LogId>, start: u64, max: usize) -> Vec<LogId> {
     let mut dropped = Vec::new();
     while rows.len() > max {
-        let first = rows.partition_point(|at| at.index() < start);
-        let older = (1..rows.len().div_ceil(2)).filter(|n| *n != first);
-        let Some(n) = older.min_by_key(|n| rows[n + 1].index() - rows[n - 1].index()) else { break };
-        dropped.push(rows.remove(n));
+        let start_row = rows.partition_point(|at| at.index() < start);
+        let older_half = (1..rows.len().div_ceil(2)).filter(|row| *row != start_row);
+        let gap_without = |row: &usize| rows[row + 1].index() - rows[row - 1].index();
+        let Some(least_useful) = older_half.min_by_key(gap_without) else { break };
+
+        let removed = rows.remove(least_useful);
+        dropped.push(removed);
     }
     dropped
 }

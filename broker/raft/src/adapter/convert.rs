@@ -56,8 +56,8 @@ fn vote_from_parts(term: u64, node: u64, committed: bool) -> RaftVote {
 }
 
 /// Converts an entry to its stored form. `mark_floor` is the mark of the previous entry. Entries without records
-/// inherit it, so that marks never decrease. They have no time, so all replicas store identical bytes and can repair
-/// each other.
+/// inherit that mark, so that marks never decrease. Such entries have no time, so all replicas store identical bytes
+/// and can repair each other.
 pub(crate) fn entry_to_log(entry: RaftEntry, mark_floor: u64) -> log::Entry {
     let at = position(&entry.log_id());
     let (kind, mark, time_ms, head_len, payload) = match entry.payload {
@@ -146,6 +146,7 @@ pub(crate) fn membership_from_wire(membership: &wire::Membership) -> Result<Memb
         membership.configs.iter().map(|config| config.voters.iter().copied().collect()).collect();
     let nodes: BTreeMap<u64, EmptyNode> =
         configs.iter().flatten().chain(&membership.learners).map(|&id| (id, EmptyNode {})).collect();
+
     // The state before any membership is known has no configuration at all; openraft's constructor would refuse it.
     if configs.iter().all(BTreeSet::is_empty) {
         return Ok(Membership::<u64, EmptyNode>::new_with_defaults(configs, nodes.into_keys()).into());

@@ -41,6 +41,7 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     ready: VecDeque<Ready>,
+    /// Whether a [`Driver`] is running.
     has_driver: bool,
     /// Set while the driver waits.
     waker: Option<Waker>,
@@ -48,7 +49,8 @@ struct Queue {
 
 enum Ready {
     Spawned(BoxFuture<'static, ()>),
-    /// The task in this slot. If that has ended, another one may be polled needlessly.
+    /// The task in this slot of `Driver::tasks` was woken. If that task has ended, the slot's next task may be polled
+    /// needlessly.
     Woken(usize),
 }
 
@@ -79,27 +81,34 @@ impl Executor {
         &self.0.wake_delay
     }
 
-    /// Nothing cancels the task, so it must end when the replica stops.
+    /// Starts a task. Nothing cancels the task, so `future` must end when the replica stops.
     pub(crate) fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
         let (done, result) = oneshot::channel();
-        let task = AssertUnwindSafe(future).catch_unwind();
-        self.push(Ready::Spawned(Box::pin(task.map(|end| drop(done.send(end.or(Err(JoinError::Panicked))))))));
+        let task = AssertUnwindSafe(future).catch_unwind().map(|outcome| {
+            let outcome = outcome.or(Err(JoinError::Panicked));
+            drop(done.send(outcome));
+        });
+
+        self.push(Ready::Spawned(Box::pin(task)));
         JoinHandle(result)
     }
 
+    /// Queues `task`, and starts or wakes the driver. Without a driver all tasks have ended, so a wake-up is ignored.
     fn push(&self, task: Ready) {
         let mut queue = self.0.queue.lock();
         if !queue.has_driver && matches!(task, Ready::Woken(_)) {
             return;
         }
+
         queue.ready.push_back(task);
         let had_driver = std::mem::replace(&mut queue.has_driver, true);
         let waker = queue.waker.take();
         drop(queue);
+
         if !had_driver {
             let driver = Driver { executor: self.clone(), tasks: Vec::new(), free: Vec::new(), has_ended: false };
             drop(TokioRuntime::spawn(self.scope(driver)));
@@ -141,7 +150,7 @@ impl Wake for TaskState {
     }
 }
 
-/// The Tokio task.
+/// The Tokio task that owns and polls the tasks of one executor.
 struct Driver {
     executor: Executor,
     tasks: Vec<Option<Task>>,
@@ -157,11 +166,13 @@ impl Driver {
         if let Some(task) = queue.ready.pop_front() {
             return Poll::Ready(Some(task));
         }
+
         if self.free.len() == self.tasks.len() {
             queue.has_driver = false;
             self.has_ended = true;
             return Poll::Ready(None);
         }
+
         queue.waker = Some(context.waker().clone());
         Poll::Pending
     }
@@ -171,6 +182,7 @@ impl Driver {
             self.tasks.push(None);
             self.tasks.len() - 1
         });
+
         let state = Arc::new(TaskState { executor: self.executor.clone(), slot, is_queued: AtomicBool::new(false) });
         self.tasks[slot] = Some(Task { future, waker: Waker::from(state.clone()), state });
         slot
@@ -181,6 +193,7 @@ impl Driver {
         // A swap, so that the task sees the writes of a waker that found it queued.
         task.state.is_queued.swap(false, Ordering::AcqRel);
         self.executor.wake_delay().set_allowed(false);
+
         if task.future.poll_unpin(&mut Context::from_waker(&task.waker)).is_ready() {
             self.tasks[slot] = None;
             self.free.push(slot);
@@ -205,7 +218,8 @@ impl Future for Driver {
 }
 
 impl Drop for Driver {
-    /// The runtime shuts down. Tasks that never ran may refer to the executor, and would never be freed.
+    /// Empties the queue if the runtime shuts down before the tasks have ended. Queued tasks that never ran may refer
+    /// to the executor, and would never be freed.
     fn drop(&mut self) {
         if !self.has_ended {
             let queue = std::mem::take(&mut *self.executor.0.queue.lock());

@@ -24,7 +24,7 @@ struct State {
 }
 
 impl FlushGate {
-    /// Says whether the leader is less than a quorum. A leader that is one must not wait for its learners.
+    /// Sets whether a commit needs a follower. A leader that is a quorum by itself must not wait for its learners.
     pub(crate) fn set_needs_followers(&self, needs_followers: bool) {
         self.0.lock().needs_followers = needs_followers;
     }
@@ -32,7 +32,8 @@ impl FlushGate {
     /// Calls `report`, now or later, with the result of a write that starts at index `first`.
     pub(crate) fn on_flushed(&self, first: u64, result: io::Result<()>, report: FlushCallback) {
         let mut state = self.0.lock();
-        if result.is_ok() && state.needs_followers && state.acknowledged < first && first <= state.sent {
+        let awaits_follower = state.needs_followers && state.acknowledged < first && first <= state.sent;
+        if result.is_ok() && awaits_follower {
             return state.held.push(report);
         }
         drop(state);

@@ -12,7 +12,7 @@ pub(crate) struct LogEnds(Mutex<Ends>);
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Ends {
-    /// Set before replication learns of the entry.
+    /// The last appended entry. Set before replication learns of the entry.
     pub(crate) appended: Option<LogId>,
     pub(crate) committed: Option<LogId>,
 }

@@ -88,6 +88,7 @@ impl LogStore {
         let state = self.log.state();
         let end = state.last.map_or(0, |last| last.index + 1);
         let first = state.first.unwrap_or(end);
+
         let from = match range.start_bound() {
             Bound::Included(&index) => index,
             Bound::Excluded(&index) => index.saturating_add(1),
@@ -98,6 +99,7 @@ impl LogStore {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
+
         (from.max(first), to.min(end))
     }
 }
@@ -111,8 +113,8 @@ fn read_failed(error: ReadError) -> io::Error {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    /// Returns only heads. openraft calls this at a start, to apply entries again and to find the membership, and
-    /// holds 64 entries at a time in each group.
+    /// Returns the entries without their records. openraft calls this when a group starts, to apply entries again and
+    /// to find the membership, and holds 64 entries at a time in each group.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -133,6 +135,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if read.is_ok() {
             return read;
         }
+
         // A replication task learns of a leader change a little late, and an error would stop the whole group. openraft
         // treats an empty result as a reason to wait, and then checks who leads.
         let (from, to) = self.clamp(start..end);
@@ -168,7 +171,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let last = convert::position(range.end());
         let mut ids = Vec::new();
         while at.term != last.term {
-            // `at.term` is the term of entry `low` and not that of `high`.
+            // Binary search for the end of the term: entry `low` has the term `at.term`, and entry `high` has a later
+            // term.
             let mut low = at.index;
             let mut high = last.index;
             let mut next_term = last.term;
@@ -182,9 +186,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     }
                 }
             }
+
             ids.push(convert::log_id(at.term, low));
             at = busbar_storage::Position { term: next_term, index: high };
         }
+
         ids.push(convert::from_position(last));
         Ok(ids)
     }
@@ -212,6 +218,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if planted(Bug::ForgetVote) {
             return Ok(());
         }
+
         let (done, saved) = oneshot::channel();
         let callback = Box::new(move |result| drop(done.send(result)));
         self.log.save_vote(convert::vote_to_log(vote), callback).map_err(io::Error::other)?;
@@ -243,22 +250,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut entries: Vec<_> = entries.into_iter().map(|entry| convert::entry_to_log(entry, 0)).collect();
         // Wait if the disk is slow or full. An error here would stop the group's core permanently.
         self.log.wait_for_capacity(&entries).await;
+
         // Only openraft's core task appends: nothing races between this load and the store below.
         let mut mark = self.mark.load(Ordering::Acquire);
         for entry in &mut entries {
             mark = mark.max(entry.mark);
             entry.mark = mark;
         }
+
         if entries.iter().any(|entry| !convert::is_normal(entry.kind)) {
-            // The voters may change.
+            // The voters may change, and the leader may then be a quorum by itself.
             self.flush_gate.set_needs_followers(false);
         }
+
         let gate = self.flush_gate.clone();
         let first = entries.first().map_or(0, |entry| entry.index);
         self.ends.set_appended(entries.last().map(|entry| convert::log_id(entry.term, entry.index)));
         let report = Box::new(move |result| callback.io_completed(result));
         let done = Box::new(move |result| gate.on_flushed(first, result, report));
-        self.log.append_admitted(entries, self.lazy || planted(Bug::AckBeforeFsync), done).map_err(io::Error::other)?;
+        let ack_from_memory = self.lazy || planted(Bug::AckBeforeFsync);
+        self.log.append_admitted(entries, ack_from_memory, done).map_err(io::Error::other)?;
         self.mark.store(mark, Ordering::Release);
         Ok(())
     }

@@ -1,9 +1,9 @@
 //! openraft's membership, with each node's role computed once.
 //!
 //! A follower's core asks for a role about 20 times for each entry, and openraft's type searches four trees each time.
-//! The scans of all groups ask for the voters, which it collects into a new set.
+//! The scans of all groups ask for the voters, which openraft's type collects into a new set each time.
 //!
-//! Invariant: openraft's type decides every quorum, role and change. This one only remembers its answers.
+//! Invariant: openraft's type decides every quorum, role and change. [`Members`] only caches the answers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ type Membership = openraft::Membership<u64, EmptyNode>;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Members {
     rules: Box<Membership>,
-    /// Ascends by id.
+    /// All members, sorted by id.
     nodes: Box<[Member]>,
 }
 

@@ -117,10 +117,12 @@ impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
         } else {
             self.try_send(message)
         };
+
         let message = match sent {
             Ok(()) => return Ok(()),
             Err(TrySendError::Full(message) | TrySendError::Closed(message)) => message,
         };
+
         // Boxed, because openraft copies this future for each message.
         Box::pin(Self::send(self, message)).await.map_err(|Closed(message)| SendError(message))
     }

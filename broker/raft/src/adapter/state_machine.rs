@@ -37,19 +37,21 @@ use crate::{
 
 /// Entries between two checkpoints: bounds what a restart replays.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
-/// With many groups on a node, they share this number of entries instead, but each gets the minimum.
+/// The groups of a node share this number of entries between checkpoints, so with many groups each takes checkpoints
+/// more often. No share is below [`CHECKPOINT_ENTRIES_MIN`].
 const NODE_CHECKPOINT_ENTRIES: u64 = 2_000_000;
 const CHECKPOINT_ENTRIES_MIN: u64 = 400;
-/// Those more frequent checkpoints write at most this much for each entry.
+/// Limits the cost of a small share of [`NODE_CHECKPOINT_ENTRIES`]: the share is raised until checkpoints write at most
+/// this many bytes for each entry.
 const STATE_BYTES_PER_ENTRY: u64 = 16;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
-/// After a checkpoint of records that is larger than this, the next waits until the log has grown by
-/// [`LOG_BYTES_PER_STATE_BYTE`] times its size.
+/// A state above this size is large. A large state is encoded on a blocking thread, and has fewer checkpoints.
 const LARGE_STATE_BYTES: u64 = 1 << 20;
+/// After a large checkpoint of a machine with records, the log must grow by this multiple of the checkpoint's size.
 const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
-/// After such a checkpoint without records, the next waits for this fraction of its size.
+/// After a large checkpoint of a machine without records, the log must grow by the checkpoint's size divided by this.
 const STATE_BYTES_PER_COMMAND_BYTE: u64 = 4;
 
 /// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
@@ -58,19 +60,23 @@ const SIZE_CHECK_ENTRIES_MAX: u64 = 64;
 /// The smallest entry size that is assumed when the next check is scheduled.
 const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
 
-/// Drops the entries that an installed checkpoint has replaced. The checkpoint is stored at once, but the truncation
-/// and purge that go with it are only queued for the journal, so a crash in between restores the old log. If that ends
-/// before the checkpoint or has a different entry at its index, openraft would treat it as corrupt or as valid entries.
-/// If it matches, readers could return its rejected entries, which the checkpoint does not list.
+/// Drops the entries that an installed checkpoint has replaced.
+///
+/// The checkpoint is stored at once, but the matching truncation and purge are only queued for the journal, so a crash
+/// in between restores the old log. If the old log ends before the checkpoint, or has a different entry at the
+/// checkpoint's index, openraft would treat that log as corrupt or as valid. If the old log matches, readers could
+/// return its rejected entries, which the checkpoint does not list.
 async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     let at = convert::position(&row.at);
     let state = log.state();
     let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
     let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
+
     // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
     if last.index >= at.index && log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
         log.truncate_after(at.index.checked_sub(1)).map_err(io::Error::other)?;
     }
+
     tracing::warn!(at = %row.at, "dropping the entries that an installed checkpoint had replaced");
     log.purge(at);
     Ok(())
@@ -119,8 +125,9 @@ pub struct StateMachine {
     mark_floor: Arc<AtomicU64>,
     applied: Option<LogId>,
     membership: StoredMembership,
+    /// The index of the last checkpoint.
     checkpointed: u64,
-    /// The size of the last checkpoint that was taken since the start.
+    /// The size of the state in the last checkpoint.
     state_bytes: usize,
     /// See [`checkpoint_entries`]. Each check of the log's size updates it.
     checkpoint_entries: u64,
@@ -154,6 +161,7 @@ impl StateMachine {
     /// Restores the machine from the newest usable checkpoint; openraft replays the log from there.
     pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
         let StateMachineParts { group, store, log, tasks, applier } = parts;
+
         let mut rows = Vec::new();
         let mut newest = None::<Checkpoint>;
         let collect = |row: Checkpoint| {
@@ -162,6 +170,7 @@ impl StateMachine {
             true
         };
         checkpoint::for_each(&*store, group, 0, durable_end(&log), collect).map_err(io::Error::other)?;
+
         // With an older checkpoint, the entries between it and the start of the log would be skipped silently.
         let covered = newest.as_ref().map(|row| row.at.index());
         if let Some(purged) = log.state().purged.filter(|purged| covered < Some(purged.index)) {
@@ -173,19 +182,23 @@ impl StateMachine {
                 purged.index
             )));
         }
+
         if let Some(row) = &newest {
             drop_replaced_log(&log, row).await?;
             applier.restore(&row.state, row.installed).map_err(io::Error::other)?;
         }
+
         let applied = newest.as_ref().map(|row| row.at);
         let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, applier.mark()));
         let state_bytes = newest.as_ref().map_or(0, |row| row.state.len());
         let membership = newest.map(|row| row.membership).unwrap_or_default();
+
         mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
         applier.publish(AppliedState {
             at: applied.as_ref().map(convert::log_position).unwrap_or_default(),
             mark: applier.mark(),
         });
+
         let checkpoints = Arc::new(Checkpoints::new(group, store, log, tasks, rows));
         Ok(Self {
             applier,
@@ -204,7 +217,6 @@ impl StateMachine {
         })
     }
 
-    /// The group's checkpoints.
     pub(crate) fn checkpoints(&self) -> Arc<Checkpoints> {
         self.checkpoints.clone()
     }
@@ -214,12 +226,13 @@ impl StateMachine {
         self.exited.clone()
     }
 
-    fn checkpoint_now(&self, at: LogId, installed: bool) -> Checkpoint {
+    fn checkpoint_now(&self, at: LogId) -> Checkpoint {
         let state = self.applier.encode();
-        Checkpoint { at, membership: self.membership.clone(), state, installed }
+        Checkpoint { at, membership: self.membership.clone(), state, installed: false }
     }
 
-    /// Runs `work` on a state of about `bytes`. A large one gets another thread, because this one also runs the core.
+    /// Runs `work` on a state of about `bytes`. Work on a large state moves to a blocking thread, because the calling
+    /// thread also runs the Raft core.
     async fn offload<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -231,15 +244,19 @@ impl StateMachine {
         self.checkpoints.tasks().spawn_blocking(work).await.map_err(io::Error::other)?
     }
 
+    /// Takes a checkpoint at `at` if the log has gained enough entries or bytes, or if that entry has trimmed all
+    /// records.
     async fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) -> io::Result<()> {
-        let has_entries = at.index() - self.checkpointed >= self.checkpoint_entries;
-        let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
+        let has_enough_entries = at.index() - self.checkpointed >= self.checkpoint_entries;
+        let is_due = |grown, growth_min| all_trimmed || (has_enough_entries && grown >= growth_min);
         if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
             return Ok(());
         }
+
         let bytes = self.checkpoints.log().size_bytes();
         // Purges and rewrites shrink the log, so only the increases count.
         self.grown += bytes.saturating_sub(self.size_check.bytes);
+
         if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
             let applier = self.applier.clone();
             let state = self.offload(self.state_bytes, move || Ok(applier.encode())).await?;
@@ -250,6 +267,7 @@ impl StateMachine {
             self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
         }
+
         self.checkpoint_entries = checkpoint_entries(self.checkpoints.log().logs_in_engine(), self.state_bytes);
         let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
         self.size_check = self.size_check.next(at.index(), bytes, left);
@@ -259,12 +277,12 @@ impl StateMachine {
     /// Takes a checkpoint of the applied state, for a clean shutdown.
     pub(crate) fn checkpoint_applied(&self) {
         if let Some(at) = self.applied {
-            self.checkpoints.save_when_durable(self.checkpoint_now(at, false));
+            self.checkpoints.save_when_durable(self.checkpoint_now(at));
         }
     }
 }
 
-/// Applies an entry to a machine; `membership` is the one in force there.
+/// Applies an entry to `machine`. A membership entry also replaces `membership`.
 pub(crate) fn apply_entry(
     machine: &dyn Applier,
     membership: &mut StoredMembership,
@@ -328,17 +346,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let at = entry.log_id;
             let applied = apply_entry(&*self.applier, &mut self.membership, entry)?;
             self.applied = Some(at);
+
             let before = std::mem::replace(&mut mark, self.applier.mark());
             has_only_records &= mark > before;
             let all_trimmed = applied.trims_everything();
+
             self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
                 responder.send(applied);
             }
+
             self.checkpoint_if_due(at, all_trimmed).await?;
             tokio::task::coop::consume_budget().await;
         }
-        // Proposers and readers have been told, and do not depend on the core.
+
+        // Proposers and readers have their results already, so the core may learn late that records were applied.
         wake_delay::allow(has_only_records);
         Ok(())
     }
@@ -346,14 +368,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<CheckpointBuilder> {
         let checkpoints = self.checkpoints.clone();
         if force {
-            // Only openraft's start-up repair and its storage suite force; the row may lie beyond the log then.
+            // Only openraft's start-up repair and its storage test suite set `force`. The row may then lie beyond the
+            // durable log, which only an installed row may do.
             let at = self.applied?;
-            let beyond = checkpoints.log().durable_index() < Some(at.index());
-            return Some(CheckpointBuilder { checkpoints, row: self.checkpoint_now(at, beyond), stored: false });
+            let is_beyond_log = checkpoints.log().durable_index() < Some(at.index());
+            let row = Checkpoint { installed: is_beyond_log, ..self.checkpoint_now(at) };
+            return Some(CheckpointBuilder { checkpoints, row, stored: false });
         }
+
         let at = checkpoints.advance_start()?;
         let row = if planted(Bug::TrimBeforeCheckpoint) {
-            self.checkpoint_now(at, false)
+            self.checkpoint_now(at)
         } else {
             checkpoints.read(&at).ok().flatten()?
         };
@@ -361,13 +386,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        let row = self.checkpoint_now(self.applied.unwrap_or_else(|| convert::log_id(0, 0)), false);
+        let row = self.checkpoint_now(self.applied.unwrap_or_else(|| convert::log_id(0, 0)));
         CheckpointBuilder { checkpoints: self.checkpoints.clone(), row, stored: false }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: Bytes) -> Result<(), io::Error> {
         let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
         let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
+
         let applier = self.applier.clone();
         let checkpoints = self.checkpoints.clone();
         let mark_floor = self.mark_floor.clone();
@@ -377,6 +403,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok(row)
         });
         let row = installed.await?;
+
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;

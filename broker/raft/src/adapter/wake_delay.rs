@@ -1,9 +1,9 @@
 //! Lets the core of a busy leader handle unimportant notifications together with its next proposal.
 //!
 //! Each pass of openraft's core costs about the same, because it rebuilds all metrics. Two notifications for each entry
-//! change nothing but metrics: that it is applied, and that another follower has it after it was committed.
+//! change nothing but metrics: that the entry is applied, and that another follower has the committed entry.
 //!
-//! Invariants: only the wake-up waits, so messages keep their order. It waits for at most [`BUSY_GAP`].
+//! Invariants: only the wake-up waits, so messages keep their order. The wake-up waits for at most [`BUSY_GAP`].
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -36,11 +36,12 @@ struct State {
 }
 
 impl WakeDelay {
-    /// Call it when a proposal is queued, which wakes the core.
+    /// Records that a proposal is queued. The proposal itself wakes the core.
     pub(crate) fn record_proposal(&self) {
         let now = timer_now();
         let mut state = self.state.lock();
-        let is_busy = state.proposed_at.replace(now).is_some_and(|before| now < before + BUSY_GAP);
+        let previous = state.proposed_at.replace(now);
+        let is_busy = previous.is_some_and(|previous| now < previous + BUSY_GAP);
         state.busy_until = is_busy.then(|| now + BUSY_GAP);
     }
 
@@ -48,7 +49,7 @@ impl WakeDelay {
         self.is_allowed.store(is_allowed, Ordering::Relaxed);
     }
 
-    /// When the timer should check again. `None` ends it.
+    /// When the timer task should check again. `None` means that the leader is not busy, and ends the task.
     fn next_deadline(&self) -> Option<Instant> {
         let mut state = self.state.lock();
         state.busy_until.take_if(|until| *until <= timer_now());
@@ -75,6 +76,7 @@ pub(super) fn wake_when_idle(core: Waker) {
         state.busy_until.is_some().then(|| std::mem::replace(&mut state.has_timer, true))
     };
     let Some(had_timer) = had_timer else { return core.wake() };
+
     if !had_timer {
         executor.clone().spawn(async move {
             while let Some(deadline) = executor.wake_delay().next_deadline() {

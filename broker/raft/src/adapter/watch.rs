@@ -1,8 +1,8 @@
 //! The watch channel of openraft's runtime.
 //!
 //! A core sends on up to ten watches in each pass, mostly to nobody, and a replication task waits on five at once.
-//! Tokio's watch locks eight lists for each send, and joins and leaves one for each wait. This one has one list, in
-//! which a receiver stays until it is woken.
+//! Tokio's watch locks eight lists of waiters for each send, and joins and leaves a list for each wait. This channel
+//! has one list, in which a receiver stays until it is woken.
 //!
 //! Invariant: the version changes only while the list is locked, and all its wakers are taken under the same lock.
 
@@ -57,6 +57,7 @@ struct Waiters {
     free: Vec<usize>,
 }
 
+/// One receiver's last seen version, and its place in [`Waiters`].
 struct Cursor {
     seen: u64,
     slot: Option<usize>,
@@ -81,26 +82,31 @@ impl Signal {
         if self.version.load(Ordering::Acquire) == cursor.seen && self.register(cursor, context.waker()) {
             return Poll::Pending;
         }
+
         std::task::ready!(coop::poll_proceed(context)).made_progress();
         let before = std::mem::replace(&mut cursor.seen, self.changes());
-        Poll::Ready(if before == cursor.seen { Err(RecvError(())) } else { Ok(()) })
+        let is_closed = before == cursor.seen;
+        Poll::Ready(if is_closed { Err(RecvError(())) } else { Ok(()) })
     }
 
-    /// Returns false if the version has changed meanwhile.
+    /// Registers `waker` for the next change. Returns false if the version has changed meanwhile.
     fn register(&self, cursor: &mut Cursor, waker: &Waker) -> bool {
         if cursor.registered.as_ref().is_some_and(|(at, known)| *at == cursor.seen && known.will_wake(waker)) {
             return true;
         }
+
         let mut waiters = self.waiters.lock();
         if self.version.load(Ordering::Acquire) != cursor.seen {
             return false;
         }
+
         let slot = cursor.slot.or_else(|| waiters.free.pop()).unwrap_or_else(|| {
             waiters.slots.push(None);
             waiters.slots.len() - 1
         });
         waiters.slots[slot] = Some(waker.clone());
         drop(waiters);
+
         cursor.slot = Some(slot);
         match &mut cursor.registered {
             Some((at, known)) if known.will_wake(waker) => *at = cursor.seen,

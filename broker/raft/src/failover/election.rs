@@ -63,7 +63,6 @@ pub struct FailoverOptions {
     pub liveness: Arc<Liveness>,
     /// The links to the peers.
     pub links: Arc<Links>,
-    /// The node's clock.
     pub clock: Arc<dyn Clock>,
     /// The node heartbeat interval. Peers are checked this often.
     pub heartbeat_interval: Duration,
@@ -138,7 +137,7 @@ impl PendingElection {
     async fn revoke_lease(&mut self, control: &RaftControl) {
         self.has_revoked_lease = true;
         match self.cause {
-            // If the node was only silent for a while and still leads, its next heartbeat restores it.
+            // If the node was only silent for a while and still leads, its next heartbeat renews the lease.
             Cause::Suspected(_) => control.lease.revoke_on_suspicion(self.vote).await,
             Cause::Restarted(_) => control.lease.revoke(self.vote).await,
             Cause::TransferStarted | Cause::Leaderless => {}
@@ -164,6 +163,7 @@ pub struct Failover {
     suspects: BTreeSet<NodeId>,
     elections: BTreeMap<GroupId, PendingElection>,
     scans: ScanSchedule,
+    /// The groups that had no leader in the last scan.
     leaderless: BTreeSet<GroupId>,
 }
 
@@ -191,6 +191,7 @@ impl Failover {
                 Some(event) = self.events.recv() => self.on_event(event),
                 () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
+
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
             }
@@ -215,7 +216,7 @@ impl Failover {
         }
     }
 
-    /// Wakes the leader of a group that was woken here. It must renew its lease before the next vote request.
+    /// Wakes the leader of a group that was woken here. The leader must renew its lease before the next vote request.
     fn probe_leader(&self, group: GroupId) {
         let Some(control) = self.options.registry.get(group) else { return };
         let Some(leader) = control.core.last_known_leader().filter(|leader| *leader != self.options.node) else {
@@ -229,6 +230,7 @@ impl Failover {
     fn detect_failures(&mut self) {
         let now = self.options.clock.now();
         self.options.liveness.record_check(self.options.heartbeat_interval, now);
+
         let mut peers = self.options.links.peers();
         peers.extend(&self.suspects);
         let is_scan_due = self.scans.is_due(now);
@@ -237,14 +239,17 @@ impl Failover {
         if is_scan_due {
             peers.extend(groups.iter().filter_map(|(_, control)| control.core.last_known_leader()));
         }
+
         let silent = |node: &NodeId| *node != self.options.node && self.options.liveness.is_suspect(*node, now);
         let suspects: BTreeSet<NodeId> = peers.into_iter().filter(silent).collect();
         let new_suspects: Vec<NodeId> = suspects.difference(&self.suspects).copied().collect();
         self.suspects = suspects;
+
         for node in new_suspects {
             tracing::warn!(%node, "a peer is silent: electing leaders for the groups that it led");
             self.schedule_for_node(node, Cause::Suspected(node));
         }
+
         if is_scan_due {
             self.scans.pace(groups.len(), now);
             self.scan_groups(&groups, now);
@@ -258,26 +263,31 @@ impl Failover {
             control.heartbeats.update(&control.sleep, silence_counts);
             control.vote_restriction.update_elections();
         }
+
         for (group, control) in groups.iter().filter(|(_, control)| control.transfer.is_pending()) {
             if !self.elections.contains_key(group) {
                 self.schedule(*group, control, Cause::TransferStarted);
             }
         }
+
         let leaderless: BTreeSet<GroupId> =
             groups.iter().filter(|(_, control)| !control.core.has_leader()).map(|(group, _)| *group).collect();
         // Wake these groups, or the next scan would skip them.
         for (_, control) in groups.iter().filter(|(group, _)| leaderless.contains(group)) {
             control.sleep.wake();
         }
+
         // A group must be leaderless in two consecutive scans, so that an election in progress is not disturbed.
         let still_leaderless: BTreeSet<GroupId> = &leaderless & &self.leaderless;
         for (group, control) in groups.iter().filter(|(group, _)| still_leaderless.contains(group)) {
             self.schedule(*group, control, Cause::Leaderless);
         }
         self.leaderless = leaderless;
+
         if self.suspects.is_empty() {
             return;
         }
+
         // These groups were started after their leader's node became suspected, so they have no election yet.
         let suspected_leader = |group: &GroupId, control: &RaftControl| {
             let leader = control.core.last_known_leader();
@@ -301,12 +311,14 @@ impl Failover {
         }
     }
 
+    /// Schedules this node's campaign for `group`, after a delay that depends on its [`rank`] among the candidates.
     fn schedule(&mut self, group: GroupId, control: &RaftControl, cause: Cause) {
         let Some((position, candidates)) = control.core.position_among_candidates(cause.failed_node()) else { return };
         let grace = if cause == Cause::TransferStarted { TRANSFER_TIMEOUT } else { Duration::ZERO };
         let now = self.options.clock.now();
         let rank = rank(group, position, candidates);
         let campaign_at = now + grace + RANK_STEP * rank + jitter(RANK_STEP / 4);
+
         let vote = control.core.vote();
         let election = PendingElection {
             cause,
@@ -317,6 +329,7 @@ impl Failover {
             has_revoked_lease: false,
             votes: VoteWatch::new(vote, self.options.node.get(), rank, now),
         };
+
         // A leader may repeat its transfer, which must not postpone the election indefinitely.
         let is_repeated =
             |known: &PendingElection| cause == Cause::TransferStarted && known.cause == cause && known.vote == vote;
@@ -338,8 +351,12 @@ impl Failover {
             let Some(campaigned_at) = election.campaigned_at else { return true };
             let control = registry.get(*group).filter(|control| election.is_needed(control, liveness, now));
             let Some(control) = control else { return false };
+
             let is_voting = election.votes.is_in_progress(control.core.vote(), elections, now);
-            active += usize::from(is_voting || now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME);
+            let is_recent = now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME;
+            if is_voting || is_recent {
+                active += 1;
+            }
             true
         });
         active
@@ -352,6 +369,7 @@ impl Failover {
         if !self.elections.values().any(due) {
             return;
         }
+
         let mut free_slots = CAMPAIGNS_MAX.saturating_sub(self.active_campaigns(now));
         let mut waiting: Vec<(Instant, GroupId)> = self
             .elections
@@ -360,43 +378,52 @@ impl Failover {
             .map(|(group, pending)| (pending.campaign_at, *group))
             .collect();
         waiting.sort_unstable();
+
         for (_, group) in waiting {
             let elections = self.elections.len();
             let Some(election) = self.elections.get_mut(&group) else { continue };
             let is_transfer = election.cause == Cause::TransferStarted;
+
             // A waiting group keeps its due time, so the longest waiter is next. A transfer never waits, because its
             // leader has stopped accepting proposals. Retries leave half of the slots to first attempts, because a
             // group without a quorum retries forever.
-            let lacks_slot = free_slots == 0 || (election.campaigned_at.is_some() && free_slots <= CAMPAIGNS_MAX / 2);
+            let is_retry = election.campaigned_at.is_some();
+            let lacks_slot = free_slots == 0 || (is_retry && free_slots <= CAMPAIGNS_MAX / 2);
             let must_wait = lacks_slot && !is_transfer;
             if must_wait && election.has_revoked_lease {
                 continue;
             }
+
             let control = self.options.registry.get(group);
             let liveness = &self.options.liveness;
             let Some(control) = control.filter(|control| election.is_needed(control, liveness, now)) else {
                 self.elections.remove(&group);
                 continue;
             };
+
             if !is_transfer && election.votes.is_in_progress(control.core.vote(), elections, now) {
                 election.campaign_at = now + RETRY_DELAY_MIN + jitter(RETRY_DELAY_MIN);
                 continue;
             }
-            // The next timer scan then starts the group's own timers, which campaign without a slot. But a sleeping
-            // replica grants pre-votes only while it suspects its leader.
+
+            // A replica that waits for a slot is not woken, because the next timer scan would start its own timers,
+            // which campaign without a slot. A restarted leader is the exception: its node is not suspected, and a
+            // sleeping replica grants pre-votes only while it suspects its leader.
             if !must_wait || matches!(election.cause, Cause::Restarted(_)) {
                 control.sleep.resume();
             }
             if must_wait {
-                // Another voter may have a slot, and needs this one's vote.
+                // Another voter may have a slot, and needs this replica's vote.
                 election.revoke_lease(&control).await;
                 continue;
             }
+
             free_slots = free_slots.saturating_sub(1);
             election.campaigned_at = Some(now);
             let delay = election.backoff.next_delay();
             election.campaign_at = now + delay + jitter(delay);
             tracing::debug!(%group, cause = ?election.cause, vote = %control.core.vote(), "campaigning for leadership");
+
             if is_transfer && control.transfer.is_pending() {
                 workarounds::step_down(&control.core).await; // the next scans find the group leaderless
                 continue;
@@ -405,6 +432,7 @@ impl Failover {
                 control.take_over_transfer(election.vote).await;
                 continue;
             }
+
             election.revoke_lease(&control).await;
             control.campaign().await;
         }

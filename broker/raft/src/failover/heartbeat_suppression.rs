@@ -4,8 +4,9 @@
 //! openraft has this feature (`quorum_loss_probe_interval`), but counts the time that a group was asleep as time
 //! without a quorum. It would suppress the first heartbeats after a wake-up.
 //!
-//! A restored follower probes its leader for seconds before it acknowledges anything. It can't campaign, and an idle
-//! leader learns only from a heartbeat that it lacks entries. So a probe starts a period with heartbeats.
+//! A restored follower probes its leader for seconds before it acknowledges anything. The follower can't campaign, and
+//! an idle leader learns only from a heartbeat that the follower lacks entries. So a probe starts a period with
+//! heartbeats.
 
 use std::{
     sync::{
@@ -75,6 +76,7 @@ impl HeartbeatSuppression {
             let (_, started) = *term_start.insert(known.unwrap_or_else(|| (vote, timer_now())));
             started.elapsed()
         };
+
         let acked = self.core.data_metrics().last_quorum_acked.map(|at| at.into_inner().elapsed());
         let awake = sleep.woken_at().map(|at| at.elapsed());
         in_term.min(acked.unwrap_or(in_term)).min(awake.unwrap_or(in_term))
@@ -87,6 +89,7 @@ impl HeartbeatSuppression {
 struct FirstProbe(Mutex<Option<Instant>>);
 
 impl FirstProbe {
+    /// The time since the probe. `None` if there was no probe during the last `without_quorum`.
     fn age(&self, without_quorum: Duration) -> Option<Duration> {
         self.0.lock().map(|at| at.elapsed()).filter(|age| *age < without_quorum)
     }
@@ -97,14 +100,16 @@ impl FirstProbe {
         }
     }
 
-    /// The periods continue as if the first one without heartbeats had ended at the probe.
+    /// Whether heartbeats are off. After a probe, the periods continue as if the first period without heartbeats had
+    /// ended at the probe.
     fn is_suppressed(&self, without_quorum: Duration, lease: Duration) -> bool {
         let shifted = self.age(without_quorum).map(|age| lease + lease * PERIOD_LEASES + age);
         is_suppressed(shifted.unwrap_or(without_quorum), lease)
     }
 }
 
-/// Whether a leader sends no heartbeats after this much time without a quorum.
+/// Whether a leader sends no heartbeats after this much time without a quorum. The periods start after one lease, and
+/// the first period has no heartbeats.
 fn is_suppressed(without_quorum: Duration, lease: Duration) -> bool {
     let period_ms = (lease * PERIOD_LEASES).as_millis().max(1);
     without_quorum.checked_sub(lease).is_some_and(|past| (past.as_millis() / period_ms).is_multiple_of(2))

@@ -41,7 +41,7 @@ impl LeaderLease {
         workarounds::revoke_lease(&self.core, vote).await;
     }
 
-    /// Revokes the lease of a leader that is only suspected. It may return, see [`LeaderLease::is_renewed`].
+    /// Revokes the lease of a leader that is only suspected. The leader may return, see [`LeaderLease::is_renewed`].
     pub(crate) async fn revoke_on_suspicion(&self, vote: RaftVote) {
         self.revoke(vote).await;
         *self.suspected.lock() = Some((vote, timer_now()));
@@ -59,12 +59,14 @@ impl LeaderLease {
         }
     }
 
-    /// Revokes the lease if its own leader asks for the vote `wanted`, after it has stepped down. That node is alive,
-    /// so nothing else ends the lease, and openraft would refuse its pre-votes until then.
+    /// Revokes the lease if the request for the vote `wanted` comes from the lease's holder, which has then stepped
+    /// down. The holder's node is alive, so failover does not end the lease, and openraft would refuse the holder's
+    /// pre-votes until the lease expires.
     pub(crate) async fn revoke_if_stepped_down(&self, wanted: &RaftVote) {
         let vote = self.core.vote();
         let is_from_leader = vote.is_committed() && wanted.leader_id().node_id() == vote.leader_id().node_id();
-        // A pre-vote for the very next term proves nothing: it may be from before the leader had won its own.
+        // A pre-vote for the very next term proves nothing: the leader may have sent it before winning the current
+        // term.
         if is_from_leader && wanted.leader_id().term() > vote.leader_id().term().saturating_add(1) {
             self.revoke(vote).await;
         }
@@ -83,6 +85,7 @@ impl LeaderLease {
         if self.core.vote() != vote {
             return false;
         }
+
         let age = workarounds::time_since_leader_request(&self.core).await;
         age.is_some_and(|age| age < revoked_at.elapsed().min(self.core.lease()))
     }

@@ -39,7 +39,7 @@ impl Boot {
 /// What a hello reveals about its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HelloKind {
-    /// It is the first hello from that node.
+    /// No earlier hello from that node has reached this process.
     First,
     /// The same process has connected again.
     Reconnected,

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 /// The interval between scans for groups without a leader.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-/// After a scan of thousands of groups it is this long for each, up to four times the usual one.
+/// With thousands of groups, the interval is this long for each scanned group, up to four times [`SCAN_INTERVAL`].
 const INTERVAL_PER_GROUP: Duration = Duration::from_micros(200);
 
 pub(super) struct ScanSchedule {
+    /// When the next scan is due.
     at: Instant,
     /// A scan that is later than this means that the node has stalled.
     stall_threshold: Duration,
@@ -27,7 +28,7 @@ impl ScanSchedule {
         }
     }
 
-    /// Postpones the next scan if this one has very many groups.
+    /// Postpones the next scan if the current scan has very many groups.
     pub(super) fn pace(&mut self, groups: usize, now: Instant) {
         let interval = INTERVAL_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX);
         self.at = now + interval.clamp(SCAN_INTERVAL, SCAN_INTERVAL * 4);
@@ -38,10 +39,12 @@ impl ScanSchedule {
         if now < self.at {
             return false;
         }
+
         let late = now.saturating_duration_since(self.at);
         if late > self.stall_threshold {
             self.silence_counts_from = now + late; // for as long as the stall lasted
         }
+
         self.at = now + SCAN_INTERVAL;
         self.count += 1;
         true

@@ -14,7 +14,7 @@ use crate::{
     types::{RaftVote, TypeConfig},
 };
 
-/// How long writes wait for the next leader. Its first entry normally arrives after two round trips.
+/// How long writes wait for the next leader, whose first entry normally arrives after two round trips.
 const SUCCESSOR_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]

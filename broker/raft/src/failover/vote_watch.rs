@@ -11,7 +11,7 @@ use crate::types::RaftVote;
 
 /// This many elections on a node do not slow each other.
 const FEW_ELECTIONS: usize = 32;
-/// The time that an election may take grows by this much with each further one.
+/// The time that an election may take grows by this much with each election beyond [`FEW_ELECTIONS`].
 const TIME_PER_ELECTION: Duration = Duration::from_millis(20);
 const TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -24,7 +24,7 @@ pub(super) struct VoteWatch {
 }
 
 impl VoteWatch {
-    /// A vote for another candidate than `node` counts as new.
+    /// Starts watching. If `vote` is for an unelected candidate other than `node`, it counts as cast at `now`.
     pub(super) fn new(vote: RaftVote, node: u64, rank: u32, now: Instant) -> Self {
         let is_for_other = !vote.is_committed() && *vote.leader_id().node_id() != node;
         Self { vote, voted_at: is_for_other.then_some(now), rank }
@@ -32,9 +32,11 @@ impl VoteWatch {
 
     /// Whether the election of the current `vote` should get more time, among this many `elections` on the node.
     pub(super) fn is_in_progress(&mut self, vote: RaftVote, elections: usize, now: Instant) -> bool {
-        if std::mem::replace(&mut self.vote, vote) != vote {
+        let previous = std::mem::replace(&mut self.vote, vote);
+        if previous != vote {
             self.voted_at = Some(now);
         }
+
         let further = u32::try_from(elections.saturating_sub(FEW_ELECTIONS)).unwrap_or(u32::MAX);
         let time = (TIME_PER_ELECTION * further).min(TIME_MAX);
         self.voted_at.is_some_and(|at| now < at + time + time / 2 * self.rank)

@@ -16,8 +16,8 @@ impl PeerContact {
         *self.0.lock() = Some(timer_now());
     }
 
-    /// Whether each peer has sent a message within `timeout`. `ages` has the age of each one's last message, or `None`
-    /// if it has sent none.
+    /// Whether each peer has sent a message within `timeout`. `ages` has the age of each peer's last message, or `None`
+    /// for a peer that has sent none.
     pub(super) fn has_all(&self, ages: impl IntoIterator<Item = Option<Duration>>, timeout: Duration) -> bool {
         let max_age = self.0.lock().map_or(timeout, |invalidated| invalidated.elapsed().min(timeout));
         ages.into_iter().all(|age| age.is_some_and(|age| age < max_age))

@@ -1,7 +1,8 @@
 //! Wakes the leaders of a peer's groups when that peer has a new process, whose replicas know no leader.
 //!
-//! The peer opens its replicas in the order of their ids. Heartbeats for thousands of unopened ones would fail, and be
-//! repeated. So each batch after the first waits until the peer responds in the batch's last group.
+//! The peer opens its replicas in the order of their ids. Heartbeats for thousands of unopened replicas would fail, and
+//! be repeated. So the groups wake in batches, and each batch after the first waits until the peer responds in the
+//! batch's last group.
 //!
 //! Invariant: in a group that still sleeps, the peer does not count as responding.
 
@@ -24,6 +25,7 @@ pub(crate) async fn wake_leaders(registry: Arc<Registry>, peer: NodeId) {
     let mut led = registry.all();
     led.retain(|(_, control)| lacks_response(control, peer, None));
     led.iter().for_each(|(_, control)| control.sleep.record_restart(peer));
+
     for (number, batch) in led.chunks(BATCH_GROUPS).enumerate() {
         if let Some((_, last)) = batch.last().filter(|_| number > 0) {
             wait_for_response(last, peer, started).await;
@@ -47,9 +49,12 @@ async fn wait_for_response(control: &RaftControl, peer: NodeId, since: Instant) 
     }
 }
 
-/// Whether this replica leads `peer`, and has no response to a request from after `since`. With `None`, none counts.
+/// Whether this replica leads `peer`, and has no response to a request that was sent after `since`. If `since` is
+/// `None`, no response counts, so the result is whether this replica leads `peer`.
 fn lacks_response(control: &RaftControl, peer: NodeId, since: Option<Instant>) -> bool {
     let metrics = control.core.raft().data_metrics();
     let acked = metrics.borrow_watched().heartbeat.as_ref().and_then(|members| members.get(&peer.get()).copied());
-    acked.is_some_and(|at| at.zip(since).is_none_or(|(at, since)| at.into_inner().elapsed() > since.elapsed()))
+    let Some(acked) = acked else { return false };
+
+    acked.zip(since).is_none_or(|(sent_at, since)| sent_at.into_inner().elapsed() > since.elapsed())
 }

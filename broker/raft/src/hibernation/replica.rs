@@ -116,9 +116,9 @@ impl ReplicaSleep {
         self.restarted.lock().insert(peer);
     }
 
-    /// Whether the replica sleeps, and no peer for which `is_meant` holds has restarted meanwhile.
-    pub(crate) fn sleeps_with(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        !self.restarted.lock().iter().any(|peer| is_meant(*peer)) && self.is_asleep()
+    /// Whether the replica sleeps, and none of the peers that `is_selected` accepts has restarted meanwhile.
+    pub(crate) fn sleeps_with(&self, is_selected: impl Fn(NodeId) -> bool) -> bool {
+        !self.restarted.lock().iter().any(|peer| is_selected(*peer)) && self.is_asleep()
     }
 
     /// Handles a new process of `peer`: a leader sends heartbeats until every member has responded. Followers sleep on.
@@ -150,6 +150,7 @@ impl ReplicaSleep {
             self.state.confirm();
             return;
         }
+
         let raft = self.core.raft();
         let mut metrics = raft.data_metrics();
         // A follower that responded right before the group slept gets no new heartbeat. Its response still counts.
@@ -163,8 +164,9 @@ impl ReplicaSleep {
                 }
             }
         };
+
         let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await;
-        // Also after a timeout. The proposal then fails with an error that gives the reason.
+        // Confirm after a timeout too. The proposal then fails with an error that gives the reason.
         self.state.confirm();
     }
 
@@ -173,6 +175,7 @@ impl ReplicaSleep {
         if self.is_asleep() || !self.core.is_leader() {
             return None;
         }
+
         let metrics = self.core.metrics();
         let last = metrics.last_applied?;
         let all_applied = metrics.last_log_index == Some(last.index()) && metrics.cluster_committed == Some(last);
@@ -188,6 +191,7 @@ impl ReplicaSleep {
         let is_caught_up = metrics.last_log_index == Some(last.index()) && metrics.last_applied == Some(*last);
         let follows = metrics.vote == *vote && !metrics.state.is_leader() && metrics.current_leader.is_some();
         drop(metrics);
+
         let sleeps = is_caught_up && follows && !self.core.exited().is_cancelled();
         if sleeps {
             self.fall_asleep(last);

@@ -30,7 +30,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const GROUPS_PER_SCAN: usize = 768;
 /// The longest idle time that is required while more than [`AWAKE_REPLICAS_HIGH`] replicas are awake.
 const IDLE_TIME_HIGH_LOAD: Duration = Duration::from_secs(1);
-/// This is long because a node that responds late is the one that most needs its groups to sleep.
+/// How long a follower may take to respond. Long, because a node that responds late most needs its groups to sleep.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The dependencies of [`Hibernation`].
@@ -39,7 +39,6 @@ pub struct HibernationOptions {
     pub registry: Arc<Registry>,
     /// The links to the followers.
     pub links: Arc<Links>,
-    /// The node's clock.
     pub clock: Arc<dyn Clock>,
     /// How long a group must be idle before it sleeps.
     pub after: Duration,
@@ -49,7 +48,7 @@ pub struct HibernationOptions {
 pub struct Hibernation {
     options: HibernationOptions,
     /// The state of each idle group, and the time at which it last changed or the group was last asked to sleep.
-    /// It ascends by group, like a scan.
+    /// Sorted by group, like the groups of a scan.
     idle: Vec<(GroupId, IdleState, Instant)>,
 }
 
@@ -81,20 +80,25 @@ impl Hibernation {
         let groups = self.options.registry.due_in_scan(scan);
         let awake = groups.iter().filter(|(_, control)| !control.sleep.is_asleep()).count();
         let after = required_idle_time(self.options.after, awake);
+
         for (group, control) in groups {
             control.sleep.wake_if_log_grew();
             // The catalog never sleeps: it is a single group, and every node depends on its updates.
             let Some(idle) = control.sleep.idle_state().filter(|_| group != GroupId::CATALOG) else { continue };
+
+            // Both lists are sorted by group, so one pass finds each group's entry from the previous scan.
             while before.next_if(|(known, ..)| *known < group).is_some() {}
             let since = match before.next_if(|(known, ..)| *known == group) {
                 Some((_, known, since)) if known == idle => since,
                 _ => now,
             };
+
             if now.saturating_duration_since(since) >= after {
                 due.push((since, self.idle.len(), control));
             }
             self.idle.push((group, idle, since));
         }
+
         // A group that is asked moves to the back. Groups that can't sleep because a member is unreachable must not
         // keep the others awake.
         due.sort_by_key(|(since, ..)| *since);
@@ -120,10 +124,12 @@ async fn put_to_sleep(links: &Links, group: GroupId, control: Arc<RaftControl>, 
         let link = links.get(follower, Lane::Control);
         async move { link.call(group, Body::Hibernate(message), RESPONSE_TIMEOUT).await }
     };
+
     // A later membership has a later entry, so the check below notices it.
     let (mut followers, learners) = control.core.members();
     followers.extend(learners);
     followers.retain(|node| !control.core.is_node(*node));
+
     let responses = future::join_all(followers.into_iter().map(ask)).await;
     let all_sleep = responses.iter().all(|response| matches!(response, Ok(Body::Done(_))));
     // The group may have become active in the meantime.

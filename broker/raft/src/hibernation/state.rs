@@ -1,4 +1,4 @@
-//! Whether a replica is asleep or awake. It knows nothing else about the group.
+//! Whether a replica is asleep or awake. This module knows nothing else about the group.
 //!
 //! Invariant: nothing starts the timers of a replica that sleeps. No scan would stop them again.
 
@@ -61,13 +61,14 @@ impl SleepState {
         if !self.is_asleep() {
             return false;
         }
+
         // Set the time first: a task that sees `UNCONFIRMED` waits for acknowledgements after this time.
         *woken_at = Some(timer_now());
         self.state.store(UNCONFIRMED, Ordering::Release);
         true
     }
 
-    /// Calls `switch_timers` unless the replica sleeps. It can't fall asleep meanwhile.
+    /// Calls `switch_timers` unless the replica sleeps. The replica can't fall asleep during the call.
     pub(crate) fn if_awake(&self, switch_timers: impl FnOnce()) {
         let _guard = self.woken_at.lock();
         if !self.is_asleep() {

@@ -13,7 +13,7 @@
 //!
 //! Invariant: a leader is in contact only while every other member, including learners, has responded recently. A
 //! member that gets no entries or can't respond needs heartbeats however busy the others are. There are two exceptions:
-//! it gets none while its whole node is unreachable, and only occasional ones while many replicas are awake.
+//! a member gets no heartbeats while its whole node is unreachable, and only a few while many replicas are awake.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -50,6 +50,7 @@ pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: Box<dyn Fn(N
     let mut turns = Turns(GroupId::CATALOG);
     for scan in 0.. {
         interval.tick().await;
+
         let awake = registry.awake();
         let mut leaderless = Vec::new();
         for (group, control) in &awake {
@@ -63,6 +64,7 @@ pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: Box<dyn Fn(N
                 leaderless.push((*group, control));
             }
         }
+
         let turn = turns.advance(&leaderless);
         for (position, (_, control)) in leaderless.iter().enumerate() {
             control.sleep.set_needs_timers(turn.contains(&position));
@@ -70,15 +72,17 @@ pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: Box<dyn Fn(N
     }
 }
 
-/// The first group of the next turn.
+/// Lets leaderless replicas run their timers in turns. Holds the first group of the next turn.
 struct Turns(GroupId);
 
 impl Turns {
-    /// The positions of the replicas whose timers run until the next scan. `leaderless` ascends.
+    /// The positions in `leaderless` of the replicas whose timers run until the next scan. `leaderless` is sorted by
+    /// group.
     fn advance<T>(&mut self, leaderless: &[(GroupId, T)]) -> Range<usize> {
         if leaderless.len() <= LEADERLESS_HIGH {
             return 0..leaderless.len();
         }
+
         let start = leaderless.partition_point(|(group, _)| *group < self.0);
         self.0 = leaderless.get(start + LEADERLESS_PER_TURN).map_or(GroupId::CATALOG, |(group, _)| *group);
         start..start + LEADERLESS_PER_TURN
@@ -112,11 +116,14 @@ impl Load {
     }
 }
 
+/// Whether a replica can do without timers: a leader has recent responses from its members, or a follower has a recent
+/// request from its leader. The module header lists the exceptions.
 fn is_in_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(NodeId) -> bool) -> bool {
     let core = &control.core;
     let contact = control.sleep.contact();
     let timeout = load.contact_timeout(core.lease());
     let since_leader_request = core.since_leader_request();
+
     let is_in_contact = match &core.data_metrics().heartbeat {
         // Only a leader has this metric.
         Some(members) => {
@@ -124,13 +131,14 @@ fn is_in_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(Node
             let ages = others.map(|(member, acked)| (*member, acked.as_ref().map(|at| at.into_inner().elapsed())));
             let mut reachable =
                 ages.clone().filter(|(member, _)| !is_unreachable(NodeId::new(*member))).map(|(_, age)| age);
-            // The usual case comes first, because asking for a node takes locks that all groups share.
+            // The usual case comes first, because `is_unreachable` takes locks that all groups share.
             contact.has_all(ages.map(|(_, age)| age), timeout)
                 || contact.has_all(reachable.clone(), timeout)
                 || (matches!(load, Load::High { .. }) && reachable.any(|age| load.defers_retry(age)))
         }
         None => contact.has_all([since_leader_request], core.lease()),
     };
+
     // With a shorter timeout the next scan would notice a loss of contact too late.
     is_in_contact && timeout > SCAN_INTERVAL
 }

@@ -10,7 +10,7 @@ use busbar_machine::catalog::{ADDRESS_BYTES_MAX, NODES_MAX};
 use busbar_proto::{NodeId, address};
 use parking_lot::RwLock;
 
-/// Leaves space for nodes that have been removed, until the local catalog shows that.
+/// The limit of nodes in the book. Leaves space for removed nodes, which stay until the local catalog has the removal.
 const ENTRIES_MAX: usize = 2 * NODES_MAX;
 
 /// Where an address comes from, most trusted first.
@@ -43,17 +43,19 @@ impl AddressBook {
         if book.get(&node).and_then(|known| known.get(&source)).is_some_and(|old| old == peer_address) {
             return false;
         }
+
         let is_valid = peer_address.len() <= ADDRESS_BYTES_MAX && address::parse_strict(peer_address).is_ok();
         if !is_valid || (book.len() >= ENTRIES_MAX && !book.contains_key(&node)) {
             return false;
         }
+
         let known = book.entry(node).or_default();
         let changes = known.first_key_value().is_none_or(|(best, old)| source <= *best && old != peer_address);
         known.insert(source, peer_address.to_owned());
         changes
     }
 
-    /// Forgets the address that a node has announced. It has been downgraded, and can't announce a later one.
+    /// Forgets the address that a node has announced, after a downgrade to a release that announces no address.
     pub(crate) fn forget_announced(&self, node: NodeId) {
         if let Some(known) = self.0.write().get_mut(&node) {
             known.remove(&Source::Announced);

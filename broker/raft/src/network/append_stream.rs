@@ -81,13 +81,18 @@ pub(crate) async fn append_stream(
     let mut calls: VecDeque<Call<'_>> = VecDeque::new();
     let mut is_open = true;
     let mut refused = None;
+
     while is_open || !calls.is_empty() {
         tokio::select! {
             biased;
             () = &mut stopping => {
-                let mut next = || requests.try_recv().ok().map(|(sequence, _)| sequence);
-                let stop = |sequence| (sequence, failed(STOPPING));
-                refused = calls.pop_front().map(|call| stop(call.sequence)).or(refused).or_else(|| next().map(stop));
+                // Only the oldest request without a response is refused, which ends the stream at the leader.
+                if let Some(call) = calls.pop_front() {
+                    refused = Some((call.sequence, failed(STOPPING)));
+                } else if refused.is_none() {
+                    let queued = requests.try_recv().ok();
+                    refused = queued.map(|(sequence, _)| (sequence, failed(STOPPING)));
+                }
                 break;
             }
             () = oldest(&mut calls), if !calls.is_empty() => {
@@ -115,12 +120,13 @@ pub(crate) async fn append_stream(
             }
         }
     }
+
     if let Some((sequence, body)) = refused {
         drop(output.send(Frame { group: group.get(), sequence, stream: 0, body: Some(body) }).await);
     }
 }
 
-/// The response to a request that the group does not accept. Otherwise wakes the group if the request has entries.
+/// Returns the refusal if the group does not accept `request`. Otherwise wakes the group if the request has entries.
 ///
 /// The checks box what they rarely await, because this future is built and copied for each request.
 async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
@@ -136,6 +142,7 @@ async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
     if !control.missed_tombstones.admits(&request.append).await || control.core.stopping().is_cancelled() {
         return Some(failed(STOPPING));
     }
+
     // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.
     if !request.append.entries.is_empty() {
         control.sleep.wake();
@@ -156,6 +163,7 @@ fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
         Ok(Err(AppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
         Err(fatal) => return failed(&fatal.to_string()),
     };
+
     // Every node reads the catalog.
     let unread = group != GroupId::CATALOG && control.readers.is_zero();
     let status = if control.catch_up.phase() == Phase::Current { Status::Current } else { Status::CatchingUp };

@@ -13,7 +13,7 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The average time between two attempts of any groups on the link, as far as the limits of the delay allow.
 const SPACING: Duration = Duration::from_micros(2_500);
 
-/// The groups that back off on one link.
+/// Counts the groups that back off on one link. Each such group holds a strong reference to the `Arc`.
 #[derive(Debug, Default)]
 pub(super) struct Backoffs(Arc<()>);
 

@@ -48,18 +48,21 @@ pub(super) struct Assembly {
 }
 
 impl Assembly {
-    /// Adds the next chunk, and returns the checkpoint if it was the last. After that, or an error, it is empty again.
+    /// Adds the next chunk, and returns the checkpoint after the last chunk. The assembly is empty again after the last
+    /// chunk or an error.
     pub(super) fn add(&mut self, chunk: &CheckpointChunk) -> Result<Option<Checkpoint>, String> {
         let Self { total_bytes, mut bytes } = std::mem::take(self);
         if chunk.total_bytes > CHECKPOINT_BYTES_MAX {
             let total = chunk.total_bytes;
             return Err(format!("a checkpoint of {total} bytes exceeds the limit of {CHECKPOINT_BYTES_MAX}"));
         }
+
         let is_next = chunk.offset == bytes.len() as u64 && (bytes.is_empty() || chunk.total_bytes == total_bytes);
         let end = (bytes.len() + chunk.data.len()) as u64;
         if !is_next || chunk.data.is_empty() || end > chunk.total_bytes {
             return Err(format!("the chunk at byte {} does not continue its checkpoint", chunk.offset));
         }
+
         bytes.extend_from_slice(&chunk.data);
         if end < chunk.total_bytes {
             *self = Self { total_bytes: chunk.total_bytes, bytes };
@@ -78,14 +81,14 @@ pub(super) struct Transfer {
 
 /// What the receiver does after a chunk.
 pub(super) enum Received {
-    /// It sends this reply.
+    /// The checkpoint is incomplete or the chunk is invalid. The receiver sends this reply.
     Reply(Body),
-    /// It handles the checkpoint as if it had come in one frame.
+    /// The checkpoint is complete. The receiver handles it as if it had come in one frame.
     Whole(Checkpoint),
 }
 
 impl Transfer {
-    /// Adds a chunk of `stream`. Another stream's chunks are dropped.
+    /// Adds a chunk of `stream`. Any chunks that were collected for another stream are dropped.
     pub(super) fn receive(&mut self, stream: u64, chunk: &CheckpointChunk) -> Received {
         if stream != self.stream {
             *self = Self { stream, assembly: Assembly::default() };

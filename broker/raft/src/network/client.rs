@@ -98,7 +98,8 @@ impl NetworkFactory {
         let link = |lane| self.links.get(NodeId::new(target), lane);
         let checkpoints = self.checkpoints.clone();
         let copy_throttle = self.links.copy_throttle.clone();
-        let view = LeaderView::new(checkpoints.as_ref().map(|own| own.log().clone()), lane == Lane::Control);
+        let is_heartbeat = lane == Lane::Control;
+        let view = LeaderView::new(checkpoints.as_ref().map(|own| own.log().clone()), is_heartbeat);
         let followers = self.followers.clone();
         let rollback = self.links.rollback().clone();
         Network {
@@ -144,8 +145,9 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Fails while this replica is catching up after a rollback. openraft campaigns without asking when it initializes
-    /// a group or is a transfer target, and the snapshot of a running leader resumes as a leader.
+    /// Fails while this replica is catching up after a rollback, when it must neither campaign nor lead. openraft
+    /// campaigns without asking when it initializes a group or is a transfer target. And a leader that is restored from
+    /// the snapshot of a running virtual machine resumes as a leader.
     fn require_current(&self) -> Result<(), Failure> {
         match self.rollback.phase(self.group) {
             Phase::Current => Ok(()),
@@ -160,6 +162,7 @@ impl Network {
         limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
         self.require_current()?;
+
         let message = wire::Vote {
             vote: Some(convert::vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(convert::id_to_wire),
@@ -167,6 +170,7 @@ impl Network {
             transfer: request.leadership_transfer_from.is_some(),
             transfer_from: request.leadership_transfer_from.as_ref().map(convert::vote_to_wire),
         };
+
         let response = self.control.call(self.group, Body::Vote(message), limit).await;
         let Body::VoteReply(reply) = response.map_err(|error| failure(&error))? else { return Err(unexpected()) };
         let vote = convert::vote_from_wire(reply.vote).map_err(|error| malformed(&error))?;
@@ -186,7 +190,8 @@ impl NetVote<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
-        self.request_vote(rpc, false, option.hard_ttl()).await
+        let pre_vote = false;
+        self.request_vote(rpc, pre_vote, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -194,7 +199,8 @@ impl NetVote<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
-        self.request_vote(rpc, true, option.hard_ttl()).await
+        let pre_vote = true;
+        self.request_vote(rpc, pre_vote, option.hard_ttl()).await
     }
 }
 
@@ -236,15 +242,18 @@ impl NetSnapshot<TypeConfig> for Network {
                 "the checkpoint at the start of the log is lost: another replica must lead until retention passes it";
             return Err(StreamingError::Unreachable(Unreachable::from_string(reason)));
         }
+
         let row =
             Checkpoint { at, membership: snapshot.meta.last_membership, state: snapshot.snapshot, installed: true };
         let mut message = row.to_wire();
         message.vote = Some(convert::vote_to_wire(&vote));
+
         let call = checkpoint_chunks::send(&self.link, self.group, message, option.hard_ttl());
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             reply = call => reply,
         };
+
         match reply {
             Ok(Body::CheckpointReply(reply)) => match convert::vote_from_wire(reply.vote) {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
@@ -274,13 +283,13 @@ struct AppendStream<'a, S> {
     view: &'a mut LeaderView,
     followers: &'a FollowerStatuses,
     flush_gate: &'a FlushGate,
-    /// The connection of the last request. An idle stream can outlast it, and is then new to the follower.
+    /// The connection of the last request. An idle stream can outlast its connection, and is then new to the follower.
     connection: Option<u64>,
     number: u64,
     input: RequestSource<'a, S>,
     input_ended: bool,
     in_flight: VecDeque<InFlight>,
-    /// Has no pending update once the input has ended.
+    /// Delays the updates of the commit index. Has no pending update once the input has ended.
     commit: CommitDelay,
     /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
     /// more than all other work on that request here.
@@ -290,6 +299,7 @@ struct AppendStream<'a, S> {
     /// A response took longer than the reply timeout, so the stream ends after the requests in flight. openraft purges
     /// no entry that an open stream has yet to send, and a slow follower must not fill the leader's disk.
     is_slow: bool,
+    /// The total size of the requests in `in_flight`.
     bytes: usize,
     failed: bool,
 }
@@ -318,12 +328,16 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         if self.failed {
             return None;
         }
+
         let result = self.advance().await?;
         // openraft starts a new stream after any error, so nothing more may be yielded on this one.
         self.failed = !matches!(result, Ok(Ok(_)));
-        wake_delay::allow(
-            matches!(result, Ok(Ok(matched)) if self.commit.covers(matched) || self.input.covers(matched)),
-        );
+
+        // The acknowledgement of an entry that is committed already changes only metrics, so the core may learn of it
+        // late.
+        let is_already_committed =
+            matches!(result, Ok(Ok(matched)) if self.commit.covers(matched) || self.input.covers(matched));
+        wake_delay::allow(is_already_committed);
         Some(result)
     }
 
@@ -336,10 +350,12 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             if self.is_slow && !has_in_flight {
                 return Some(Err(RPCError::Network(NetworkError::from_string("the peer or its link is slow"))));
             }
+
             // One request is always allowed, so a stream waits only for its own responses, never for another group's.
             let has_bytes = !has_in_flight || (self.bytes < WINDOW_BYTES && self.link.has_window());
             let has_capacity =
                 has_bytes && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended && !self.is_slow;
+
             let is_armed = self.arm_timer();
             let may_defer = self.commit.may_defer();
             let event = poll_fn(|context| self.input.poll_next(context, may_defer));
@@ -350,6 +366,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
                 () = &mut self.timer, if is_armed => Ok(self.on_timer()),
                 Some(error) = OptionFuture::from(self.overdue.as_mut()) => Err(error),
             };
+
             let done = match request {
                 Ok(Some(request)) => self.send(request).await,
                 Ok(None) => continue,
@@ -371,7 +388,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         true
     }
 
-    /// Returns what to send now. The deadline that the timer was set for may be obsolete.
+    /// Starts the overdue check of the oldest request if that is due, and returns any commit update that is due. The
+    /// timer may have fired for an obsolete deadline.
     fn on_timer(&mut self) -> Option<Request> {
         let now = timer_now();
         if self.overdue.is_none() && self.in_flight.front().is_some_and(|oldest| oldest.check_at <= now) {
@@ -380,7 +398,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         self.commit.take_due(now)
     }
 
-    /// Returns what to send now.
+    /// Handles an event of the input, and returns the request to send now, if any.
     fn on_event(&mut self, event: Event) -> Option<Request> {
         let now = timer_now();
         match event {
@@ -398,8 +416,10 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
 
     async fn send(&mut self, request: Request) -> Result<(), LinkError> {
         let connection = self.link.connection().ok_or(LinkError::Down { peer: self.link.peer() })?;
-        let is_first = self.connection.replace(connection) != Some(connection);
+        let previous_connection = self.connection.replace(connection);
+        let is_first = previous_connection != Some(connection);
         let start = if is_first { Some(Box::pin(self.view.stream_start(request.prev_log_id)).await) } else { None };
+
         let sent = request.entries.last().map(|entry| entry.log_id());
         let last = sent.or(request.prev_log_id);
         let entries: Vec<_> = request.entries.into_iter().map(convert::entry_to_wire).collect();
@@ -411,8 +431,10 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             entries,
             start,
         };
+
         let check_at = deadline_after(self.link.overdue_check_delay());
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
+
         self.flush_gate.on_sent(sent.map_or(0, |last| last.index()));
         self.bytes += bytes;
         self.link.take_window(bytes);
@@ -428,14 +450,17 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         self.is_slow |= now > request.check_at + self.link.reply_timeout();
         self.bytes -= request.bytes;
         self.link.release_window(request.bytes);
+
         let reply = match response {
             Ok(Body::AppendReply(reply)) => reply,
             Ok(_) => return Err(unexpected()),
             Err(error) => return Err(failure(&error)),
         };
+
         self.commit.set_unread(reply.unread, now);
         let status = reply.status();
         self.followers.record(self.group, self.link.peer(), status);
+
         match reply.result {
             Some(append_reply::Result::Matched(matched)) => {
                 let matched = matched.log_id.map(convert::id_from_wire);
@@ -474,6 +499,7 @@ impl NetStreamAppend<TypeConfig> for Network {
         if let Err(error) = self.require_current() {
             return Box::pin(async move { Err(error) });
         }
+
         let link = self.link.clone();
         let input = self.copy_throttle.limit(self.group, link.peer(), input);
         let timer = WhenWoken::new(tokio::time::sleep(link.overdue_check_delay()));
@@ -495,6 +521,7 @@ impl NetStreamAppend<TypeConfig> for Network {
             bytes: 0,
             failed: false,
         };
+
         Box::pin(async move {
             // Boxed, because `unfold` moves its state for each response.
             let responses = stream::unfold(Box::new(append), |mut append| async move {

@@ -1,8 +1,9 @@
 //! Decides when an append stream tells its follower a new commit index.
 //!
 //! A request without entries costs both nodes as much as an entry, and applying one entry costs the follower nearly as
-//! much as applying many. So a follower without readers learns the commit index with only some of the entries, and
-//! alone only if no entry follows. Entries themselves never wait.
+//! much as applying many. So for a follower without readers the commit index advances in *steps*: entries repeat an
+//! older commit index for a while. An *update*, which is a request with only a commit index, is sent only if no entry
+//! follows. Entries themselves never wait.
 //!
 //! Invariant: while the follower has not been sent the newest commit index, an update with it is pending: here, or
 //! deferred in [`super::request_source`].
@@ -35,11 +36,11 @@ pub(super) struct CommitDelay {
     update: Option<(Request, Instant)>,
     /// The time by which a deferred update must be sent.
     deferred: Option<Instant>,
-    /// That time has passed, so the next request is sent as it is.
+    /// The time in `deferred` has passed, so the next request is sent unchanged.
     is_overdue: bool,
 }
 
-/// The commit index that entries repeat, since when, and their size.
+/// A run of requests that repeat the commit index `committed`, with the run's start time and its payload bytes so far.
 struct Step {
     committed: LogId,
     since: Instant,
@@ -55,8 +56,10 @@ impl CommitDelay {
         self.update = None;
         self.deferred = None;
         self.is_overdue = false;
+
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
-            // Any other request without entries probes whether the follower's log matches the leader's.
+            // A request without entries is a commit update only if it follows the last entry that was sent. Otherwise
+            // it probes whether the follower's log matches the leader's, and must not wait.
             if may_wait && self.last_entry.is_some() && request.prev_log_id == self.last_entry {
                 self.update = Some((request, due));
                 return None;
@@ -64,9 +67,12 @@ impl CommitDelay {
             self.step = None;
             return Some(request);
         };
+
         self.last_entry = Some(last);
-        match self.step.take().filter(|_| may_wait).and_then(|step| step.extended(&request, now)) {
+        let current_step = self.step.take().filter(|_| may_wait);
+        match current_step.and_then(|step| step.extended(&request, now)) {
             Some(step) => {
+                // The entries carry the step's older commit index. The newest index waits in an update.
                 let leader_commit = request.leader_commit.replace(step.committed);
                 let update =
                     Request { vote: request.vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit };
@@ -98,7 +104,8 @@ impl CommitDelay {
         self.deferred.get_or_insert(now + DELAY_MAX);
     }
 
-    /// Returns the update that is due. A deferred one is newer, so the source first gets a turn to supply that.
+    /// Returns the update that is due. An update that was deferred in the request source is newer than `self.update`,
+    /// so in that case this returns `None` and lets the source supply the newer update.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Request> {
         self.due().filter(|due| *due <= now)?;
         if self.deferred.take().is_some() {
@@ -120,12 +127,18 @@ impl CommitDelay {
 }
 
 impl Step {
-    /// Includes `request`, unless that must start the next step. Only entries with records are frequent.
+    /// Adds `request` to the step. Returns `None` if the request must start the next step. An entry without records
+    /// always starts a step, because such entries are rare.
     fn extended(mut self, request: &Request, now: Instant) -> Option<Self> {
         for entry in &request.entries {
             let EntryPayload::Normal(proposal) = &entry.payload else { return None };
-            self.bytes += Some(proposal.payload.len()).filter(|bytes| *bytes > proposal.head_len as usize)?;
+            let has_records = proposal.payload.len() > proposal.head_len as usize;
+            if !has_records {
+                return None;
+            }
+            self.bytes += proposal.payload.len();
         }
+
         let newest = request.leader_commit?;
         let is_near = newest.committed_leader_id() == self.committed.committed_leader_id()
             && newest.index().checked_sub(self.committed.index())? < STEP_ENTRIES;

@@ -24,7 +24,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::types::TypeConfig;
 
-/// The most growth of its log that a copy can save up. It bounds the burst after a pause.
+/// The limit of a copy's `credit`, which bounds the burst after a pause.
 const CREDIT_BYTES_MAX: u64 = 64 << 20;
 /// How often a delayed request is checked again: its replica may have become a voter.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ pub struct CopyThrottle {
 struct State {
     copies: BTreeMap<(GroupId, NodeId), LogCopy>,
     bytes_per_second: u64,
-    /// When the bytes that were sent so far are paid for.
+    /// When the rate allows the next request, given the bytes that were sent so far.
     free_at: Option<Instant>,
 }
 
@@ -55,7 +55,7 @@ struct LogCopy {
     log_bytes: u64,
     /// Bytes that may be sent outside the limit, because the log has grown by them.
     credit: u64,
-    /// The last index of the last request, if that reached the commit index. What follows it is not backlog.
+    /// The last index of the last request, if that request reached the commit index. Later entries are not backlog.
     caught_up_at: Option<u64>,
 }
 
@@ -79,6 +79,7 @@ impl CopyThrottle {
             copy.log_bytes = log_bytes;
             state.copies.insert((group, node), copy);
         }
+
         state.bytes_per_second = bytes_per_second;
         self.is_active.store(!state.copies.is_empty(), Ordering::Relaxed);
     }
@@ -93,6 +94,7 @@ impl CopyThrottle {
         let Some(last) = request.entries.last().filter(|_| self.is_active.load(Ordering::Relaxed)) else {
             return Ok(());
         };
+
         let sizes = request.entries.iter().map(|entry| match &entry.payload {
             EntryPayload::Normal(proposal) => proposal.payload.len() as u64,
             _ => 0,
@@ -112,6 +114,7 @@ impl State {
         let Some(copy) = self.copies.get_mut(&replica) else { return Ok(()) };
         let is_backlog = copy.caught_up_at.is_none() || copy.caught_up_at != append.previous;
         let charged = if is_backlog { append.bytes.saturating_sub(copy.credit) } else { 0 };
+
         if charged > 0 {
             let start = self.free_at.filter(|at| *at + LATENESS_MAX >= now).unwrap_or(now);
             if start > now {
@@ -119,6 +122,7 @@ impl State {
             }
             self.free_at = Some(start + Duration::from_secs_f64(charged as f64 / self.bytes_per_second.max(1) as f64));
         }
+
         copy.credit = copy.credit.saturating_sub(append.bytes);
         copy.caught_up_at = (Some(append.last) >= append.committed).then_some(append.last);
         Ok(())
@@ -141,11 +145,13 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Throttled<S> {
             if let Some((_, timer)) = &mut self.delayed {
                 ready!(timer.as_mut().poll(context));
             }
+
             let next = match self.delayed.take() {
                 Some((request, _)) => Some(*request),
                 None => ready!(self.input.poll_next_unpin(context)),
             };
             let Some(request) = next else { return Poll::Ready(None) };
+
             match self.throttle.admit(self.replica, &request) {
                 Ok(()) => return Poll::Ready(Some(request)),
                 Err(at) => self.delayed = Some((Box::new(request), Box::pin(tokio::time::sleep_until(at)))),

@@ -20,7 +20,7 @@ const STATUS_LIFETIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct FollowerStatuses {
     statuses: Mutex<BTreeMap<NodeId, (Status, Instant)>>,
-    /// Whether there is any. Responses and publishes check this without the lock.
+    /// Whether `statuses` has any entry. Responses and publishes check this without the lock.
     has_any: AtomicBool,
 }
 
@@ -29,6 +29,7 @@ impl FollowerStatuses {
         if status == Status::Current && !self.has_any.load(Ordering::Acquire) {
             return;
         }
+
         let mut statuses = self.statuses.lock();
         statuses.retain(|_, (_, at)| at.elapsed() < STATUS_LIFETIME);
         let before = match status {
@@ -36,6 +37,7 @@ impl FollowerStatuses {
             _ => statuses.insert(follower, (status, timer_now())),
         };
         self.has_any.store(!statuses.is_empty(), Ordering::Release);
+
         if status == Status::Conflict && before.is_none_or(|(before, _)| before != status) {
             tracing::error!(%group, "node {follower} has another history of this group: its log has the details");
         }

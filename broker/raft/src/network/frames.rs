@@ -37,7 +37,8 @@ const READ_BYTES: usize = 16 << 10;
 const INLINE_BYTES: usize = 2 << 10;
 /// Queued frames are batched up to this many bytes per write.
 const GATHER_BYTES: usize = 256 << 10;
-/// A light group's append can overtake this many frames.
+/// The limit of frames that are taken from the queue for reordering. An append of a group with little traffic can
+/// overtake this many frames.
 const BACKLOG_FRAMES: usize = 1024;
 
 const _: () = assert!(FRAME_BYTES_MAX <= busbar_storage::PAYLOAD_BYTES_MAX);
@@ -61,11 +62,13 @@ impl Outgoing {
         let header_bytes = frame.encoded_len();
         debug_assert!(header_bytes <= FRAME_BYTES_MAX);
         debug_assert!(payload_bytes <= FRAME_BYTES_MAX);
+
         self.open.reserve(LENGTHS + header_bytes);
         self.open.put_u32(u32::try_from(header_bytes).unwrap_or(u32::MAX));
         self.open.put_u32(u32::try_from(payload_bytes).unwrap_or(u32::MAX));
         frame.encode(&mut self.open).expect("a growable buffer has space");
         self.bytes += LENGTHS + header_bytes + payload_bytes;
+
         for payload in payloads {
             if payload.len() <= INLINE_BYTES {
                 self.open.extend_from_slice(&payload);
@@ -82,7 +85,7 @@ impl Outgoing {
         }
     }
 
-    /// Writes all frames, and flushes: TLS would hold back their end until the next write.
+    /// Writes all frames, and flushes: TLS would hold back the last bytes until the next write.
     async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin), on_progress: impl Fn()) -> io::Result<()> {
         self.close();
         let is_large = self.bytes > limits::ENTRY_BYTES_MAX;
@@ -90,6 +93,7 @@ impl Outgoing {
             socket.write_all_buf(&mut Buf::take(&mut *self, GATHER_BYTES)).await?;
             on_progress();
         }
+
         socket.write_all_buf(self).await?;
         socket.flush().await
     }
@@ -168,7 +172,7 @@ impl Queued for Waiting {
     }
 
     fn bytes(&self) -> usize {
-        /// About the header of a frame, and of an entry.
+        /// The approximate size of the header of a frame or an entry.
         const HEADER: usize = 64;
         match &self.0.body {
             Some(Body::Append(append)) => append.entries.iter().fold(HEADER, |sum, it| sum + HEADER + it.payload.len()),
@@ -198,16 +202,19 @@ pub(crate) async fn write_queued(
             let Some(frame) = queue.recv().await else { return Ok(()) };
             backlog.push_back(Waiting(frame));
         }
+
         coalescer.yield_under_load().await;
         while backlog.len() < BACKLOG_FRAMES {
             let Ok(frame) = queue.try_recv() else { break };
             backlog.push_back(Waiting(frame));
         }
+
         overtaking.reorder(&mut backlog);
         while outgoing.bytes < GATHER_BYTES {
             let Some(Waiting(frame)) = backlog.pop_front() else { break };
             outgoing.push(frame);
         }
+
         outgoing.write_to(socket, &on_progress).await?;
         coalescer.record_drained();
     }
@@ -239,17 +246,20 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         if !self.buffered(LENGTHS).await? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
         }
+
         let header_bytes = self.buffer.get_u32() as usize;
         let payload_bytes = self.buffer.get_u32() as usize;
         if header_bytes > self.frame_bytes_max || payload_bytes > self.frame_bytes_max {
             return Err(invalid_data("a frame exceeds the size limit"));
         }
+
         if !self.buffered(header_bytes).await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut frame = Frame::decode(&self.buffer[..header_bytes])
             .map_err(|_| invalid_data("a frame's header can't be decoded"))?;
         self.buffer.advance(header_bytes);
+
         let payloads = self.payload(payload_bytes).await?;
         restore_payloads(&mut frame, payloads)?;
         Ok(Some(frame))
@@ -267,16 +277,18 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         Ok(true)
     }
 
-    /// Reads `bytes` into a separate allocation. The log may keep it for a long time, and must not keep other data
-    /// alive with it.
+    /// Reads `bytes` into a separate allocation. The log may keep a payload for a long time, and a shared buffer would
+    /// keep other data alive as long.
     async fn payload(&mut self, bytes: usize) -> io::Result<Bytes> {
         if bytes == 0 {
             return Ok(Bytes::new());
         }
+
         let mut payload = BytesMut::with_capacity(bytes);
         let here = bytes.min(self.buffer.len());
         payload.extend_from_slice(&self.buffer[..here]);
         self.buffer.advance(here);
+
         while payload.len() < bytes {
             let missing = bytes - payload.len();
             if self.socket.read_buf(&mut (&mut payload).limit(missing)).await? == 0 {

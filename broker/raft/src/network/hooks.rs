@@ -31,7 +31,7 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn has_disk_space(&self) -> bool;
     /// A new node wants to join.
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>>;
-    /// A node asks whether it may count on this one when it stops.
+    /// A node that is about to stop asks whether this node is leaving too.
     fn stop_state(&self) -> Result<GetStopStateResponse, Refusal>;
     /// Returns a group's state at the given entry or a later one.
     fn checkpoint(&self, group: GroupId, at: LogIndex) -> BoxFuture<'static, Result<Option<Checkpoint>, Refusal>>;

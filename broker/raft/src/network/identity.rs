@@ -53,14 +53,14 @@ pub enum Rejection {
     DataLost(String),
 }
 
-/// A node that takes this one for a member of its cluster, which has this cluster's name but not its id.
+/// A peer that expects this node to be a member of the peer's cluster, which has the same name but another cluster id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
     pub node: NodeId,
     pub cluster_id: String,
-    /// `None` from a node of release 0.1.0, which does not say which member it expects either.
+    /// The peer's address. `None` from release 0.1.0, which does not say which member it expects either.
     pub peer_address: Option<String>,
-    /// Whether its cluster works without this node.
+    /// Whether the peer's cluster works without this node.
     pub has_quorum: bool,
 }
 
@@ -107,7 +107,8 @@ impl Identity {
         }
     }
 
-    /// A hello to which a node responds without taking the connection for a link.
+    /// A hello to which a node responds without taking the connection for a link, because the hello is addressed to its
+    /// own sender.
     pub(super) fn hello_without_link(&self) -> wire::Hello {
         wire::Hello { to_node: self.node.get(), ..self.hello() }
     }
@@ -157,12 +158,13 @@ impl Identity {
         let _ = self.persisted.subscribe().wait_for(|done| *done).await;
     }
 
-    /// Checks that a hello comes from this cluster, and records a [`Conflict`]. Both nodes log the refusal, and neither
-    /// can tell from a hello which of them is wrong, so it advises nothing that changes data.
+    /// Checks that a hello comes from this cluster, and records any [`Conflict`]. Both nodes log a refusal, and neither
+    /// can tell from a hello which of them is wrong. So the message advises nothing that changes data.
     pub(super) fn check_cluster(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
         let theirs = hello.node;
         let ours = self.node;
         let refused = |reason: &str, message| Err(wire::Failed { reason: reason.to_owned(), message });
+
         if hello.protocol != PROTOCOL {
             let message = format!(
                 "node {theirs} speaks peer protocol {}, node {ours} {PROTOCOL}: run one version on all nodes",
@@ -170,6 +172,7 @@ impl Identity {
             );
             return refused(WRONG_PROTOCOL, message);
         }
+
         if hello.cluster != self.cluster {
             let message = format!(
                 "node {theirs} belongs to cluster {:?}, node {ours} to {:?}: check cluster.name and the addresses",
@@ -177,10 +180,12 @@ impl Identity {
             );
             return refused(WRONG_CLUSTER, message);
         }
+
         let our_id = self.cluster_id.read().clone();
         if hello.incarnation.is_empty() || hello.incarnation == our_id {
             return self.check_data_loss(hello);
         }
+
         let is_expected = hello.expected_members.contains(&ours.get());
         if is_expected || hello.peer_address.is_empty() {
             self.record_conflict(hello);
@@ -188,6 +193,7 @@ impl Identity {
         if our_id.is_empty() {
             return Ok(());
         }
+
         let message = format!(
             "node {theirs} has cluster id {:.64} and node {ours} has cluster id {our_id}: these are two clusters named \
              {:?}. Either an address is wrong, or a node has lost its data directory and bootstrapped a new cluster. \
@@ -222,6 +228,7 @@ impl Identity {
         if !self.knows(node) || !hello.incarnation.is_empty() || planted(Bug::ReuseNodeId) {
             return Ok(());
         }
+
         let message = format!(
             "node {node} is known to this cluster, but its data directory is new and lacks the entries that it \
              acknowledged. Check its node.data_dir and that its disk is mounted. If its data is lost, {}",
@@ -253,7 +260,7 @@ impl Identity {
         self.rejection.subscribe()
     }
 
-    /// Watches the latest conflict. It is reported again with each hello of that node.
+    /// Watches the latest conflict. Each hello of the conflicting node reports the conflict again.
     pub fn conflict(&self) -> watch::Receiver<Option<Conflict>> {
         self.conflict.subscribe()
     }

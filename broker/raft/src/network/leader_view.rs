@@ -31,6 +31,7 @@ impl LeaderView {
             (Some(log), Some(previous)) if !self.is_heartbeat => fingerprint::last_to(log, previous.index()).await,
             _ => None,
         };
+
         wire::StreamStart {
             acknowledged: acknowledged.as_ref().map(convert::id_to_wire),
             leader_last: self.log.as_ref().and_then(|log| log.state().last).map(to_wire),

@@ -44,7 +44,7 @@ use super::{
 
 /// Frames queued towards the peer; each append stream has its own byte window above this.
 const QUEUE_FRAMES: usize = 1024;
-/// A connection and its handshake get as long as a reply, and at least this long.
+/// The shortest timeout for connecting and the handshake. The reply timeout applies if it is longer.
 pub(super) const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(1000);
@@ -53,7 +53,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(1000);
 pub const REDIAL_INTERVAL: Duration = Duration::from_millis(130);
 /// A peer that is silent for this long is pinged.
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// The connection is closed when the peer is silent for this long, and for as long as a reply may take.
+/// The connection is closed when the peer is silent for this long, or for the reply timeout if that is longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Which of the two connections to a peer.
@@ -282,10 +282,13 @@ impl Link {
         if !self.is_up() {
             return Err(LinkError::Down { peer });
         }
+
         let reply = self.expect_reply();
         let frame = Frame { group: group.get(), sequence: reply.sequence, stream, body: Some(body) };
         self.0.queue.send(frame).await.map_err(|_| LinkError::Broken { peer })?;
-        // The link may have broken between the check above and the insertion: its drain has then missed this one.
+
+        // If the link broke after the check above, `run` may have cleared `pending` before this request was added.
+        // Nothing would then fail the request.
         if !self.is_up() {
             return Err(LinkError::Broken { peer });
         }
@@ -329,12 +332,14 @@ impl Link {
         tokio::time::timeout(limit, exchange).await.unwrap_or(Err(LinkError::TimedOut { peer, after: limit }))
     }
 
+    /// Connects, serves the connection until it breaks, and reconnects after a backoff, until the node stops.
     async fn run(&self, frames: Receiver<Frame>) {
         let mut frames = frames;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let peer = self.peer();
         let lane = self.0.options.lane;
         let mut last_error = None;
+
         loop {
             match self.connect().await {
                 Ok((connection, theirs)) => {
@@ -344,25 +349,32 @@ impl Link {
                     self.0.connections.fetch_add(1, Ordering::Relaxed);
                     self.0.up.store(true, Ordering::Release);
                     tracing::info!(%peer, ?lane, "peer link is up");
+
                     let reason = self.exchange_frames(&mut frames, connection).await;
                     self.0.up.store(false, Ordering::Release);
                     *self.0.remote.lock() = None;
                     tracing::info!(%peer, ?lane, %reason, "peer link is down");
                 }
                 Err(error) if last_error.as_ref() == Some(&error) => {}
-                Err(error) => self.log(last_error.insert(error)),
+                Err(error) => {
+                    self.log(&error);
+                    last_error = Some(error);
+                }
             }
+
             // Frames queued for the broken connection are stale. Their requests fail, and openraft sends them again.
             while frames.try_recv().is_ok() {}
             self.0.pending.lock().clear();
             self.0.closed_streams.lock().clear();
+
             let delay = match (lane, &last_error) {
                 (Lane::Control, Some(ConnectError::Unreachable(_) | ConnectError::TimedOut(_))) => {
                     backoff.next_delay().min(REDIAL_INTERVAL)
                 }
                 _ => backoff.next_delay(),
             };
-            if tokio::time::timeout(delay, self.0.redial.notified()).await.is_ok() {
+            let is_redial = tokio::time::timeout(delay, self.0.redial.notified()).await.is_ok();
+            if is_redial {
                 backoff.reset();
             }
         }
@@ -392,9 +404,11 @@ impl Link {
         let limit = self.reply_timeout().max(CONNECT_TIMEOUT_MIN);
         let was_known = identity.knows(*peer);
         let outdated = || ConnectError::Unreachable("a node has registered during the handshake".to_owned());
+
         let outcome = tokio::time::timeout(limit, handshake(&**net, identity, *peer, &address)).await;
         let outcome = outcome.map_err(|_| ConnectError::TimedOut(limit))?;
         let (connection, response) = outcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?;
+
         match response.and_then(|frame| frame.body) {
             // A new node may have taken a failed node's address. Its acknowledgements must not count for both.
             Some(Body::Hello(theirs)) if theirs.node != peer.get() => {
@@ -429,6 +443,7 @@ impl Link {
                 Err(error) => error.to_string(),
             }
         };
+
         let receive = async {
             loop {
                 match replies.next().await {
@@ -444,6 +459,7 @@ impl Link {
                 }
             }
         };
+
         tokio::select! {
             reason = send => reason,
             reason = WhenWoken::new(receive) => reason,
@@ -451,7 +467,7 @@ impl Link {
         }
     }
 
-    /// Pings a silent peer. Returns the time of its silence once that is too long.
+    /// Pings the peer while it is silent. Once the silence is too long, returns its duration.
     async fn keep_alive(&self, received: &AtomicBool) -> Duration {
         let mut idle = Duration::ZERO;
         while idle < IDLE_TIMEOUT.max(self.reply_timeout()) {
@@ -460,6 +476,7 @@ impl Link {
                 idle = Duration::ZERO;
                 continue;
             }
+
             idle += PING_AFTER;
             // A full queue needs no ping, because many other frames are in flight.
             drop(self.try_ping());
@@ -479,6 +496,7 @@ async fn handshake(
     let hello = identity.hello_to(peer);
     requests.write_all(PREAMBLE).await?;
     write_frame(&mut requests, Frame { body: Some(Body::Hello(hello)), ..Frame::default() }).await?;
+
     let mut replies = Incoming::untrusted(read);
     let response = replies.next().await?;
     replies.trust();

@@ -55,7 +55,8 @@ impl Links {
         }
     }
 
-    /// Limits the bytes that all groups together have in flight to one peer. Beyond it, each sends one append at a time.
+    /// Limits the bytes that all groups together have in flight to one peer. Beyond the limit, each group sends one
+    /// append at a time.
     pub fn with_window(self, window_bytes: usize) -> Self {
         Self { window_bytes, ..self }
     }
@@ -130,6 +131,7 @@ impl Links {
             self.addresses.forget_announced(node);
             return Ok(());
         }
+
         let connected = self.open.lock().get(&(node, Lane::Control)).and_then(Link::remote);
         let is_another = |other: &wire::Hello| other.boot != hello.boot && other.peer_address != *address;
         if let Some(other) = connected.filter(|other| !other.peer_address.is_empty() && is_another(other)) {
@@ -139,6 +141,7 @@ impl Links {
             );
             return Err(wire::Failed { reason: DUPLICATE_NODE.to_owned(), message });
         }
+
         if self.addresses.record(node, Source::Announced, address) {
             tracing::info!(peer = %node, address, "a peer has announced its address");
             self.redial(node);

@@ -61,7 +61,7 @@ impl Net for RelayedNet {
     }
 }
 
-/// Starts a connection with `hello`, and returns that of the other node.
+/// Starts a connection with `hello`, and returns the other node's hello.
 pub(super) async fn exchange_hellos(stream: &mut Stream, hello: Hello) -> io::Result<Hello> {
     stream.write_all(PREAMBLE).await?;
     write_frame(stream, Frame { body: Some(Body::Hello(hello)), ..Frame::default() }).await?;
@@ -94,8 +94,10 @@ impl Relay {
     ) -> io::Result<()> {
         let peer = links.connected_at(address).ok_or_else(|| io::Error::other("no connected peer has the address"))?;
         let _slot = self.slots.try_acquire().map_err(|_| io::Error::other("too many connections are relayed"))?;
+
         let stream = tokio::time::timeout(links.connect_timeout(), self.net.dial(address)).await??;
         write_frame(&mut write, Frame { body: Some(Body::Hello(ours)), ..Frame::default() }).await?;
+
         let (from_peer, to_peer) = tokio::io::split(stream);
         // A machine that loses power closes no connection.
         let peer_lost = async {

@@ -1,10 +1,12 @@
-//! Takes an append stream's requests from openraft, without making it build those that would not be sent.
+//! Takes an append stream's requests from openraft, without making openraft build requests that would not be sent.
 //!
-//! openraft builds a request for each new commit index, at nearly the cost of one with entries. While
-//! [`super::commit_delay`] would hold that request back, its stream is not polled. The next entry carries the index.
+//! openraft builds a request for each new commit index, at nearly the cost of a request with entries. While
+//! [`super::commit_delay`] would hold that request back, openraft's stream is not polled. The next entry carries the
+//! commit index.
 //!
-//! Invariant: only one wake-up is put off, and only if a commit explains it and the whole log has been taken. openraft
-//! then also waits for the next entry and for the stream's end, so each of those causes a second one.
+//! Invariant: only one wake-up of openraft's stream is deferred, and only if a commit explains the wake-up and all
+//! entries have been taken. The stream is then still waiting for the next entry and for its own end. Either event
+//! causes a second wake-up, so neither is missed.
 
 use std::task::{Context, Poll, ready};
 
@@ -35,7 +37,8 @@ pub(super) struct RequestSource<'a, S> {
     /// The newest positions in the requests so far.
     last_entry: Option<LogId>,
     committed: Option<LogId>,
-    /// The input may have yielded to other tasks, and then waits for nothing else.
+    /// The last poll used up Tokio's cooperative budget. The input may then have yielded without waiting for any event,
+    /// so no second wake-up would follow a deferred one.
     was_preempted: bool,
     is_deferred: bool,
 }
@@ -55,9 +58,11 @@ impl<'a, S: Stream<Item = Request> + Unpin> RequestSource<'a, S> {
             }
             _ => self.is_deferred = false,
         }
+
         let polled = self.wakes.poll(context, |context| self.input.poll_next_unpin(context));
         self.was_preempted = !coop::has_budget_remaining();
         let Some(request) = ready!(polled) else { return Poll::Ready(Event::Ended) };
+
         self.last_entry = request.entries.last().map(|entry| entry.log_id).or(self.last_entry);
         self.committed = request.leader_commit;
         Poll::Ready(Event::Request(request))
@@ -68,9 +73,10 @@ impl<'a, S: Stream<Item = Request> + Unpin> RequestSource<'a, S> {
         self.is_deferred && entry <= self.ends.get().committed
     }
 
+    /// Whether the input has a new commit index to send, but no new entry.
     fn has_only_commit(&self) -> bool {
         let ends = self.ends.get();
-        // Only a commit of this leader has woken its streams.
+        // A later leader's commit does not wake this leader's streams, so the terms must match.
         let term = |id: Option<LogId>| id.map(|id| id.committed_leader_id().term);
         ends.appended == self.last_entry
             && ends.committed > self.committed

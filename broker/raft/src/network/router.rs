@@ -76,11 +76,13 @@ impl Router {
         }
     }
 
+    /// Pings the peer, and changes the route as the module header shows.
     async fn check(&mut self) {
         let peer = self.peer;
         let link = self.links.get(self.peer, Lane::Control);
         let responds = link.call(GroupId::CATALOG, Body::Beat(Beat::default()), RESPONSE_TIMEOUT).await.is_ok();
         self.state.has_responded |= responds;
+
         if self.state.relay.is_some() {
             self.state.direct_probes = if self.responds_directly().await { self.state.direct_probes + 1 } else { 0 };
             let needed = if responds { STABLE_PROBES } else { 1 };
@@ -89,6 +91,7 @@ impl Router {
                 return self.switch(None);
             }
         }
+
         if responds || planted(Bug::NoRelay) {
             return;
         }
@@ -104,11 +107,14 @@ impl Router {
         }
     }
 
+    /// Closes the connections to the peer, and reconnects through the relay in `relayed`, or directly if that is
+    /// `None`.
     fn switch(&mut self, relayed: Option<(NodeId, Arc<dyn Net>)>) {
         let (relay, net) = relayed.unzip();
         self.state.relay = relay;
         self.state.has_responded = false;
         self.state.direct_probes = 0;
+
         self.routes.replace(&self.state.address, net);
         self.links.redial(self.peer);
     }
@@ -120,12 +126,14 @@ impl Router {
         let first = self.state.next_candidate.checked_rem(candidates.len())?;
         candidates.rotate_left(first);
         self.state.next_candidate = first + RELAYS_TRIED;
+
         let this = &*self;
         let mut probes = FuturesUnordered::new();
         for (relay, address) in candidates.into_iter().take(RELAYS_TRIED) {
             let net = this.routes.through(address, this.links.identity.clone());
             probes.push(async move { this.responds_on(&*net, RESPONSE_TIMEOUT * 2).await.then_some((relay, net)) });
         }
+
         loop {
             if let Some(found) = probes.next().await? {
                 return Some(found);

@@ -55,7 +55,7 @@ impl Routes {
         (self.secure)(Arc::new(RelayedNet { direct: self.direct.clone(), relay_address, identity }))
     }
 
-    /// Fails the connections to `address`. Later ones use `relayed`, or else are direct.
+    /// Fails the connections to `address`. Later connections use `relayed`, or are direct if that is `None`.
     pub(super) fn replace(&self, address: &str, relayed: Option<Arc<dyn Net>>) {
         let old = self.by_address.lock().insert(address.to_owned(), Route { relayed, ..Route::default() });
         if let Some(old) = old {

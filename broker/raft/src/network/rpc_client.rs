@@ -76,13 +76,13 @@ pub(super) enum Purpose {
     Replicas,
     Groups,
     Transactions,
-    /// The calls of transactions may wait for these.
+    /// Transaction markers, for which the calls of `Transactions` may wait.
     Markers,
     /// The calls that leases wait for.
     Queues,
     /// Heartbeats and descriptions, which clients cause.
     QueueWorkers,
-    /// Descriptions wait for some of these, and dead letters are large.
+    /// Calls to a queue's partitions. Descriptions wait for some of these calls, and dead letters are large.
     QueuePartitions,
 }
 
@@ -192,7 +192,7 @@ impl RpcClient {
         Self { net, identity: OnceLock::new(), channels: Mutex::default(), connect_timeout: CONNECT_TIMEOUT_MIN }
     }
 
-    /// Gives a connection as long as a link's reply may take.
+    /// Allows `reply_timeout` for connecting, if that is longer than the default.
     pub fn with_reply_timeout(self, reply_timeout: Duration) -> Self {
         Self { connect_timeout: reply_timeout.max(CONNECT_TIMEOUT_MIN), ..self }
     }

@@ -79,7 +79,6 @@ pub struct PeerWatch {
     pub events: FailoverEvents,
     /// Notified of new processes, which can be dialed at once.
     pub links: Arc<Links>,
-    /// The node's clock.
     pub clock: Arc<dyn Clock>,
 }
 
@@ -129,8 +128,8 @@ impl<H: PeerHooks> PeerServer<H> {
         self.identity.check_cluster(hello)?;
         let counters = self.identity.rollback.counters_for(NodeId::new(hello.node));
         let ours = wire::Hello { counters, ..self.identity.hello() };
-        // Only for a node that certainly belongs to this cluster. A new node that was pointed at the wrong cluster must
-        // not exit because of this.
+        // Report a removal only to a node that certainly belongs to this cluster. The refusal makes the node exit,
+        // which a new node that was pointed at the wrong cluster must not do.
         let both_known = !hello.incarnation.is_empty() && !ours.incarnation.is_empty();
         if both_known && self.hooks.is_removed(NodeId::new(hello.node)) {
             let message = format!(
@@ -144,7 +143,7 @@ impl<H: PeerHooks> PeerServer<H> {
         Ok(ours)
     }
 
-    /// Checks the hello of a call, which may be meant for a node that had this one's address before.
+    /// Checks the hello of a call, which may be meant for an earlier node at this node's address.
     pub(super) fn check_call(&self, hello: &wire::Hello) -> Result<(), String> {
         self.check_hello(hello).map_err(|failed| failed.message)?;
         if self.identity.is_addressee(hello) {
@@ -167,10 +166,12 @@ impl<H: PeerHooks> PeerServer<H> {
         let (mut read, mut write) = tokio::io::split(socket);
         let received = AtomicUsize::new(0);
         let mut input = Incoming::untrusted(CountedRead { socket: &mut read, received: &received });
+
         let hello = match tokio::time::timeout(HELLO_TIMEOUT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
             _ => return tracing::debug!("closing a peer connection that did not start with a hello"),
         };
+
         let checked = self.check_hello(&hello);
         if let Err(failed) = &checked
             && let Some(times) = self.refusal_log.note(self.watch.clock.now())
@@ -186,6 +187,7 @@ impl<H: PeerHooks> PeerServer<H> {
                 tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
             }
         }
+
         if let Ok(ours) = &checked
             && !hello.relay_to.is_empty()
         {
@@ -194,12 +196,14 @@ impl<H: PeerHooks> PeerServer<H> {
             let outcome = self.relay.serve((read, write), &hello.relay_to, ours.clone(), &self.watch.links).await;
             return tracing::debug!(peer = hello.node, ?outcome, "a relayed connection has ended");
         }
+
         let is_peer = checked.is_ok() && self.identity.is_addressee(&hello);
         let body = Some(checked.map_or_else(Body::Failed, Body::Hello));
         let written = write_frame(&mut write, Frame { body, ..Frame::default() }).await;
         if written.is_err() || !is_peer {
             return;
         }
+
         on_handshake();
         input.trust();
         let (output, mut responses) = channel(RESPONSE_QUEUE_CAPACITY);
@@ -222,9 +226,11 @@ impl<H: PeerHooks> PeerServer<H> {
     ) {
         self.identity.rollback.receive_hello(hello);
         self.on_hello(hello);
+
         let peer = NodeId::new(hello.node);
         let mut streams: BTreeMap<u64, Sender<(u64, Request)>> = BTreeMap::new();
         let mut transfer = Transfer::default();
+
         while let Ok(Some(frame)) = input.next().await {
             self.watch.liveness.record_message(peer, self.watch.clock.now());
             match frame.body {
@@ -240,6 +246,7 @@ impl<H: PeerHooks> PeerServer<H> {
                     let stream = frame.stream;
                     let reply = Frame { group: frame.group, sequence, stream, body: None };
                     let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_disk_space();
+
                     let request = append_from_wire(append).inspect_err(|error| {
                         tracing::error!(peer = hello.node, %group, %error, "disconnecting a peer that sent a malformed append");
                     });
@@ -248,12 +255,15 @@ impl<H: PeerHooks> PeerServer<H> {
                         tracing::error!(peer = hello.node, "disconnecting a peer with too many append streams");
                         return;
                     }
+
                     if !has_space {
                         // Close the stream, so that the requests after this one fail too.
-                        streams.insert(stream, channel(1).0);
+                        let closed_queue = channel(1).0;
+                        streams.insert(stream, closed_queue);
                         self.refuse_later(reply, &output);
                         continue;
                     }
+
                     let queue = streams.entry(stream).or_insert_with(|| self.open_stream(group, &output));
                     if let Err(TrySendError::Full(_)) = queue.try_send((sequence, request)) {
                         tracing::error!(peer = hello.node, %group, "disconnecting a peer that overran its append window");
@@ -267,13 +277,15 @@ impl<H: PeerHooks> PeerServer<H> {
                     self.watch.clock.record_report(peer, time_of(beat));
                     self.identity.rollback.receive(peer, beat.counters);
                 }
+                // A heartbeat with a sequence number is a ping, which is echoed.
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => {
                     streams.remove(&frame.stream);
                     transfer.close(frame.stream);
                 }
                 Some(Body::CheckpointChunk(ref chunk)) => {
-                    self.on_chunk(&frame, transfer.receive(frame.stream, chunk), &output)
+                    let received = transfer.receive(frame.stream, chunk);
+                    self.on_chunk(&frame, received, &output);
                 }
                 Some(Body::Leaders(report)) => self.hooks.leaders(peer, report),
                 Some(Body::Demands(report)) => self.hooks.demands(peer, report),
@@ -294,6 +306,7 @@ impl<H: PeerHooks> PeerServer<H> {
             HelloKind::First => {}
             HelloKind::Restarted => events.restarted(node),
         }
+
         links.redial(node);
         self.tasks.spawn("wake groups", wake_leaders(self.registry.clone(), node));
     }
@@ -335,6 +348,7 @@ impl<H: PeerHooks> PeerServer<H> {
             }
             Received::Reply(body) => body,
         };
+
         let output = output.clone();
         self.tasks.spawn("chunk reply", async move {
             drop(output.send(Frame { group, sequence, stream, body: Some(body) }).await);
@@ -376,6 +390,7 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     if !vote.is_committed() {
         return Err(Malformed("append: the sender is not an elected leader"));
     }
+
     let entries = append.entries.into_iter().map(convert::entry_from_wire).collect::<Result<Vec<_>, _>>()?;
     let first = entries.first().map(|entry| entry.log_id.index());
     let expected = append.previous.map_or(Some(0), |previous| previous.index.checked_add(1));
@@ -384,6 +399,7 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     if !contiguous || first.is_some_and(|first| first != expected) {
         return Err(Malformed("append: the entries are not consecutive"));
     }
+
     let prev_log_id = append.previous.map(convert::id_from_wire);
     let leader_commit = append.committed.map(convert::id_from_wire);
     Ok(Request { start: append.start, append: AppendEntriesRequest { vote, prev_log_id, leader_commit, entries } })
@@ -401,22 +417,26 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
         }
         Body::Checkpoint(message) => {
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
-            let row = Checkpoint::from_wire(message, true).map_err(|error| error.to_string())?;
+            let installed = true;
+            let row = Checkpoint::from_wire(message, installed).map_err(|error| error.to_string())?;
             if !vote.is_committed() {
                 return Err("the sender of the checkpoint is not an elected leader".to_owned());
             }
+
             let vote = control.install_checkpoint(vote, row).await?;
             Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&vote)) }))
         }
         Body::TransferLeader(message) => {
             control.sleep.resume();
             control.lease.make_revocation_final();
+
             let from = convert::vote_from_wire(message.from).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire);
             let request = TransferLeaderRequest::new(from, message.to, last);
             if !control.core.is_node(NodeId::new(message.to)) {
                 watch.events.transfer_started(group, from);
             }
+
             let response = raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
             response.map(|()| Body::Done(wire::Done {})).map_err(|error| error.to_string())
         }
@@ -424,6 +444,8 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
     }
 }
 
+/// Handles a request for a vote or a pre-vote. The core decides, unless the vote restriction forbids the vote, or a
+/// pre-vote would disturb a leader that is probably alive.
 pub(crate) async fn vote(
     group: GroupId,
     control: &RaftControl,
@@ -433,16 +455,20 @@ pub(crate) async fn vote(
     let raft = control.core.raft();
     let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
     let last_log_id = message.last.map(convert::id_from_wire);
+
     if let Some(replica_tombstone) = control.vote_restriction.blocking_position(last_log_id.as_ref()) {
         let last = Some(convert::id_to_wire(&convert::from_position(replica_tombstone)));
         let vote = Some(convert::vote_to_wire(&control.core.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }
+
     control.lease.revoke_if_inherited().await;
     control.lease.revoke_if_stepped_down(&vote).await;
-    if message.pre_vote && last_log_id.is_none() {
+    let is_leader_probe = message.pre_vote && last_log_id.is_none();
+    if is_leader_probe {
         control.heartbeats.record_probe(&control.sleep);
     }
+
     // In a group that slept, the lease has long expired although the leader may be alive. So the leader is probed and
     // gets a moment to respond. If it has failed after all, a later request finds the group awake.
     let was_asleep = control.sleep.wake_and_heartbeat().await;
@@ -454,17 +480,20 @@ pub(crate) async fn vote(
         control.lease.record_probe();
         watch.events.leader_probe_needed(group);
     }
+
     if message.pre_vote
         && leader_is_alive
         && (was_asleep || control.lease.is_probe_pending() || control.lease.is_renewed().await)
     {
-        // The vote may have changed meanwhile. Without a leader in it, a restored peer would take the log for empty.
+        // This refusal omits the log end. A restored peer takes that for an empty log unless the vote names an elected
+        // leader. The vote may have changed meanwhile, so check it again.
         let ours = control.core.vote();
         if ours.is_committed() {
             let vote = Some(convert::vote_to_wire(&ours));
             return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last: None }));
         }
     }
+
     let leadership_transfer_from = match convert::vote_from_wire(message.transfer_from) {
         Ok(from) => Some(from),
         // A node before 0.4.0 does not name the leader, and expects to bypass any lease.
@@ -473,6 +502,7 @@ pub(crate) async fn vote(
     let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer_from };
     let response = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
     let response = response.map_err(|error| error.to_string())?;
+
     Ok(Body::VoteReply(wire::VoteReply {
         vote: Some(convert::vote_to_wire(&response.vote)),
         granted: response.vote_granted,

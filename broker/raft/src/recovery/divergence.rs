@@ -99,6 +99,7 @@ impl Divergence {
         if leader_term < convert::position(&committed).term {
             return None;
         }
+
         let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let id = ids.take_while(|id| id.index() <= committed.index()).last()?;
         let leader_has_committed = request.leader_commit.is_some_and(|at| convert::position(&at).term == leader_term);

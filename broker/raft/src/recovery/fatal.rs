@@ -34,12 +34,14 @@ impl FailureReason {
         if control.missed_tombstones.is_detected() {
             return Some(missed_tombstones::REASON);
         }
+
         if !control.core.exited().is_cancelled() {
             return None;
         }
         if let Some(known) = self.0.get() {
             return Some(known);
         }
+
         let running = control.core.raft().metrics().borrow_watched().running_state.clone();
         let reason = match running {
             Err(Fatal::Stopped) if control.core.stopping().is_cancelled() => return None,
@@ -55,6 +57,7 @@ impl FailureReason {
     /// Waits until the core has failed and returns the reason. Never returns after a regular stop. Cancel safe.
     pub(crate) async fn wait(&self, control: &RaftControl) -> &str {
         control.core.exited().cancelled().await;
+
         let mut metrics = control.core.raft().metrics();
         let published = async {
             while metrics.borrow_watched().running_state.is_ok() {
@@ -64,6 +67,7 @@ impl FailureReason {
             }
         };
         let _ = tokio::time::timeout(REASON_TIMEOUT, published).await;
+
         match self.get(control) {
             Some(reason) => reason,
             None => std::future::pending().await,
@@ -71,14 +75,15 @@ impl FailureReason {
     }
 }
 
-/// Makes the other voters elect at once if `node`, whose core has failed, was the leader. They watch only its node,
-/// which is alive, so the group would wait for its own slow timers or stay asleep. The voters ignore the message if the
-/// leader has changed.
+/// Makes the other voters elect at once if `node`, whose core has failed, was the leader. The voters watch only the
+/// leader's node, which is alive, so the group would wait for its own slow timers or stay asleep. The voters ignore the
+/// message if the leader has changed.
 pub(crate) fn resign(core: &CoreHandle, group: GroupId, node: NodeId, links: &Links) {
     let vote = core.vote();
     if !vote.is_committed() || *vote.leader_id().node_id() != node.get() {
         return;
     }
+
     let (voters, _) = core.members();
     for voter in voters.into_iter().filter(|voter| *voter != node) {
         links.get(voter, Lane::Control).notify(group, 0, Body::TransferLeader(workarounds::resignation(&vote, node)));

@@ -31,9 +31,7 @@ use crate::{
 
 /// A group's log and checkpoint store, before the group is started.
 pub struct StoredGroup {
-    /// The group.
     pub id: GroupId,
-    /// The group's log.
     pub log: GroupLog,
     /// The store for the group's checkpoints.
     pub store: Arc<dyn StateStore>,
@@ -55,6 +53,7 @@ impl StoredGroup {
         if !has_voted || self.log.replica_tombstone().is_some() {
             return Ok(());
         }
+
         let first = convert::initial_entry(voters);
         self.log.append(vec![first], Box::new(drop)).map_err(|error| self.failed(&error))
     }
@@ -88,7 +87,7 @@ impl StoredGroup {
                     repaired_entries += repaired.entries;
                     repaired_to = index + repaired.entries;
                 }
-                // Not if an earlier entry is lost, because the term of the new last entry might be unknown.
+                // Truncate only if no earlier entry is lost. Otherwise the term of the new last entry might be unknown.
                 Ok(RepairReport { entries, replaced: Some(from), .. }) if missing.is_empty() => {
                     repaired_entries += entries;
                     tracing::warn!(group = %self.id, from, "dropping uncommitted entries that include a damaged one");
@@ -98,16 +97,20 @@ impl StoredGroup {
                 Ok(_) | Err(_) => missing.push(damaged),
             }
         }
+
         if repaired_entries > 0 {
             tracing::warn!(group = %self.id, entries = repaired_entries, "repaired damaged entries with copies from other replicas");
         }
         if missing.is_empty() {
             return Ok(());
         }
+
+        // Damage that a checkpoint covers does not prevent the start, unless the entry's term is lost too.
         let newest = checkpoint::newest(&*self.store, self.id, durable_end(&self.log));
         let applied = newest.map_err(|error| self.failed(&error))?.map(|row| row.at.index());
         missing.retain(|damaged| Some(damaged.at.index) > applied || damaged.is_term_unknown);
         let (Some(first), Some(last)) = (missing.first(), missing.last()) else { return Ok(()) };
+
         let message = format!(
             "{} of the log's entries {} to {} can't be read from this disk (offsets {} to {}), and no other replica that \
              responds has an intact copy: this replica stays offline until one does",
@@ -128,10 +131,12 @@ impl StoredGroup {
     /// # Errors
     /// The message is malformed, or the log or the state store can't be read or written.
     pub async fn adopt(&self, offered: wire::Checkpoint, peer_purged: Option<LogIndex>) -> Result<bool, GroupError> {
-        let mut row = Checkpoint::from_wire(offered, false).map_err(|error| self.failed(&error))?;
+        let installed = false;
+        let mut row = Checkpoint::from_wire(offered, installed).map_err(|error| self.failed(&error))?;
         let at = convert::position(&row.at);
         let purged = self.log.state().purged;
         let durable = self.log.durable_index();
+
         let fits = match purged {
             Some(purged) if at.index == purged.index => at.term == purged.term,
             Some(purged) if at.index > purged.index && Some(at.index) <= durable => {
@@ -143,12 +148,14 @@ impl StoredGroup {
         if !fits {
             return Ok(false);
         }
+
         let purge_to = peer_purged.map(|index| index.get().min(at.index));
         if let Some(index) = purge_to.filter(|index| Some(*index) > purged.map(|purged| purged.index)) {
             let term = self.log.term_of(index).await.map_err(|error| self.failed(&error))?;
             self.log.purge(Position { term, index });
             row.installed = index == at.index;
         }
+
         self.log.wait_purge_durable().await.map_err(|error| self.failed(&error))?;
         checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
         Ok(true)
@@ -169,6 +176,7 @@ impl StoredGroup {
         if state.last.is_none_or(|last| at.index > last.index) {
             return Ok(true);
         }
+
         let here = self.log.term_of(at.index).await.map_err(|error| self.failed(&error))?;
         Ok(here != at.term)
     }
@@ -198,18 +206,21 @@ impl StoredGroup {
     /// # Errors
     /// The message is malformed, or the state store can't be written.
     pub async fn start_after(&self, removed: LogIndex, offered: wire::Checkpoint) -> Result<bool, GroupError> {
-        let row = Checkpoint::from_wire(offered, true).map_err(|error| self.failed(&error))?;
+        let installed = true;
+        let row = Checkpoint::from_wire(offered, installed).map_err(|error| self.failed(&error))?;
         let at = convert::position(&row.at);
         let state = self.log.state();
         let Some(last) = state.last.filter(|_| at.index == removed.get()) else { return Ok(false) };
         if state.purged.is_some_and(|purged| purged.index >= at.index) {
             return Ok(false);
         }
+
         // A log that ends before the checkpoint is fully covered by it, as when a leader sends one. Otherwise the entry
         // at that index must match. An unreadable entry is in a segment, so it was committed and does match.
         if last.index >= at.index && self.log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
             return Ok(false);
         }
+
         checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
         self.log.purge(at);
         Ok(true)

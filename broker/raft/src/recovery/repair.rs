@@ -42,11 +42,13 @@ impl RepairSource for PeerRepairSource {
             from_index: wanted.indexes.start,
             to_index: wanted.indexes.end,
         };
+
         let mut peers = self.addresses.others(self.identity.node);
         let rpc = self.rpc.clone();
         if peers.is_empty() {
             peers.clone_from(&self.seed_addresses);
         }
+
         Box::pin(async move {
             let ask = |peer: String| {
                 let rpc = rpc.clone();
@@ -54,6 +56,7 @@ impl RepairSource for PeerRepairSource {
                 async move { rpc.fetch_entries(&peer, request).await.map_err(|refusal| (peer, refusal)) }
             };
             let mut responses: FuturesUnordered<_> = peers.into_iter().map(ask).collect();
+
             let mut copies = Vec::new();
             // The first copy may be a large batch on a slow link. A call without progress fails by itself.
             let mut timeout = Duration::MAX;
@@ -79,6 +82,7 @@ fn repair_data_from_wire(response: FetchEntriesResponse) -> Result<RepairData, M
     if !is_intact {
         return Err(Malformed("entry copies: checksum mismatch"));
     }
+
     let entries = response.entries.into_iter().map(convert::stored_from_wire).collect::<Result<_, _>>()?;
     Ok(RepairData { entries, committed: response.committed_index })
 }
@@ -89,14 +93,17 @@ pub async fn serve_fetch(engine: &LogEngine, request: FetchEntriesRequest) -> Fe
     let Some(log) = engine.find(group) else {
         return FetchEntriesResponse { end_index: Some(0), ..FetchEntriesResponse::default() };
     };
+
     let wanted = RepairRequest { group, indexes: request.from_index..request.to_index, term: None };
     let RepairData { entries, committed } = log.serve_repair(&wanted, RESPONSE_BYTES).await;
     let state = log.state();
     let first_index = state.purged.map_or(0, |purged| purged.index + 1);
     let end_index = Some(state.last.map_or(first_index, |last| last.index + 1));
+
     let group = GroupId::new(group.0);
     let count = entries.len();
     tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer requests copies of damaged entries");
+
     let entries: Vec<wire::Entry> = entries.into_iter().map(convert::stored_to_wire).collect();
     let payload_crcs = entries.iter().map(|entry| crc32fast::hash(&entry.payload)).collect();
     FetchEntriesResponse { entries, payload_crcs, committed_index: committed, first_index, end_index }

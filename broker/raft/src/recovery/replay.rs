@@ -32,6 +32,7 @@ impl Replay<'_> {
         if !is_applied || self.log.state().first.is_none_or(|first| first > next) {
             return Ok(None);
         }
+
         let machine = self.applier.new_empty();
         let mut at = None;
         let mut membership = Default::default();
@@ -40,6 +41,7 @@ impl Replay<'_> {
             at = Some(row.at);
             membership = row.membership;
         }
+
         while next <= wanted {
             let read = self.log.read(next, wanted + 1, APPLY_READ_BYTES, ReadMode::HeadOnly).await;
             for entry in read.map_err(io::Error::other)? {
@@ -49,6 +51,7 @@ impl Replay<'_> {
                 apply_entry(&*machine, &mut membership, entry)?;
             }
         }
+
         Ok(at.map(|at| Checkpoint { at, membership, state: machine.encode(), installed: false }))
     }
 }

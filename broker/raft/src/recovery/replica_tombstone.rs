@@ -79,7 +79,8 @@ impl VoteRestriction {
 /// Opens the log of a replica that is about to start.
 ///
 /// Checkpoints are deleted after their log, so they can remain if the node is killed in between. A new log would treat
-/// the last one as sent by its leader, and lack all records before it. So they are deleted before the new log starts.
+/// the last checkpoint as sent by the leader, and lack all earlier records. So leftover checkpoints are deleted before
+/// the new log starts.
 ///
 /// # Errors
 /// The log can't be opened now, or the state store can't be written.

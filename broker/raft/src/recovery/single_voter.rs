@@ -14,8 +14,8 @@ use crate::{
     types::{Proposal, RaftEntry},
 };
 
-/// The lost voters may have reached later terms. The new term is this far ahead, so that one that returns can't lead,
-/// and clients take the new leader for the newer one.
+/// How far the new term is ahead of this replica's term. The lost voters may have reached later terms. With this gap, a
+/// lost voter that returns can't lead, and clients recognize the new leader as the newest.
 const TERM_GAP: u64 = 100_000;
 
 /// What to append to a group's log.
@@ -36,17 +36,20 @@ pub fn take_over(
     Takeover { group, mark, commands }: Takeover,
 ) -> io::Result<()> {
     let log = super::replica_tombstone::open_log(engine, store, group)?;
+
     // An installed checkpoint replaces a log that ends before it.
     let newest = checkpoint::newest(store, group, checkpoint::durable_end(&log)).map_err(io::Error::other)?;
     if let Some(row) = newest.filter(|row| log.state().last < Some(convert::position(&row.at))) {
         log.truncate_after(row.at.index().checked_sub(1)).map_err(io::Error::other)?;
         log.purge(convert::position(&row.at));
     }
+
     let state = log.state();
     let terms = [log.read_vote().map(|vote| vote.term), state.last.map(|last| last.term)];
     let term = terms.into_iter().flatten().max().unwrap_or(0) + TERM_GAP;
     let first = state.last.map_or(0, |last| last.index + 1);
     let mark = mark.max(state.last_mark.unwrap_or(0));
+
     // openraft expects term 0 in the very first entry.
     let membership =
         Entry { term: if first == 0 { 0 } else { term }, index: first, mark, ..convert::initial_entry(&[node]) };
@@ -56,14 +59,17 @@ pub fn take_over(
         convert::entry_to_log(RaftEntry::new(convert::log_id(term, index), EntryPayload::Normal(proposal)), mark)
     });
     let mut entries: Vec<Entry> = std::iter::once(membership).chain(commands).collect();
+
     // This entry puts the log past the tombstone of a replica that once moved away.
     let blank = RaftEntry::new(convert::log_id(term, first + entries.len() as u64), EntryPayload::Blank);
     entries.push(convert::entry_to_log(blank, mark));
     let last = entries.last().map(Entry::position);
+
     log.save_vote(Vote { term, node: node.get(), committed: false }, Box::new(drop)).map_err(io::Error::other)?;
     log.append(entries, Box::new(drop)).map_err(io::Error::other)?;
     log.save_committed(last);
     engine.drive();
+
     if log.durable_index() >= last.map(|last| last.index) {
         Ok(())
     } else {

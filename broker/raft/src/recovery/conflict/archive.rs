@@ -37,7 +37,7 @@ const STEP_BYTES: usize = 1 << 20;
 pub struct Description {
     pub group: u64,
     pub topic: String,
-    /// The partition that the offsets below belong to. In a shared group, it is the first.
+    /// The partition that the offsets below belong to. In a shared group, the group's first partition.
     pub partition: u32,
     /// The leader with the other history.
     pub leader: u64,
@@ -57,7 +57,7 @@ pub struct Description {
 pub struct OwnRecords {
     pub partition: u32,
     pub first_offset: u64,
-    /// The offset after the last record; equal to the first if there is none.
+    /// The offset after the last record; equal to `first_offset` if there is no record.
     pub end_offset: u64,
 }
 
@@ -86,10 +86,12 @@ impl Archive {
         let parent = data.join(ARCHIVES);
         let dir = parent.join(format!("group-{}-{unix_ms}", description.group));
         files.create_dir_all(&dir)?;
+
         let temp = dir.join(format!("{DESCRIPTION}.new"));
         let file = files.open(&temp, Open::Fresh)?;
         file.write_at(&[IoSlice::new(&serde_json::to_vec_pretty(&description)?)], 0)?;
         file.sync_data()?;
+
         files.rename(&temp, &dir.join(DESCRIPTION))?;
         [dir.as_path(), &parent, data].into_iter().try_for_each(|dir| files.sync_dir(dir))?;
         Ok(Self { files, dir, description })
@@ -147,6 +149,7 @@ impl Archive {
         let files = self.files.clone();
         let dir = self.dir.join("log");
         let (engine, _) = tasks.spawn_blocking(move || LogEngine::open(files, &dir, options)).await?.map_err(other)?;
+
         let copied = async {
             let copy = engine.group(log.id()).map_err(other)?;
             let next = || copy.state().last.map_or(self.description.first_index, |last| last.index + 1);
@@ -159,6 +162,7 @@ impl Archive {
             io::Result::Ok(())
         };
         let copied = copied.await;
+
         tasks.spawn_blocking(move || engine.close()).await?;
         copied
     }

@@ -2,7 +2,7 @@
 //! terms, and assumes that committed entries match.
 //!
 //! Only the first request of a replication stream, and requests with entries that the log has already, are compared.
-//! Any other request continues one that was.
+//! Any other request continues a request that was compared.
 
 use std::sync::{
     Arc,
@@ -31,8 +31,10 @@ pub(crate) struct ConflictCheck {
     rollback: Arc<Rollback>,
     /// The group acknowledges from memory. A power loss explains different terms, see [`super::super::divergence`].
     is_lazy: bool,
-    /// The commit index before any leader reached this core. A later one could be newer than a delayed request.
+    /// The commit index before any leader reached this core. The current commit index can't be compared with a leader's
+    /// log end, because it may be newer than a delayed request.
     committed_at_start: Option<u64>,
+    /// The log's last index before any leader reached this core.
     last_at_start: Option<u64>,
     is_detected: AtomicBool,
 }
@@ -78,7 +80,8 @@ impl ConflictCheck {
     pub(crate) fn admits_checkpoint(&self, vote: &RaftVote, at: &LogId) -> bool {
         let at = convert::position(at);
         if self.committed().is_some_and(|committed| at.index <= committed.index && at.term > committed.term) {
-            self.report(vote, at.index, true);
+            let is_certain = true;
+            self.report(vote, at.index, is_certain);
         }
         !self.is_detected()
     }
@@ -113,6 +116,7 @@ impl ConflictCheck {
         if request.start.is_some_and(|start| !start.is_heartbeat) {
             return true;
         }
+
         let previous = request.append.prev_log_id.as_ref().map(convert::position);
         let continues = |last| previous.is_some_and(|previous| previous == last || previous.index > last.index);
         !request.append.entries.is_empty() && !self.log.state().last.is_none_or(continues)
@@ -123,8 +127,11 @@ impl ConflictCheck {
         let append = &request.append;
         let ids: Vec<LogId> = append.prev_log_id.into_iter().chain(append.entries.iter().map(|e| e.log_id)).collect();
         let newest = ids.last().copied();
+
         // Read before the comparison, because another stream may replace uncommitted entries and commit the new ones.
         let committed = self.committed().map(|at| at.index);
+        // Among the entries that the request names, `replaced` is the first that has another term here, and `shared` is
+        // the last before it that has the same term.
         let asked = self.core.raft().with_raft_state(move |state| {
             let pairs = || ids.iter().filter_map(|id| Some((*id, state.log_ids.get(id.index())?)));
             let replaced = pairs().find(|(theirs, ours)| theirs != ours).map(|(id, _)| id.index());
@@ -132,29 +139,37 @@ impl ConflictCheck {
             (*state.vote_ref(), replaced, shared, state.log_ids.last().copied())
         });
         let (vote, replaced, shared, last) = asked.await.ok()?;
+
         let vote = convert::vote_to_log(&vote);
         let leader = convert::vote_to_log(&append.vote);
         if leader.term < vote.term {
             return None; // the core responds with the higher vote
         }
+
+        // A conflict is certain if the leader would replace a committed entry, or if its log ends before one.
         let leader_last = request.start.and_then(|start| start.leader_last);
         let missing = leader_last.map(|last| last.index.saturating_add(1));
         let found = replaced.filter(|index| Some(*index) <= committed);
         let mut found = found.or(missing.filter(|index| Some(*index) <= self.committed_at_start));
+
         // A new leader probes old entries on its way to the end of this log. Comparing there is enough.
         let is_early_probe = shared == newest && shared < last && shared.is_some_and(|at| term(&at) < leader.term);
         if found.is_none() && !is_early_probe {
             found = self.compare_content(request, shared).await;
         }
+
         if found.is_none() && vote.committed && vote.term == leader.term && vote.node != leader.node {
             // Neither of two leaders of one term replaces the other, so this replica would never follow.
             workarounds::step_down(&self.core).await;
         }
-        let uncertain = || replaced.filter(|index| self.may_be_acknowledged(*index)).map(|index| (index, false));
-        found.map(|index| (index, true)).or_else(uncertain)
+
+        let is_certain = found.is_some();
+        let index = found.or_else(|| replaced.filter(|index| self.may_be_acknowledged(*index)))?;
+        Some((index, is_certain))
     }
 
-    /// Compares the fingerprints of the last entry that both logs seem to share.
+    /// Compares the fingerprints of the last entry that both logs seem to share. Returns the entry's index if they
+    /// differ.
     async fn compare_content(&self, request: &Request, shared: Option<LogId>) -> Option<u64> {
         let mut entries = request.append.entries.iter().rev().filter(|entry| Some(entry.log_id) <= shared);
         let in_request = entries.find_map(|entry| match &entry.payload {
@@ -169,6 +184,7 @@ impl ConflictCheck {
             start.fingerprint_at.map(|at| (Position { term: at.term, index: at.index }, start.fingerprint))
         };
         let (at, theirs) = in_request.or_else(before_request)?;
+
         let ours = fingerprint::read_head(&self.log, at.index).await?;
         (ours.term == at.term && fingerprint::of(&ours) != Some(theirs)).then_some(at.index)
     }

@@ -14,7 +14,8 @@ use crate::adapter::convert;
 
 /// How many entries without a fingerprint a search skips. Each election adds one.
 pub(super) const LOOKBACK_ENTRIES: u64 = 32;
-/// Replication goes on without a fingerprint that takes longer to read, as that of a damaged entry can.
+/// How long the read of a fingerprint may take. A damaged entry can take longer, and replication then continues without
+/// the fingerprint.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The fingerprint of the entry with this time, and with a head of `head_len` bytes at the start of `payload`.

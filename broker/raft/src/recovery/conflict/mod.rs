@@ -48,7 +48,7 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Marks a group as in conflict. Returns whether it was not before.
+    /// Marks a group as in conflict. Returns false if the group was marked already.
     pub fn insert(&self, group: GroupId) -> bool {
         let mut groups = self.groups.lock();
         let Entry::Vacant(slot) = groups.entry(group) else { return false };
@@ -88,7 +88,10 @@ impl Conflicts {
 
     /// Returns whether a group that is not running is in conflict, and if so counts a leader's request for it.
     pub(crate) fn refuses(&self, group: GroupId) -> bool {
-        self.groups.lock().get_mut(&group).map(|refused| *refused += 1).is_some()
+        let mut groups = self.groups.lock();
+        let Some(refused) = groups.get_mut(&group) else { return false };
+        *refused += 1;
+        true
     }
 
     /// How often [`Conflicts::refuses`] has returned true for a group.

@@ -58,11 +58,13 @@ impl Search<'_> {
     pub async fn run(&self, known: Option<u64>) -> io::Result<Option<Difference>> {
         let state = self.log.state();
         let (Some(first), Some(last)) = (state.first, state.last) else { return Ok(None) };
+
         let mut low = first;
         let mut high = known.unwrap_or(last.index).clamp(first, last.index);
         if known.is_none() && !self.differs_by(first, high).await? {
             return Ok(None);
         }
+
         while low < high {
             let middle = low + (high - low) / 2;
             if self.differs_by(first, middle).await? { high = middle } else { low = middle + 1 }
@@ -70,18 +72,20 @@ impl Search<'_> {
         Difference::starting_at(self.log, high).await.map(Some)
     }
 
-    /// Whether the logs differ at or before `index`. Equal entries without a fingerprint say nothing about the earlier
-    /// ones.
+    /// Whether the logs differ at or before `index`. Equal entries without a fingerprint say nothing about earlier
+    /// entries, so the comparison moves back to an entry that has a fingerprint.
     async fn differs_by(&self, first: u64, index: u64) -> io::Result<bool> {
         for index in (index.saturating_sub(LOOKBACK_ENTRIES).max(first)..=index).rev() {
             let hello = Some(self.identity.hello());
             let group = self.log.id().0;
             let request = FetchEntriesRequest { hello, group, from_index: index, to_index: index + 1 };
             let response = self.rpc.fetch_entries(self.peer_address, request).await.map_err(io::Error::other)?;
+
             if index < response.first_index {
                 return Ok(false);
             }
             let Some(theirs) = response.entries.into_iter().next() else { return Ok(true) };
+
             let ours = read(self.log, index).await?;
             let theirs = convert::stored_from_wire(theirs).map_err(io::Error::other)?;
             let differs = (ours.term, fingerprint::of(&ours)) != (theirs.term, fingerprint::of(&theirs));

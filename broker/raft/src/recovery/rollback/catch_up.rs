@@ -1,14 +1,15 @@
 //! Brings one replica back into its group after a rollback.
 //!
-//! The replica first asks the other voters for their terms and log ends. Every vote that it has forgotten is known to
-//! the candidate, and every entry that it acknowledged to the leader. So the highest term and the longest log bound
-//! what it has lost. It adopts that term, and the log end becomes its vote floor, as a replica tombstone's does.
+//! The replica first *surveys* the other voters for their terms and log ends. Each vote that the replica has forgotten
+//! is known to the candidate, and each entry that it acknowledged is known to the leader. So the highest term and the
+//! longest log bound what was lost. The replica adopts that term, and that log's end becomes its *vote floor*: as with
+//! a replica tombstone, candidates with a shorter log are refused.
 //!
 //! A replica with the longest log has reached its floor at once. So a group whose replicas were all restored elects
 //! the best of them.
 //!
-//! Invariant: a replica that is surveying sends no vote and no acknowledgement. It may have helped to depose the
-//! leader that asks for one.
+//! Invariant: a replica that is surveying sends no vote and no acknowledgement. In the time that it has forgotten, the
+//! replica may have helped to depose the leader that now asks.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -42,7 +43,8 @@ pub(crate) struct CatchUp {
     is_lazy: bool,
 }
 
-/// Returns whether a replica that is about to start is in doubt.
+/// Returns whether a replica that is about to start is in doubt. An empty log can put the replica in doubt, see
+/// `State::record_empty_replica`.
 pub(crate) fn prepare(rollback: &Rollback, group: GroupId, log: &GroupLog) -> bool {
     if log.state().last.is_none() && rollback.update(|state| state.record_empty_replica(group)) {
         rollback.must_save.notify_one();
@@ -71,14 +73,18 @@ impl CatchUp {
         {
             self.rollback.announce(NodeId::new(leader.node), "has an acknowledgement for entries that are not here");
         }
+
         // The core refuses a leader that it knows to be deposed.
         if self.phase() != Phase::Surveying || leader.term < self.term() {
             return true;
         }
+
+        // Refuse the request, but keep the leader's term and log end for the survey.
         let append = &request.append;
         let named = append.entries.last().map(|entry| entry.log_id).max(append.prev_log_id).max(append.leader_commit);
         let last = request.start.and_then(|start| start.leader_last).map(position);
         let last = last.max(named.as_ref().map(convert::position));
+
         let mut state = self.rollback.state.lock();
         state.first_leader_at.get_or_insert_with(timer_now);
         let known = state.leaders.entry(self.group).or_insert(LogEnd { term: leader.term, last });
@@ -90,6 +96,8 @@ impl CatchUp {
         self.log.read_vote().map_or(0, |vote| vote.term)
     }
 
+    /// Whether this replica has lost the entry `acknowledged`, for which the leader of `leader_term` has its
+    /// acknowledgement.
     async fn has_lost(&self, acknowledged: Option<Position>, leader_term: u64) -> bool {
         if self.is_lazy || self.log.state().last >= acknowledged || self.log.replica_tombstone() >= acknowledged {
             return false;
@@ -114,10 +122,12 @@ impl CatchUp {
             Phase::Surveying => Phase::CatchingUp(self.survey(others, links).await?),
             Phase::CatchingUp(floor) => self.has_reached(floor).await.then_some(Phase::Current)?,
         };
+
         self.rollback.update(|state| state.set_phase(epoch, self.group, next)).then_some(next)
     }
 
-    /// Adopts the group's highest term and returns its longest log. `None` while they are not known.
+    /// Adopts the group's highest term, and returns the end of the longest log, or `Some(None)` if all logs are empty.
+    /// Returns `None` if the survey must be repeated.
     async fn survey(&self, others: &BTreeSet<NodeId>, links: &Links) -> Option<Option<Position>> {
         let responses = join_all(others.iter().map(|voter| self.ask(*voter, links))).await;
         let (leader, has_waited) = {
@@ -125,6 +135,7 @@ impl CatchUp {
             let has_waited = state.first_leader_at.is_some_and(|at| at.elapsed() >= SILENT_VOTER_WAIT);
             (state.leaders.get(&self.group).copied(), has_waited)
         };
+
         let LogEnd { term, last } = bound(&responses, leader, has_waited)?;
         workarounds::raise_term(&self.core, term).await.then_some(last)
     }

@@ -55,8 +55,10 @@ impl CounterFiles {
                 }
             }
         }
+
         if is_damaged {
-            // The lost version may have been the newer one, and sent.
+            // The damaged file may have held the newer version, whose counters the peers have seen. Advance the
+            // counters, so that the damage does not look like a rollback.
             newest.own.values_mut().for_each(|own| *own = own.saturating_add(1));
         }
         (this, newest)
@@ -71,6 +73,7 @@ impl CounterFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
+
         let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX) as usize];
         if file.read_at(&mut bytes, 0)? == 0 {
             return Ok(None);
@@ -82,16 +85,19 @@ impl CounterFiles {
     pub(super) fn save(&mut self, state: &Stored) -> io::Result<()> {
         let sequence = self.sequence.saturating_add(1);
         let slot = usize::from(!sequence.is_multiple_of(2));
+
         if !self.is_name_synced[1 - slot] {
             // A killed process may have left the other version in the page cache only.
             if let Ok(other) = self.files.open(&self.path(1 - slot), Open::Existing) {
                 other.sync_data()?;
             }
         }
+
         let file = match self.files.open(&self.path(slot), Open::Existing) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.files.open(&self.path(slot), Open::Fresh)?,
             file => file?,
         };
+
         let mut bytes = encode(&Version { sequence, state: state.clone() })?;
         let len = bytes.len().next_multiple_of(BLOCK_BYTES);
         bytes.resize(len, b' ');
@@ -99,6 +105,7 @@ impl CounterFiles {
         if file.len()? > len as u64 {
             file.set_len(len as u64)?;
         }
+
         file.sync_data()?;
         if !self.is_name_synced[slot] {
             self.files.sync_dir(&self.dir)?;

@@ -22,7 +22,7 @@ use crate::{
     types::{LogId, TypeConfig},
 };
 
-/// The failure reason of such a replica.
+/// The failure reason of a restored replica that may have missed tombstones.
 pub(crate) const REASON: &str =
     "it was restored from an older copy, and may hold keys whose tombstones the other replicas have removed";
 
@@ -31,7 +31,8 @@ pub(crate) struct MissedTombstones {
     core: Arc<CoreHandle>,
     rollback: Arc<Rollback>,
     is_horizon: fn(&[u8]) -> bool,
-    /// The rollback epoch in which the replica started without records. It then has only what its leaders sent.
+    /// The rollback epoch in which the replica started without records. Until the next rollback, such a replica has
+    /// only the entries that its leaders sent.
     empty_in_epoch: Option<u64>,
     is_detected: AtomicBool,
 }

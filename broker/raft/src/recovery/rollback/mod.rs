@@ -2,6 +2,8 @@
 //! a virtual machine. Its replicas have then forgotten votes and acknowledgements on which their groups rely. See
 //! docs/internals/decisions/0029.
 //!
+//! A replica is *in doubt* while it may lack a vote or an entry that it has acknowledged.
+//!
 //! There are two detectors, and either one puts every replica of the node in doubt:
 //! * A peer remembers a higher counter of this node than the node has stored ([`state`]). The peer says so in the
 //!   handshake, before any vote can cross the connection.
@@ -41,7 +43,7 @@ use busbar_env::Tasks;
 
 use crate::network::Links;
 
-/// How often the counters advance while the log is written. A peer can miss the rollback of a shorter time.
+/// How often the counters advance while the log is written. A peer can miss a rollback by less than this time.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a node knows about rollbacks of its data directory.
@@ -118,7 +120,8 @@ impl Rollback {
         self.state.lock().has_restored_peer
     }
 
-    /// The number of rollbacks that this process has detected. A conclusion holds only until the next one.
+    /// A number that grows with each detected rollback and each [`Rollback::end_doubt`]. A conclusion about a replica
+    /// holds only within one epoch.
     pub fn epoch(&self) -> u64 {
         self.state.lock().epoch()
     }
@@ -148,7 +151,8 @@ impl Rollback {
         let mut state = self.state.lock();
         let result = change(&mut state);
         let is_active = state.is_active();
-        if !self.is_active.swap(is_active, Ordering::AcqRel) && is_active {
+        let was_active = self.is_active.swap(is_active, Ordering::AcqRel);
+        if is_active && !was_active {
             self.activated.notify_one();
         }
         result
@@ -162,19 +166,22 @@ impl Rollback {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut frames = 0;
         let mut has_failed = false;
+
         loop {
             let is_last = tokio::select! {
                 biased;
                 () = tasks.cancelled() => true,
                 _ = ticker.tick() => {
                     let written = engine.stats().frames;
-                    if std::mem::replace(&mut frames, written) != written {
+                    let previous = std::mem::replace(&mut frames, written);
+                    if previous != written {
                         self.state.lock().record_log_write();
                     }
                     false
                 }
                 () = self.must_save.notified(), if !has_failed => false,
             };
+
             let changed = self.state.lock().prepare_save();
             if let Some(stored) = changed {
                 let files = files.clone();
@@ -191,6 +198,7 @@ impl Rollback {
                 }
                 has_failed = saved.is_err();
             }
+
             if is_last {
                 return;
             }

@@ -27,11 +27,11 @@ const PEERS_MAX: usize = 16_384;
 /// How far a replica has recovered from a rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It has everything that it ever acknowledged.
+    /// The replica has everything that it ever acknowledged.
     Current,
-    /// It does not know yet what it has lost.
+    /// The replica does not know yet what it has lost, and asks the other voters.
     Surveying,
-    /// It has lost nothing beyond this position, its vote floor.
+    /// The replica has lost nothing beyond this position, and refuses candidates whose logs end earlier.
     CatchingUp(Option<Position>),
 }
 
@@ -56,8 +56,9 @@ pub(super) struct Stored {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Received {
     Nothing,
-    /// The next periodic save would be late.
+    /// The counters must be saved now, without waiting for the periodic save.
     MustSave,
+    /// The peer remembers a higher counter than this node has, which proves a rollback of this node.
     Rollback,
 }
 
@@ -70,7 +71,9 @@ pub(super) struct LogEnd {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
+    /// The current values, which the next save writes.
     stored: Stored,
+    /// The values that this process has last saved durably.
     saved: Stored,
     /// The peers whose counters have advanced since the start and since the log was last written.
     advanced: BTreeSet<u64>,
@@ -108,21 +111,32 @@ impl State {
         }
     }
 
+    /// Handles a peer's counters. `theirs.own` is the peer's counter for this node, and `theirs.seen` is the highest
+    /// counter that the peer has received from this node.
     pub(super) fn receive(&mut self, peer: NodeId, theirs: wire::Counters) -> Received {
         let peer = peer.get();
         let stored = &mut self.stored;
         if stored.own.len() >= PEERS_MAX && !stored.own.contains_key(&peer) {
             return Received::Nothing;
         }
+
         let own = *stored.own.entry(peer).or_insert(stored.base);
         let seen = stored.seen.entry(peer).or_default();
+
         // A peer sends 0 until it has saved its counters.
-        if theirs.own > 0 && self.met.insert(peer) {
-            self.has_restored_peer |= theirs.own < *seen || (*seen > 0 && theirs.own / JUMP > *seen / JUMP);
+        let is_first_report = theirs.own > 0 && self.met.insert(peer);
+        if is_first_report {
+            // A restored peer's counter is lower than before, or has jumped if the peer has detected its rollback.
+            let went_back = theirs.own < *seen;
+            let has_jumped = *seen > 0 && theirs.own / JUMP > *seen / JUMP;
+            self.has_restored_peer |= went_back || has_jumped;
         }
+
         let is_first_change = theirs.own > *seen && self.connected.remove(&peer);
         *seen = theirs.own.max(*seen);
-        let may_advance = self.heard.insert(peer) && !self.advanced.contains(&peer);
+        let is_newly_heard = self.heard.insert(peer);
+        let may_advance = is_newly_heard && !self.advanced.contains(&peer);
+
         if theirs.seen > own && self.record_rollback(theirs.seen) {
             Received::Rollback
         } else if is_first_change || may_advance {
@@ -132,15 +146,18 @@ impl State {
         }
     }
 
-    /// Puts every group in doubt. `remembered` is the counter that a peer has, if known. Returns whether it did.
+    /// Puts every group in doubt. `remembered` is this node's counter as a peer remembers it, or 0 if unknown. Returns
+    /// false only under the planted bug that ignores rollbacks.
     pub(super) fn record_rollback(&mut self, remembered: u64) -> bool {
         if planted(Bug::TrustRestoredLog) {
             return false;
         }
+
         let stored = &mut self.stored;
         let highest = stored.own.values().fold(stored.base.max(remembered), |highest, own| highest.max(*own));
         stored.base = (highest / JUMP + 1).saturating_mul(JUMP);
         stored.own.values_mut().for_each(|own| *own = stored.base);
+
         stored.all = true;
         stored.groups.clear();
         self.epoch += 1;
@@ -188,11 +205,12 @@ impl State {
         self.phases.get(&group).copied().unwrap_or(Phase::Surveying)
     }
 
-    /// Returns false, and does nothing, if there was another rollback since `epoch`.
+    /// Sets the phase of `group`. Returns false, and does nothing, if `epoch` is not the current epoch.
     pub(super) fn set_phase(&mut self, epoch: u64, group: GroupId, phase: Phase) -> bool {
         if epoch != self.epoch {
             return false;
         }
+
         self.leaders.remove(&group);
         if phase == Phase::Current && self.stored.groups.remove(&group.get()) {
             self.phases.remove(&group);
@@ -202,8 +220,9 @@ impl State {
         true
     }
 
-    /// Records that a replica starts without entries. Returns whether that puts it in doubt: the node may have had the
-    /// group in the time that it has forgotten, and then lost the replica tombstone too.
+    /// Records that a replica starts without entries. Returns whether that newly puts the replica in doubt. The node
+    /// may have had a replica of the group in the time that the rollback erased, and has then lost the replica
+    /// tombstone too.
     pub(super) fn record_empty_replica(&mut self, group: GroupId) -> bool {
         let is_old = group != GroupId::CATALOG && group.get() <= self.stored.newest_group;
         if self.stored.all || is_old {
@@ -216,6 +235,7 @@ impl State {
         if epoch != self.epoch || !self.stored.all {
             return;
         }
+
         let in_doubt = local.into_iter().filter(|group| self.phase(*group) != Phase::Current);
         self.stored.groups = in_doubt.map(GroupId::get).collect();
         self.stored.newest_group = newest.get().max(self.stored.newest_group);
