@@ -65,9 +65,12 @@ impl Opened {
             Ok(db) => Ok((Self { db: Some(db), too_little: 0 }, false)),
             Err(error) if is_full(&error) => {
                 tracing::warn!(%error, "the disk is full: the state store is read-only until space is freed");
-                let db = DB::open_for_read_only(&options(), dir, false).map_err(|_| error)?;
+                let fail_if_wal_exists = false;
+                let db = DB::open_for_read_only(&options(), dir, fail_if_wal_exists).map_err(|_| error)?;
+
                 let free = space::free_bytes(dir);
-                Ok((Self { db: Some(db), too_little: if free < space::RESERVE_BYTES { free } else { 0 } }, true))
+                let too_little = if free < space::RESERVE_BYTES { free } else { 0 };
+                Ok((Self { db: Some(db), too_little }, true))
             }
             Err(error) => Err(error),
         }
@@ -96,8 +99,12 @@ impl RocksState {
     /// # Errors
     /// If there is no store or RocksDB can't open it.
     pub fn open_read_only(dir: &Path) -> Result<Self, StateError> {
-        let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(|error| not_opened(dir, &error))?;
-        Ok(Self::new(dir, Opened { db: Some(db), too_little: 0 }, false))
+        let fail_if_wal_exists = false;
+        let db = DB::open_for_read_only(&Options::default(), dir, fail_if_wal_exists)
+            .map_err(|error| not_opened(dir, &error))?;
+
+        let is_full = false;
+        Ok(Self::new(dir, Opened { db: Some(db), too_little: 0 }, is_full))
     }
 
     fn new(dir: &Path, opened: Opened, is_full: bool) -> Self {
@@ -117,11 +124,14 @@ impl RocksState {
             })
         };
 
-        attempt().or_else(|error| if is_full(&error) { attempt() } else { Err(error) }).inspect_err(|error| {
-            if let Some(lost) = self.lost.get().filter(|_| !is_full(error)) {
-                lost(&format!("{error}; the store refuses writes until it is reopened"));
-            }
-        })
+        let result = attempt().or_else(|error| if is_full(&error) { attempt() } else { Err(error) });
+        if let Err(error) = &result
+            && !is_full(error)
+            && let Some(lost) = self.lost.get()
+        {
+            lost(&format!("{error}; the store refuses writes until it is reopened"));
+        }
+        result
     }
 
     /// The keys in the range, or `None` if there are more than [`KEY_DELETES_MAX`].
@@ -139,6 +149,7 @@ impl RocksState {
         if !self.is_full.load(Relaxed) {
             return Ok(());
         }
+
         let mut opened = self.opened.write();
         if self.is_full.load(Relaxed) {
             space::release_reserve(&self.dir);

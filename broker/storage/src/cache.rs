@@ -55,7 +55,8 @@ impl TailCache {
             let (group, last) = {
                 let mut order = self.order.lock();
                 // Truncated and purged entries leave stale items in `order`, so its length is bounded too.
-                if self.bytes() <= self.budget && order.len() <= 1024 + self.budget / 160 {
+                let order_len_max = 1024 + self.budget / 160;
+                if self.bytes() <= self.budget && order.len() <= order_len_max {
                     return;
                 }
                 let Some(oldest) = order.pop_front() else { return };

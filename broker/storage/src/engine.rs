@@ -199,7 +199,8 @@ impl LogEngine {
     /// The engine has stopped or the journal has no free space. [`io::ErrorKind::WouldBlock`] also if the group left
     /// earlier and its files are not deleted yet.
     pub fn remove_group(&self, id: GroupId) -> io::Result<()> {
-        self.remove(id, false)
+        let keep_tombstone = false;
+        self.remove(id, keep_tombstone)
     }
 
     /// Removes the local replica of a group that still exists on other nodes, and keeps a replica tombstone. If the
@@ -209,7 +210,8 @@ impl LogEngine {
     /// # Errors
     /// As [`LogEngine::remove_group`].
     pub fn leave_group(&self, id: GroupId) -> io::Result<()> {
-        self.remove(id, true)
+        let keep_tombstone = true;
+        self.remove(id, keep_tombstone)
     }
 
     fn remove(&self, id: GroupId, keep_tombstone: bool) -> io::Result<()> {
@@ -219,9 +221,11 @@ impl LogEngine {
         let (sender, receiver) = std::sync::mpsc::channel();
         {
             let mut inner = group.inner.lock();
-            core.cache.dropped(inner.clear());
+            let freed = inner.clear();
+            core.cache.dropped(freed);
+
             let done = Box::new(move |result| drop(sender.send(result)));
-            let pending = Pending::new(&group, Op::Remove(keep_tombstone), inner.epoch).durable(Some(done));
+            let pending = Pending::new(&group, Op::Remove { keep_tombstone }, inner.epoch).durable(Some(done));
             if core.queue.push(pending).is_err() {
                 return Err(core.stopped_error().unwrap_or_else(|| io::Error::other("the log engine is closed")));
             }
@@ -329,12 +333,14 @@ impl LogEngine {
 
     /// With [`Threading::Manual`], runs all pending work and returns. Otherwise does nothing.
     pub fn drive(&self) {
-        self.owner.drive(false);
+        let honors_deadlines = false;
+        self.owner.drive(honors_deadlines);
     }
 
     /// Like [`LogEngine::drive`], but syncs lazy appends only when they are due, as [`Threading::Threads`] does.
     pub fn drive_due(&self) {
-        self.owner.drive(true);
+        let honors_deadlines = true;
+        self.owner.drive(honors_deadlines);
     }
 
     /// With [`Threading::Manual`], fixes the journal's next batch, and returns whether the batch needs a sync. A
@@ -351,7 +357,7 @@ impl LogEngine {
         let mut workers = self.owner.workers.lock();
         let Workers::Manual(both) = &mut *workers else { return };
         let (writer, _) = &mut **both;
-        if let Err(error) = writer.write_taken(false) {
+        if let Err(error) = writer.write_taken(Threading::Manual) {
             writer.fail(&error);
         }
     }
@@ -376,6 +382,7 @@ fn start(core: &Arc<Core>, writer: Writer, threading: Threading) -> io::Result<W
     if threading == Threading::Manual {
         return Ok(Workers::Manual(Box::new((writer, maintenance))));
     }
+
     let journal = std::thread::Builder::new().name("log-journal".to_owned()).spawn(move || writer.run())?;
     let maintenance =
         std::thread::Builder::new().name("log-maintenance".to_owned()).spawn(move || maintenance.run())?;
@@ -390,7 +397,7 @@ impl Owner {
         writer.honors_deadlines = honors_deadlines;
 
         loop {
-            let wrote = match writer.step(false) {
+            let wrote = match writer.step(Threading::Manual) {
                 Ok(Step::Closed) => return,
                 Ok(step) => step == Step::Busy,
                 Err(error) => {
@@ -406,7 +413,8 @@ impl Owner {
 
     fn close(&self) {
         self.core.queue.close();
-        self.drive(false);
+        let honors_deadlines = false;
+        self.drive(honors_deadlines);
 
         let workers = {
             let mut held = self.workers.lock();
@@ -439,7 +447,7 @@ impl Owner {
 
 /// Runs one writer step while maintenance waits for it. Returns false if the writer can make no progress.
 fn pump(writer: &mut Writer) -> bool {
-    match writer.step(false) {
+    match writer.step(Threading::Manual) {
         Ok(step) => step == Step::Busy,
         Err(error) => {
             writer.fail(&error);
@@ -450,7 +458,7 @@ fn pump(writer: &mut Writer) -> bool {
 
 fn pump_until_closed(writer: &mut Writer) {
     loop {
-        match writer.step(false) {
+        match writer.step(Threading::Manual) {
             Ok(Step::Closed) => {
                 return writer.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
             }

@@ -75,6 +75,7 @@ impl FileRanges {
         if bytes.len() < self.bytes_min || !segment.is_immutable.load(Relaxed) {
             return bytes;
         }
+
         let source = Source { file: Arc::downgrade(file), pos, len: bytes.len(), read_at: Instant::now() };
         self.sources.lock().insert(bytes.as_ptr().addr(), source);
         Bytes::from_owner(Tracked { bytes, sources: Arc::clone(&self.sources) })
@@ -104,6 +105,7 @@ pub(crate) fn note_if_sealed(core: &Core, group: &Group, segment: &Arc<Segment>)
     if segment.is_immutable.load(Relaxed) {
         return;
     }
+
     let is_sealed = match segment.origin {
         Origin::Written => group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(segment.first)),
         // A promoted file is recycled if its segments are deleted before the file leaves the ring. So check first that

@@ -60,6 +60,7 @@ impl SegmentEnd {
             self.max_time_ms as u64,
             u64::from(self.chain) | u64::from(self.promoted) << 32,
         ];
+
         let mut bytes = [0; SEGMENT_END];
         for (slot, number) in bytes.chunks_exact_mut(8).zip(numbers) {
             slot.copy_from_slice(&number.to_le_bytes());
@@ -177,19 +178,24 @@ impl HardState {
 
     /// Whether the fields are consistent. A checksum shows that bytes are unchanged, not that their values make sense.
     pub(crate) fn is_valid(&self) -> bool {
-        let ends = self.committed.into_iter().chain(self.purged).all(|at| at.index < u64::MAX);
+        let positions_are_valid = self.committed.into_iter().chain(self.purged).all(|at| at.index < u64::MAX);
         let segment_is_valid = self.segment.is_none_or(|end| {
             end.first <= end.last.index
                 && end.last.index < self.next
                 && (SEGMENT_HEADER_BYTES..SEGMENT_MAX).contains(&end.bytes)
         });
-        let start = self.started || (self.next == 0 && self.purged.is_none());
-        start && ends && segment_is_valid && self.first <= self.next && self.next <= INDEX_LIMIT
+        let start_is_valid = self.started || (self.next == 0 && self.purged.is_none());
+        start_is_valid && positions_are_valid && segment_is_valid && self.first <= self.next && self.next <= INDEX_LIMIT
+    }
+
+    /// Whether a purge of the entries below `first` would change nothing.
+    pub(crate) fn is_purged_below(&self, first: u64) -> bool {
+        self.started && (first < self.first || (first == self.first && self.purged.is_some()))
     }
 
     fn purge(&mut self, upto: Position) -> Option<()> {
         let first = upto.index.checked_add(1)?;
-        if self.started && (first < self.first || (first == self.first && self.purged.is_some())) {
+        if self.is_purged_below(first) {
             return Some(());
         }
 
@@ -234,18 +240,18 @@ impl HardState {
     }
 
     fn decode(b: &[u8]) -> Option<(GroupId, HardState)> {
-        let on = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
+        let has_flag = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
         let position = |at: usize| Position { term: u64_at(b, at), index: u64_at(b, at + 8) };
         let state = HardState {
-            vote: on(0).then(|| Vote { term: u64_at(b, 16), node: u64_at(b, 24), committed: on(1) }),
-            committed: on(2).then(|| position(32)),
-            purged: on(3).then(|| position(48)),
-            started: on(4),
+            vote: has_flag(0).then(|| Vote { term: u64_at(b, 16), node: u64_at(b, 24), committed: has_flag(1) }),
+            committed: has_flag(2).then(|| position(32)),
+            purged: has_flag(3).then(|| position(48)),
+            started: has_flag(4),
             first: u64_at(b, 64),
             next: u64_at(b, 72),
             last_term: u64_at(b, 80),
             last_mark: u64_at(b, 88),
-            segment: if on(5) { Some(SegmentEnd::decode(&b[96..])?) } else { None },
+            segment: if has_flag(5) { Some(SegmentEnd::decode(&b[96..])?) } else { None },
         };
         Some((GroupId(u64_at(b, 0)), state))
     }
@@ -315,6 +321,7 @@ impl Snapshot {
         out.extend_from_slice(&(self.groups.len() as u64).to_le_bytes());
         out.extend_from_slice(&(self.removed.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.tombstones.len() as u32).to_le_bytes());
+
         self.groups.iter().for_each(|(group, state)| state.encode(*group, &mut out));
         self.removed.iter().for_each(|group| out.extend_from_slice(&group.0.to_le_bytes()));
         self.tombstones.iter().for_each(|(group, replica_tombstone)| replica_tombstone.encode(*group, &mut out));

@@ -141,9 +141,11 @@ impl InspectedLog {
                 Ok(None) => {}
                 Err(error) => corruptions.push(Corruption { entries: 0..0, location: error.to_string() }),
             }
+
             let Some(segment) = view.segments.get(at) else { break };
+            let is_sealed = at + 1 < view.segments.len();
             // A segment that is entirely unreadable is reported as a gap.
-            match self.verify(segment, at + 1 < view.segments.len(), &mut corruptions) {
+            match self.verify(segment, is_sealed, &mut corruptions) {
                 Ok(()) | Err(SegmentError::Damaged(_)) => {}
                 Err(error) => {
                     let error = corrupt(group, segment.first, error);

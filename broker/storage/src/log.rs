@@ -120,7 +120,7 @@ impl GroupLog {
             return Ok(());
         }
         self.admit()?;
-        self.enqueue_entries(entries, Some(done), true)
+        self.enqueue_entries(entries, Some(done))
     }
 
     /// Like [`GroupLog::append`], but calls `done` immediately on this thread. The entries are in memory and become
@@ -128,7 +128,7 @@ impl GroupLog {
     pub fn append_lazy(&self, entries: Vec<Entry>, done: FlushCallback) -> Result<(), AppendError> {
         if !entries.is_empty() {
             self.admit()?;
-            self.enqueue_entries(entries, None, false)?;
+            self.enqueue_entries(entries, None)?;
         }
         done(Ok(()));
         Ok(())
@@ -139,7 +139,8 @@ impl GroupLog {
     pub async fn wait_for_capacity(&self, entries: &[Entry]) {
         let options = &self.core.options;
         let is_small = overtaking::is_small(entries.iter().map(Entry::cost).sum(), options.turn_bytes());
-        if !is_small || self.core.queue.bytes().saturating_sub(options.queue_bytes) >= options.queue_bytes / 16 {
+        let has_headroom = || self.core.queue.bytes().saturating_sub(options.queue_bytes) < options.queue_bytes / 16;
+        if !is_small || !has_headroom() {
             self.core.queue.wait_for_capacity().await;
         }
     }
@@ -152,11 +153,14 @@ impl GroupLog {
     /// As [`GroupLog::append`], but never [`AppendError::Overloaded`].
     pub fn append_admitted(&self, entries: Vec<Entry>, lazy: bool, done: FlushCallback) -> Result<(), AppendError> {
         if entries.is_empty() || lazy {
-            let queued = if entries.is_empty() { Ok(()) } else { self.enqueue_entries(entries, None, false) };
+            let queued = if entries.is_empty() { Ok(()) } else { self.enqueue_entries(entries, None) };
             self.core.queue.wake_next();
-            return queued.map(|()| done(Ok(())));
+            queued?;
+            done(Ok(()));
+            return Ok(());
         }
-        let queued = self.enqueue_entries(entries, Some(done), true);
+
+        let queued = self.enqueue_entries(entries, Some(done));
         self.core.queue.wake_next();
         queued
     }
@@ -204,7 +208,7 @@ impl GroupLog {
         self.core.cache.dropped(freed);
         inner.drops += 1;
         // A closed engine ignores the purge.
-        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch));
+        let _ = self.enqueue(Pending::new(&self.group, Op::Purge { upto, was_durable }, inner.epoch));
     }
 
     fn admit(&self) -> Result<(), AppendError> {
@@ -212,12 +216,17 @@ impl GroupLog {
         core.queue.admit(core.options.append_wait).map_err(|queued| AppendError::Overloaded { queued })
     }
 
-    fn enqueue_entries(&self, entries: Vec<Entry>, done: Option<FlushCallback>, sync: bool) -> Result<(), AppendError> {
+    /// Appends entries in memory and queues their write. The write is lazy unless `done` waits for it.
+    fn enqueue_entries(&self, entries: Vec<Entry>, done: Option<FlushCallback>) -> Result<(), AppendError> {
         let core = &self.core;
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
         inner.check_append(self.group.id, &entries, PAYLOAD_BYTES_MAX)?;
-        core.cache.added(inner.push(&entries));
+
+        let cost = inner.push(&entries);
+        core.cache.added(cost);
+
+        let sync = done.is_some();
         let pending = Pending::new(&self.group, Op::Entries(entries), inner.epoch);
         self.enqueue(Pending { done, sync, ..pending })
     }
@@ -270,8 +279,10 @@ impl GroupLog {
         if inner.removed {
             return;
         }
+
         inner.hard.committed = Some(at);
-        if !std::mem::replace(&mut inner.committed_dirty, true) {
+        if !inner.committed_dirty {
+            inner.committed_dirty = true;
             self.core.queue.push_dirty(Arc::clone(&self.group));
         }
     }
@@ -346,6 +357,7 @@ impl GroupLog {
             if self.durable_start() >= first {
                 return Ok(());
             }
+
             let removed = self.group.inner.lock().removed;
             self.check_alive(removed).map_err(io::Error::other)?;
             changed.await;
@@ -515,9 +527,11 @@ impl GroupLog {
         if !recently.in_segments {
             return Ok(recently.found);
         }
+
         let core = Arc::clone(&self.core);
         let group = Arc::clone(&self.group);
-        Ok(self.run_blocking(move || in_segments(&core, &group)).await?.or(recently.found))
+        let found_in_segments = self.run_blocking(move || in_segments(&core, &group)).await?;
+        Ok(found_in_segments.or(recently.found))
     }
 }
 
@@ -647,7 +661,8 @@ impl GroupLog {
         let (seen, mut repaired) = match repair::attempt(self, index).await {
             Ok(done) => done,
             Err(error) => {
-                backoff.record(index..index + 1, false);
+                let succeeded = false;
+                backoff.record(index..index + 1, succeeded);
                 return Err(error);
             }
         };

@@ -117,6 +117,7 @@ impl LogOptions {
             (self.open_segments_max >= 1, "open_segments_max must be at least 1"),
             ((1..=100).contains(&self.retire_duty_percent), "retire_duty_percent must be 1 to 100"),
         ];
+
         let errors: Vec<&str> = rules.iter().filter(|(holds, _)| !holds).map(|(_, text)| *text).collect();
         if errors.is_empty() { Ok(()) } else { Err(OpenError::Options(errors.join("; "))) }
     }

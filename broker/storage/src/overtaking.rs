@@ -86,9 +86,9 @@ impl Overtaking {
             }
         }
 
-        items[..ahead]
-            .iter()
-            .any(|item| is_small(item.bytes(), self.turn_bytes) && !self.bulk.contains_key(&item.group()))
+        let is_light_append =
+            |item: &T| is_small(item.bytes(), self.turn_bytes) && !self.bulk.contains_key(&item.group());
+        items[..ahead].iter().any(is_light_append)
     }
 
     fn light_bytes_max(&self) -> usize {

@@ -52,6 +52,7 @@ impl PageCache {
     fn push(&self, new: Kept) -> Vec<Kept> {
         let mut kept = self.kept.lock();
         kept.push_back(new);
+
         let mut bytes = 0;
         let last_unfit = kept.iter().rposition(|kept| {
             bytes += kept.bytes;

@@ -66,6 +66,7 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
             let location = "an unknown location (no journal file holds it)".to_owned();
             return Err(ReadError::Corrupt { group: group.id, index: range.from, location });
         }
+
         let is_too_long = |slot: &Slot| range.mode == ReadMode::Full && slot.len as usize > range.bytes;
         if !range.at_least_one && inner.slots.get(range.from).is_some_and(is_too_long) {
             return Ok(Plan::Memory(Vec::new()));
@@ -85,6 +86,7 @@ fn disk_bytes(range: ReadRange) -> u64 {
 pub(crate) fn cached(inner: &GroupState, range: ReadRange) -> Vec<Entry> {
     let skip = (range.from - inner.cache_base()) as usize;
     let count = usize::try_from(range.to - range.from).unwrap_or(usize::MAX);
+
     let mut bytes = 0;
     let mut entries = Vec::new();
     for entry in inner.cache.iter().skip(skip).take(count) {
@@ -136,7 +138,8 @@ impl PartialRead {
     fn read_from_disk(mut self, core: &Arc<Core>, group: &Arc<Group>) -> Result<PartialRead, ReadError> {
         let enough = self.entries.len() + ENTRIES_PER_BLOCKING_CALL;
         while !self.is_done && self.entries.len() < enough {
-            self.add(read_disk(core, group, self.rest))?;
+            let part = read_disk(core, group, self.rest);
+            self.add(part)?;
         }
         Ok(self)
     }

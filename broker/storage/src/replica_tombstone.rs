@@ -64,9 +64,9 @@ impl ReplicaTombstone {
 
     /// Decodes one tombstone. The caller has checked that `b` has `TOMBSTONE_BYTES`.
     pub(crate) fn decode(b: &[u8]) -> (GroupId, ReplicaTombstone) {
-        let on = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
-        let last = on(0).then(|| Position { term: u64_at(b, 16), index: u64_at(b, 24) });
-        let vote = on(1).then(|| Vote { term: u64_at(b, 32), node: u64_at(b, 40), committed: false });
+        let has_flag = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
+        let last = has_flag(0).then(|| Position { term: u64_at(b, 16), index: u64_at(b, 24) });
+        let vote = has_flag(1).then(|| Vote { term: u64_at(b, 32), node: u64_at(b, 40), committed: false });
         (GroupId(u64_at(b, 0)), ReplicaTombstone { last, vote })
     }
 }

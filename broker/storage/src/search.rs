@@ -19,22 +19,22 @@ pub(crate) struct Recent {
 
 pub(crate) fn find_mark_in_memory(inner: &GroupState, mark: u64) -> Recent {
     let located = inner.slots.end();
-    let pinned = || {
-        let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
-        fresh.filter(|entry| entry.mark > mark).map(|entry| entry.index).next()
+    let in_unwritten = || {
+        let unwritten = inner.cache.iter().skip_while(|entry| entry.index < located);
+        unwritten.filter(|entry| entry.mark > mark).map(|entry| entry.index).next()
     };
     let before = inner.hard.segment.filter(|end| end.last.index >= inner.hard.first);
     Recent {
-        found: inner.slots.find_mark(mark).or_else(pinned),
+        found: inner.slots.find_mark(mark).or_else(in_unwritten),
         in_segments: before.is_some_and(|end| end.mark > mark),
     }
 }
 
 pub(crate) fn find_time_in_memory(inner: &GroupState, from: u64, time_ms: i64) -> Option<u64> {
     let located = inner.slots.end().max(from);
-    let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
-    let pinned = fresh.filter(|entry| entry.time_ms >= time_ms).map(|entry| entry.index).next();
-    inner.slots.find_time(inner.hard.first.max(from), time_ms).or(pinned)
+    let unwritten = inner.cache.iter().skip_while(|entry| entry.index < located);
+    let in_unwritten = unwritten.filter(|entry| entry.time_ms >= time_ms).map(|entry| entry.index).next();
+    inner.slots.find_time(inner.hard.first.max(from), time_ms).or(in_unwritten)
 }
 
 pub(crate) fn segment_mark(
@@ -85,6 +85,7 @@ pub(crate) fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: 
         if let Some(gap) = gap_before(core, group, &view, at)?.filter(|gap| gap.end > first) {
             return Err(gone(group, gap.start));
         }
+
         let found = find_time(core, segment, first, time_ms).map_err(|f| corrupt(group, segment.first, f))?;
         if found.is_some() {
             return Ok(found);

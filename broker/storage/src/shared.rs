@@ -68,7 +68,8 @@ impl Stats {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.syncs.fetch_add(1, Relaxed);
         self.sync_us_total.fetch_add(us, Relaxed);
-        self.syncs_by_duration[us.clamp(1, 1 << 31).next_power_of_two().ilog2() as usize].fetch_add(1, Relaxed);
+        let bucket = us.clamp(1, 1 << 31).next_power_of_two().ilog2() as usize;
+        self.syncs_by_duration[bucket].fetch_add(1, Relaxed);
         self.sync_us_max.fetch_max(us, Relaxed);
     }
 }
@@ -154,6 +155,7 @@ impl Core {
             inner.replica_tombstone = written.tombstones.get(&id).and_then(|tombstone| tombstone.last);
             groups.insert(id, self.make_group(id, inner));
         }
+
         for id in &written.removed {
             let mut gone = GroupState::default();
             gone.removed = true;
@@ -173,8 +175,9 @@ impl Core {
 
         let duty = self.options.retire_duty_percent;
         let pace = QUIET_BYTES_PER_SECOND.max(2 * self.ring.fill_rate());
-        let spread = Duration::from_secs_f64(bytes as f64 / pace as f64).saturating_sub(took);
-        self.ring.sleep((took * (100 - duty) / duty).max(spread).min(DELAY_MAX));
+        let delay_for_pace = Duration::from_secs_f64(bytes as f64 / pace as f64).saturating_sub(took);
+        let delay_for_duty = took * (100 - duty) / duty;
+        self.ring.sleep(delay_for_duty.max(delay_for_pace).min(DELAY_MAX));
     }
 
     /// Counters since the engine was opened.

@@ -137,10 +137,8 @@ impl Eraser {
         let must_close = |log: &&GroupLog| {
             let inner = log.group.inner.lock();
             let is_rewritten = |first| groups.get(&log.id()).is_some_and(|removal| removal.rewrites(first));
-            inner
-                .hard
-                .segment
-                .is_some_and(|end| !end.promoted && (is_rewritten(end.first) || end.first < inner.hard.first))
+            let open_segment = inner.hard.segment.filter(|end| !end.promoted);
+            open_segment.is_some_and(|end| is_rewritten(end.first) || end.first < inner.hard.first)
         };
         let open = logs.iter().filter(must_close).map(|log| Arc::clone(&log.group)).collect();
         let mut result = self.run_job(|done| Job::CloseSegments(open, done)).await;
@@ -148,12 +146,14 @@ impl Eraser {
         let files = self.run_blocking(promoted_files).await?;
         self.promoted.retain(|file, _| files.contains_key(file));
         for (file, shares) in files {
-            result = result.and(self.erase_promoted(file, shares, groups).await);
+            let erased = self.erase_promoted(file, shares, groups).await;
+            result = result.and(erased);
         }
 
         self.erased_below.retain(|id, _| self.core.groups.read().contains_key(id));
         for log in &logs {
-            result = result.and(self.erase_purged(log).await);
+            let erased = self.erase_purged(log).await;
+            result = result.and(erased);
         }
         result
     }
@@ -178,14 +178,17 @@ impl Eraser {
             (Some(log), Some(removal)) => removal.rewrites(*lowest) || *lowest < log.group.inner.lock().hard.first,
             (Some(_), None) => false,
         };
-        if self.promoted.get(&file).and_then(Option::as_ref).is_some_and(|known| !known.iter().any(is_deleted)) {
+        let known_contents = self.promoted.get(&file).and_then(Option::as_ref);
+        let holds_only_live_entries = known_contents.is_some_and(|known| !known.iter().any(is_deleted));
+        if holds_only_live_entries {
             return Ok(());
         }
 
         let mut result = Ok(());
         for (group, segment) in shares {
             let log = GroupLog::new(Arc::clone(&self.core), Arc::clone(&group));
-            result = result.and(unless_deleted(log.run_rewrite(RewriteRequest::copy_out(group, segment.first)).await));
+            let copied = log.run_rewrite(RewriteRequest::copy_out(group, segment.first)).await;
+            result = result.and(unless_deleted(copied));
         }
         result
     }
@@ -250,6 +253,7 @@ fn unless_deleted<T>(result: Result<T, RewriteError>) -> io::Result<()> {
 fn promoted_files(core: &Core) -> io::Result<BTreeMap<PromotedFile, Shares>> {
     let mut groups: Vec<Arc<Group>> = core.groups.read().values().cloned().collect();
     groups.sort_unstable_by_key(|group| group.id);
+
     let mut files = BTreeMap::<PromotedFile, Shares>::new();
     for group in groups {
         for segment in directory::list(core, &group)? {

@@ -63,9 +63,10 @@ fn wrong_bytes(len: usize, difference: u32) -> impl Iterator<Item = (usize, u8)>
 pub(crate) fn correct_header(raw: &[u8], salt: &FileSalt, pos: u64, prev: Option<u32>) -> Option<[u8; HEADER]> {
     let raw: [u8; HEADER] = raw.get(..HEADER)?.try_into().ok()?;
     let difference = salt.crc(pos, &raw[4..]) ^ u32_at(&raw, 0);
-    let in_checksum =
-        (0..4).filter(|at| difference & !(0xFF << (8 * at)) == 0).map(|at| (at, difference.to_le_bytes()[at]));
+    let differs_only_in_byte = |at: &usize| difference & !(0xFF << (8 * at)) == 0;
+    let in_checksum = (0..4).filter(differs_only_in_byte).map(|at| (at, difference.to_le_bytes()[at]));
     let in_rest = wrong_bytes(HEADER - 4, difference).map(|(at, byte)| (at + 4, byte));
+
     in_checksum.chain(in_rest).find_map(|(at, byte)| {
         let mut header = raw;
         header[at] ^= byte;
@@ -92,11 +93,13 @@ pub(crate) fn is_bit_rot(payload: &[u8], pos: u64, crc: u32) -> bool {
     if payload.len() > PAYLOAD_MAX {
         return false;
     }
+
     let difference = crc32fast::hash(payload) ^ crc;
     wrong_bytes(payload.len(), difference).any(|(at, wrong)| {
         if !wrong.is_power_of_two() {
             return false;
         }
+
         let before = ((pos + at as u64) % SECTOR) as usize;
         // The sector that holds the frame's header was written.
         let Some(start) = at.checked_sub(before) else { return true };

@@ -216,6 +216,7 @@ impl FrameHeader {
         b[48..56].copy_from_slice(&self.index.to_le_bytes());
         b[56..64].copy_from_slice(&self.mark.to_le_bytes());
         b[64..72].copy_from_slice(&self.time_ms.to_le_bytes());
+
         let crc = salt.crc(pos, &b[4..]);
         b[..4].copy_from_slice(&crc.to_le_bytes());
         b
@@ -243,6 +244,7 @@ pub(crate) fn decode(bytes: &[u8], salt: &FileSalt, pos: u64) -> Option<DecodedH
     if u32_at(b, 8) != salt.tag || u32_at(b, 0) != salt.crc(pos, &b[4..]) {
         return None;
     }
+
     let head = FrameHeader {
         kind: Kind::from_byte(b[24])?,
         subtype: b[25],

@@ -28,11 +28,12 @@ impl RepairBackoff {
     pub(crate) fn record(&mut self, attempted: Range<u64>, succeeded: bool) {
         let overlaps =
             |failed: &FailedRepair| failed.indexes.start < attempted.end && attempted.start < failed.indexes.end;
-        let before =
+        let previous_delay =
             self.0.iter().filter(|failed| overlaps(failed)).map(|failed| failed.delay).max().unwrap_or_default();
         self.0.retain(|failed| !overlaps(failed));
+
         if !succeeded {
-            let delay = (before * 2).clamp(DELAY_MIN, DELAY_MAX);
+            let delay = (previous_delay * 2).clamp(DELAY_MIN, DELAY_MAX);
             self.0.push(FailedRepair { indexes: attempted, at: Instant::now(), delay });
         }
     }

@@ -96,6 +96,7 @@ impl Slots {
         // a bound, retention would never delete their segment.
         let lost = self.run.iter_mut().rev().take_while(|before| before.is_lost() && before.time_ms == i64::MAX);
         lost.for_each(|before| before.time_ms = slot.time_ms);
+
         self.bytes += slot.size();
         self.run.push_back(slot);
     }
@@ -118,6 +119,7 @@ impl Slots {
                 None => self.base = base,
             }
         }
+
         if self.run.capacity() > 1024 && self.run.capacity() / 4 > self.run.len() {
             self.run.shrink_to(self.run.len() * 2);
         }

@@ -37,8 +37,10 @@ impl JournalFile {
         if matches!(head.kind, Kind::Entry | Kind::Relocated) {
             self.groups.lock().insert(head.group);
         }
-        if matches!(head.kind, Kind::Truncate | Kind::Relocated) {
-            self.fragmented.lock().as_mut().map(|fragmented| fragmented.insert(head.group));
+        if matches!(head.kind, Kind::Truncate | Kind::Relocated)
+            && let Some(fragmented) = self.fragmented.lock().as_mut()
+        {
+            fragmented.insert(head.group);
         }
     }
 

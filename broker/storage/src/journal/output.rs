@@ -59,7 +59,9 @@ impl JournalOutput {
             let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
 
-            match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&self.batch, start)) {
+            let direct = active.direct.as_mut().filter(|_| direct_allowed);
+            let direct_result = direct.map(|direct| direct.write(&self.batch, start));
+            match direct_result {
                 Some(Ok(())) => {
                     active.synced = active.pos;
                     self.core.stats.note_sync(began.elapsed());
@@ -72,8 +74,10 @@ impl JournalOutput {
                         active.direct = None;
                         self.refuses_direct = true;
                     }
+
                     let slices: Vec<_> = self.batch.slices().map(IoSlice::new).collect();
-                    overwrite(&*active.file.file, &slices, start, true)?;
+                    let ends_data = true;
+                    overwrite(&*active.file.file, &slices, start, ends_data)?;
                 }
             }
 
@@ -127,14 +131,16 @@ impl JournalOutput {
 
         for moved in self.batch.moved.drain(..) {
             let mut inner = moved.group.inner.lock();
-            if inner.slots.moved(moved.index, moved.from, moved.slot) && moved.repaired {
+            let has_moved = inner.slots.moved(moved.index, moved.from, moved.slot);
+            if has_moved && moved.repaired {
                 inner.damaged.remove(&moved.index);
             }
         }
 
         self.core.cache.trim();
         if self.batch.released > 0 {
-            self.core.queue.release(std::mem::take(&mut self.batch.released));
+            let released = std::mem::take(&mut self.batch.released);
+            self.core.queue.release(released);
         }
     }
 
@@ -142,6 +148,7 @@ impl JournalOutput {
         let active = self.active.as_mut().expect("a file is active once the first roll is done");
         let pos = active.pos;
         let header = head.encode(&active.salt, pos, active.prev, active.synced);
+
         active.prev = crc_of(&header);
         active.pos = pos + head.size();
         active.file.note(head);
@@ -153,7 +160,8 @@ impl JournalOutput {
         let wanted = self.core.options.direct_io && !self.refuses_direct;
         let Some(active) = self.active.as_mut().filter(|_| wanted) else { return };
         let path = self.core.journal_dir().join(file_name(active.file.slot));
-        active.direct = self.core.vfs.open_direct(&path, true).map(Direct::new);
+        let durable = true;
+        active.direct = self.core.vfs.open_direct(&path, durable).map(Direct::new);
     }
 }
 

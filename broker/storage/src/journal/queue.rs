@@ -42,17 +42,30 @@ pub(crate) enum Op {
     /// Truncates the log. Holds the last index that is kept, and that entry's term and mark.
     Truncate(Option<u64>, (u64, u64)),
     Vote(Vote),
-    /// Purges the log's start. Holds the last position purged, and whether the log was durable up to that position when
-    /// the purge was requested.
-    Purge(Position, bool),
-    /// Removes the group. The flag says whether to keep a replica tombstone.
-    Remove(bool),
+    /// Purges the log's start. `was_durable` is set if the log was durable up to `upto` when the purge was requested.
+    Purge {
+        upto: Position,
+        was_durable: bool,
+    },
+    /// Removes the group.
+    Remove {
+        keep_tombstone: bool,
+    },
     Forget,
     Relocate(Vec<Relocated>),
     Retired(SegmentEnd),
     Freed(u64),
     /// Writes nothing. Completes when all earlier operations are durable.
     Barrier,
+}
+
+/// One of the queue's two lanes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Callers' operations.
+    Normal,
+    /// Operations that free space in the ring. Only this lane may take the spare that the ring reserves.
+    Urgent,
 }
 
 /// A queued operation.
@@ -118,15 +131,17 @@ fn purge_may_pass(before: &Pending, index: u64) -> bool {
 /// of different groups need no order.
 pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pending> {
     let mut freeing = VecDeque::new();
-    let frees_space = |pending: &Pending| matches!(pending.op, Op::Remove(_) | Op::Purge(..));
+    let frees_space = |pending: &Pending| matches!(pending.op, Op::Remove { .. } | Op::Purge { .. });
     let mut at = 0;
     while let Some(found) = (at..lane.len()).find(|found| frees_space(&lane[*found])) {
         at = found + 1;
         let group = Arc::clone(&lane[found].group);
         let before: Vec<usize> = (0..found).filter(|before| Arc::ptr_eq(&lane[*before].group, &group)).collect();
-        let is_final_removal = matches!(lane[found].op, Op::Remove(false));
+        let is_final_removal = matches!(lane[found].op, Op::Remove { keep_tombstone: false });
         let may_pass = match &lane[found].op {
-            Op::Purge(upto, true) => before.iter().all(|before| purge_may_pass(&lane[*before], upto.index)),
+            Op::Purge { upto, was_durable: true } => {
+                before.iter().all(|before| purge_may_pass(&lane[*before], upto.index))
+            }
             // Other removals and purges depend on their group's earlier writes.
             _ => is_final_removal || before.is_empty(),
         };
@@ -178,6 +193,15 @@ pub(crate) struct Taken {
     pub(crate) urgent: VecDeque<Pending>,
     pub(crate) normal: VecDeque<Pending>,
     pub(crate) dirty: Vec<Arc<Group>>,
+}
+
+impl Taken {
+    pub(crate) fn lane_mut(&mut self, lane: Lane) -> &mut VecDeque<Pending> {
+        match lane {
+            Lane::Normal => &mut self.normal,
+            Lane::Urgent => &mut self.urgent,
+        }
+    }
 }
 
 /// The bounded queue between all groups and the journal writer.
@@ -237,15 +261,16 @@ impl Queue {
 
     /// Queues a caller's operation, or returns it if the queue is closed. Call with the group locked.
     pub(crate) fn push(&self, pending: Pending) -> Result<(), Pending> {
-        self.put(pending, false)
+        self.put(pending, Lane::Normal)
     }
 
     /// Queues an operation that frees space, or returns it if the writer has exited.
     pub(crate) fn push_urgent(&self, pending: Pending) -> Result<(), Pending> {
-        self.put(pending, true)
+        self.put(pending, Lane::Urgent)
     }
 
-    fn put(&self, pending: Pending, urgent: bool) -> Result<(), Pending> {
+    fn put(&self, pending: Pending, lane: Lane) -> Result<(), Pending> {
+        let urgent = lane == Lane::Urgent;
         let mut lanes = self.lanes.lock();
         if lanes.writer_exited || (lanes.closed && !urgent) {
             return Err(pending);

@@ -69,11 +69,11 @@ impl Run {
         for (index, slot) in (self.first..).zip(&self.slots) {
             let at = (slot.pos() - start) as usize;
             let read = bytes.get(at..).and_then(|b| decode(b, &salt, slot.pos())).filter(|read| {
-                let h = &read.head;
-                let kind = read.head.kind;
-                let is_it = matches!(kind, Kind::Entry | Kind::Relocated) && h.group == group.id;
-                is_it && h.index == index && h.term == slot.term && h.len == slot.len
+                let head = &read.head;
+                let is_own_entry = matches!(head.kind, Kind::Entry | Kind::Relocated) && head.group == group.id;
+                is_own_entry && head.index == index && head.term == slot.term && head.len == slot.len
             });
+
             let payload = at + HEADER..at + HEADER + slot.len as usize;
             match read {
                 Some(read) if bytes.get(payload.clone()).map(crc32fast::hash) == Some(read.head.payload_crc) => {

@@ -136,7 +136,8 @@ impl SuperblockWriter {
     pub(super) fn write(&mut self, core: &Core, active: &Active, written: &Snapshot, force: bool) -> io::Result<()> {
         let generation = active.file.generation;
         let start = active.file.start;
-        let last = Some(self.last).filter(|last| last.0 == generation).map_or(start, |last| last.1);
+        let (last_generation, last_pos) = self.last;
+        let last = if last_generation == generation { last_pos } else { start };
         let due = (active.file.bytes.min(core.options.file_bytes) / DUE_AT_PART).max(DUE_AT_TIMES * written.size());
         if active.synced != active.pos || active.pos <= last || (!force && active.pos - last < due) {
             return Ok(());
@@ -149,7 +150,8 @@ impl SuperblockWriter {
 
         let copy = self.copy;
         let written = self.file(core, copy).and_then(|file| {
-            overwrite(&*file, &[IoSlice::new(&bytes)], 0, true)?;
+            let ends_data = true;
+            overwrite(&*file, &[IoSlice::new(&bytes)], 0, ends_data)?;
             Ok(file)
         });
 

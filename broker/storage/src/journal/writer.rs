@@ -26,18 +26,23 @@ use super::batch_limit::BatchLimit;
 use super::file::JournalFile;
 use super::header::FileHeader;
 use super::output::JournalOutput;
-use super::queue::{Op, Pending, Taken, clone_error, take_space_freeing};
+use super::queue::{Lane, Op, Pending, Taken, clone_error, take_space_freeing};
 use super::superblock::SuperblockWriter;
 use crate::frame::{FrameHeader, Kind, size_of};
 use crate::group::slots::Slot;
 use crate::hard_state::Snapshot;
 use crate::maintenance::spares::enlarge;
+use crate::options::Threading;
 use crate::overtaking::Overtaking;
 use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
 /// The idle time after which the last batch is confirmed.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+/// The subtype of the Opened frame that starts a run.
+const RUN_STARTED: u8 = 0;
+/// The subtype of the Opened frame that marks a clean shutdown.
+const RUN_ENDED: u8 = 1;
 
 /// The result of one writer step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,15 +107,15 @@ impl Writer {
     /// further on in the file.
     pub(crate) fn begin(&mut self) -> io::Result<()> {
         self.out.open_direct();
-        self.note_opened(0)
+        self.note_opened(RUN_STARTED)
     }
 
     fn note_opened(&mut self, subtype: u8) -> io::Result<()> {
         let head = FrameHeader { subtype, index: self.opened, ..FrameHeader::bare(Kind::Opened, GroupId::default()) };
-        if self.frame(&head, &Bytes::new(), true)?.is_none() {
+        if self.frame(&head, &Bytes::new(), Lane::Urgent)?.is_none() {
             return Err(io::Error::other("the journal has no file to write to"));
         }
-        self.flush(true)
+        self.flush_durably()
     }
 
     /// Runs until the queue is closed or the disk fails.
@@ -118,7 +123,7 @@ impl Writer {
         self.core.queue.set_writer(std::thread::current().id());
         let mut stuck: Option<Instant> = None;
         loop {
-            match self.step(true) {
+            match self.step(Threading::Threads) {
                 Ok(Step::Closed) => {
                     return self.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
                 }
@@ -160,28 +165,32 @@ impl Writer {
         self.core.queue.release(released);
     }
 
-    /// Writes one batch of queued operations.
-    pub(crate) fn step(&mut self, wait: bool) -> io::Result<Step> {
+    /// Writes one batch of queued operations. With [`Threading::Threads`], first waits for work.
+    pub(crate) fn step(&mut self, threading: Threading) -> io::Result<Step> {
         let empty = self.taken.urgent.is_empty() && self.taken.normal.is_empty();
+        let wait = threading == Threading::Threads && empty;
         let until = [self.out.deadline, self.confirm_at].into_iter().flatten().min();
-        let is_closed = self.core.queue.take(&mut self.taken, wait && empty, until);
+        let is_closed = self.core.queue.take(&mut self.taken, wait, until);
         if self.taken.urgent.is_empty() && self.taken.normal.is_empty() {
-            return self.idle(is_closed, wait && empty);
+            return self.idle(is_closed, wait);
         }
-        self.write_taken(wait)
+        self.write_taken(threading)
     }
 
     /// The first half of a step: takes the queued operations, and returns whether writing them needs a sync.
     pub(crate) fn begin_batch(&mut self) -> bool {
-        self.core.queue.take(&mut self.taken, false, None);
+        let wait = false;
+        self.core.queue.take(&mut self.taken, wait, None);
+
         let is_due = self.out.deadline.is_some_and(|at| Instant::now() >= at);
         is_due || self.taken.urgent.iter().chain(&self.taken.normal).any(|pending| pending.sync)
     }
 
     /// The second half of a step: writes a batch of the operations that were taken.
-    pub(crate) fn write_taken(&mut self, wait: bool) -> io::Result<Step> {
+    pub(crate) fn write_taken(&mut self, threading: Threading) -> io::Result<Step> {
+        let has_own_thread = threading == Threading::Threads;
         if self.core.ring.should_roll_early() {
-            self.roll(false, 0)?;
+            self.roll(Lane::Normal, 0)?;
         }
 
         // Do not reorder during a stall: `note_stall` looks for a partly written append at the front of the lane.
@@ -191,10 +200,10 @@ impl Writer {
         self.core.is_overtaking.store(self.limit.do_light_appends_repeat(), Relaxed);
 
         let before = self.out.batch.frames;
-        let mut has_space = self.fill(true)?;
+        let mut has_space = self.fill(Lane::Urgent)?;
         // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
         if self.taken.urgent.is_empty() && !self.taken.normal.is_empty() {
-            has_space &= self.core.ring.is_open() && self.fill_committed()? && self.fill(false)?;
+            has_space &= self.core.ring.is_open() && self.fill_committed()? && self.fill(Lane::Normal)?;
         }
         let reordered = !has_space && self.prioritize_space_freeing();
         let progressed = reordered || self.out.batch.frames != before || !self.out.batch.finished.is_empty();
@@ -203,20 +212,24 @@ impl Writer {
         let bytes = self.out.batch.bytes;
         let due = self.out.deadline.is_some_and(|at| began >= at);
         let sync = self.out.batch.sync || due;
-        self.flush(sync)?;
+        if sync {
+            self.flush_durably()?;
+        } else {
+            self.out.write_out(sync)?;
+        }
         let took = began.elapsed();
 
         if !self.taken.normal.is_empty() && self.limit.has_cut(bytes) {
             self.core.stats.short_batches.fetch_add(1, Relaxed);
         }
-        if wait && sync && bytes > 0 {
+        if has_own_thread && sync && bytes > 0 {
             self.limit.record(bytes, took);
         }
 
-        self.confirm_at = (wait || self.honors_deadlines).then(|| began + took + CONFIRM_AFTER);
+        self.confirm_at = (has_own_thread || self.honors_deadlines).then(|| began + took + CONFIRM_AFTER);
         self.note_stall(!has_space);
 
-        if wait && has_space {
+        if has_own_thread && has_space {
             let hold = self.core.ring.throttle_time(bytes as u64).saturating_sub(took);
             if !hold.is_zero() {
                 self.core.ring.note_throttled();
@@ -230,22 +243,24 @@ impl Writer {
     fn idle(&mut self, closed: bool, waited: bool) -> io::Result<Step> {
         let waited = waited || self.honors_deadlines;
         if closed {
-            if !std::mem::replace(&mut self.closed, true) {
-                self.flush(true)?; // committed positions are written only for durable entries
+            if !self.closed {
+                self.closed = true;
+                self.flush_durably()?; // committed positions are written only for durable entries
                 self.fill_committed()?;
-                self.flush(true)?;
+                self.flush_durably()?;
+
                 // This frame's `synced` proves to recovery that all earlier frames were durable. A full file omits it.
                 if self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
-                    self.note_opened(1)?;
+                    self.note_opened(RUN_ENDED)?;
                 }
-                self.write_superblock(true)?;
+                self.force_superblock()?;
             }
             return Ok(Step::Closed);
         }
 
         let due = self.out.deadline.is_some_and(|at| !waited || Instant::now() >= at);
         if due {
-            self.flush(true)?;
+            self.flush_durably()?;
             return Ok(Step::Busy);
         }
 
@@ -261,23 +276,27 @@ impl Writer {
         self.taken.dirty.extend(self.core.queue.take_dirty());
         let has_space = self.core.ring.is_open() && self.fill_committed()?;
         if has_space && self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
-            self.frame(&FrameHeader::bare(Kind::Pad, GroupId::default()), &Bytes::new(), false)?;
+            self.frame(&FrameHeader::bare(Kind::Pad, GroupId::default()), &Bytes::new(), Lane::Normal)?;
         }
-        self.flush(true)?;
-        self.write_superblock(true)
+
+        self.flush_durably()?;
+        self.force_superblock()
     }
 
     /// Moves removals and purges to the urgent lane when the ring is full, since a full disk needs them to free space.
     fn prioritize_space_freeing(&mut self) -> bool {
         let freeing = take_space_freeing(&mut self.taken.normal);
         let is_any = !freeing.is_empty();
-        let mut first = 0;
+        let mut front = 0;
         for pending in freeing {
             // Urgent operations may be waiting for the space that `pending` frees. So `pending` goes to the front, but
             // stays behind the urgent operations of its own group.
             let own = self.taken.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
-            self.taken.urgent.insert(own.map_or(first, |own| own + 1), pending);
-            first += usize::from(own.is_none());
+            let at = own.map_or(front, |own| own + 1);
+            self.taken.urgent.insert(at, pending);
+            if own.is_none() {
+                front += 1;
+            }
         }
         is_any
     }
@@ -291,6 +310,7 @@ impl Writer {
                 "the journal is waiting for a free file: retirement is too slow, or the disk is full"
             );
         }
+
         if stalled || self.stalled {
             let has_partial_append = self.taken.normal.front().is_some_and(|first| first.written > 0);
             self.core.ring.set_partial_append(stalled && has_partial_append);
@@ -299,15 +319,14 @@ impl Writer {
     }
 
     /// Encodes one lane's operations into the batch. Returns false if the ring has no space for the rest.
-    fn fill(&mut self, urgent: bool) -> io::Result<bool> {
+    fn fill(&mut self, lane: Lane) -> io::Result<bool> {
         loop {
             if self.out.batch.bytes >= self.limit.bytes() {
                 return Ok(true);
             }
-            let lane = if urgent { &mut self.taken.urgent } else { &mut self.taken.normal };
-            let Some(mut pending) = lane.pop_front() else { return Ok(true) };
+            let Some(mut pending) = self.taken.lane_mut(lane).pop_front() else { return Ok(true) };
 
-            let placed = match self.encode_op(&mut pending, urgent) {
+            let placed = match self.encode_op(&mut pending, lane) {
                 Ok(placed) => placed,
                 Err(error) => {
                     pending.fail(&error);
@@ -315,8 +334,7 @@ impl Writer {
                 }
             };
             if !placed {
-                let lane = if urgent { &mut self.taken.urgent } else { &mut self.taken.normal };
-                lane.push_front(pending);
+                self.taken.lane_mut(lane).push_front(pending);
                 return Ok(false);
             }
 
@@ -325,9 +343,9 @@ impl Writer {
             let effect = match pending.op {
                 Op::Entries(entries) => entries.last().map_or(Effect::Nothing, |last| Effect::Entries(last.index + 1)),
                 Op::Truncate(..) => Effect::Truncation,
-                Op::Purge(upto, _) => Effect::Purge(upto.index + 1),
+                Op::Purge { upto, .. } => Effect::Purge(upto.index + 1),
                 Op::Retired(end) => Effect::Retired(end),
-                Op::Remove(_) => Effect::Remove,
+                Op::Remove { .. } => Effect::Remove,
                 Op::Freed(generation) => Effect::Freed(generation),
                 Op::Forget => Effect::Forgotten,
                 Op::Vote(_) | Op::Relocate(_) | Op::Barrier => Effect::Nothing,
@@ -341,38 +359,38 @@ impl Writer {
     /// Writes pending committed positions, each only as far as its entries are durable. Otherwise, after a power loss,
     /// a position could cover old entries that were about to be replaced. A later write records the remainder.
     fn fill_committed(&mut self) -> io::Result<bool> {
-        let mut early = Vec::new();
+        let mut still_dirty = Vec::new();
         while let Some(group) = self.taken.dirty.pop() {
-            let (at, is_all) = {
+            let (at, is_all_durable) = {
                 let mut inner = group.inner.lock();
                 let at = inner.committed().filter(|_| !inner.removed);
-                let is_all = inner.removed || at == inner.hard.committed;
-                inner.committed_dirty = !is_all;
+                let is_all_durable = inner.removed || at == inner.hard.committed;
+                inner.committed_dirty = !is_all_durable;
                 // A Purge frame already marks its entries as committed.
                 let purged = inner.hard.purged.map(|purged| purged.index);
-                (at.filter(|at| Some(at.index) > purged), is_all)
+                (at.filter(|at| Some(at.index) > purged), is_all_durable)
             };
 
             let noted = self.written.groups.get(&group.id).and_then(|hard| hard.committed);
             if let Some(at) = at.filter(|at| Some(*at) != noted)
-                && self.frame(&positioned(Kind::Committed, group.id, at), &Bytes::new(), false)?.is_none()
+                && self.frame(&positioned(Kind::Committed, group.id, at), &Bytes::new(), Lane::Normal)?.is_none()
             {
                 self.taken.dirty.push(group);
-                self.taken.dirty.append(&mut early);
+                self.taken.dirty.append(&mut still_dirty);
                 return Ok(false);
             }
 
-            if !is_all {
-                early.push(group);
+            if !is_all_durable {
+                still_dirty.push(group);
             }
         }
 
-        self.taken.dirty.append(&mut early);
+        self.taken.dirty.append(&mut still_dirty);
         Ok(true)
     }
 
     /// Encodes one operation's frames. Returns false if the ring has no space for all of them.
-    fn encode_op(&mut self, pending: &mut Pending, urgent: bool) -> io::Result<bool> {
+    fn encode_op(&mut self, pending: &mut Pending, lane: Lane) -> io::Result<bool> {
         let id = pending.group.id;
         let none = Bytes::new();
         let (head, payload) = match &pending.op {
@@ -391,8 +409,8 @@ impl Writer {
                 let at = Position { term: vote.term, index: vote.node };
                 (FrameHeader { subtype: u8::from(vote.committed), ..positioned(Kind::Vote, id, at) }, none)
             }
-            Op::Purge(at, _) => (positioned(Kind::Purge, id, *at), none),
-            Op::Remove(keep_tombstone) => {
+            Op::Purge { upto, .. } => (positioned(Kind::Purge, id, *upto), none),
+            Op::Remove { keep_tombstone } => {
                 (FrameHeader { subtype: u8::from(*keep_tombstone), ..FrameHeader::bare(Kind::Remove, id) }, none)
             }
             Op::Forget => (FrameHeader::bare(Kind::Forget, id), none),
@@ -404,7 +422,8 @@ impl Writer {
                 (FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Retired, id) }, payload)
             }
         };
-        Ok(self.frame(&head, &payload, urgent)?.is_some())
+
+        Ok(self.frame(&head, &payload, lane)?.is_some())
     }
 
     fn encode_entries(&mut self, pending: &mut Pending) -> io::Result<bool> {
@@ -413,7 +432,7 @@ impl Writer {
         let mut slots = Vec::with_capacity(rest.len());
         for entry in rest {
             let head = FrameHeader::of_entry(Kind::Entry, pending.group.id, entry);
-            let Some((generation, pos)) = self.frame(&head, &entry.payload, false)? else { break };
+            let Some((generation, pos)) = self.frame(&head, &entry.payload, Lane::Normal)? else { break };
             slots.push(Slot::new(generation, pos, (entry.term, entry.mark, entry.time_ms), head.len));
         }
 
@@ -434,7 +453,9 @@ impl Writer {
         let Op::Relocate(entries) = &pending.op else { return Ok(true) };
         for relocated in &entries[pending.written..] {
             let head = relocated.head;
-            let Some((generation, pos)) = self.frame(&head, &relocated.payload, true)? else { return Ok(false) };
+            let Some((generation, pos)) = self.frame(&head, &relocated.payload, Lane::Urgent)? else {
+                return Ok(false);
+            };
 
             let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
             let group = Arc::clone(&pending.group);
@@ -449,28 +470,30 @@ impl Writer {
     }
 
     /// Encodes one frame into the batch. Returns its generation and offset, or `None` if the ring has no space.
-    fn frame(&mut self, head: &FrameHeader, payload: &Bytes, urgent: bool) -> io::Result<Option<(u64, u64)>> {
+    fn frame(&mut self, head: &FrameHeader, payload: &Bytes, lane: Lane) -> io::Result<Option<(u64, u64)>> {
         let size = head.size();
         let fits = self.out.active.as_ref().is_some_and(|a| a.pos + size + size_of(0) <= a.file.bytes);
-        if !fits && !self.roll(urgent, size)? {
+        if !fits && !self.roll(lane, size)? {
             return Ok(None);
         }
+
         self.written.apply(head, payload).expect("the writer's own frames agree with its state");
         Ok(Some(self.out.encode(head, payload)))
     }
 
     /// Seals the active file and starts one with room for a frame of `size`. Returns false if there is no such file.
-    fn roll(&mut self, urgent: bool, size: u64) -> io::Result<bool> {
-        let Some(mut spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
+    fn roll(&mut self, lane: Lane, size: u64) -> io::Result<bool> {
+        let Some(mut spare) = self.core.ring.take_spare(lane == Lane::Urgent) else { return Ok(false) };
         let needed = FileHeader::data_start(self.written.size()) + size + size_of(0);
         if needed > spare.bytes && !enlarge(&self.core, &mut spare, needed)? {
-            self.core.ring.put_back(spare, urgent);
+            self.core.ring.put_back(spare, lane);
             return Ok(false);
         }
 
         if self.out.active.is_some() {
             self.out.encode(&FrameHeader::bare(Kind::Seal, GroupId::default()), &Bytes::new());
-            self.out.write_out(true)?;
+            let sync = true;
+            self.out.write_out(sync)?;
         }
 
         self.generation += 1;
@@ -500,6 +523,7 @@ impl Writer {
 
         self.out.batch.restart(0);
         self.out.batch.gather(&header.encode(&snapshot));
+
         let salt = file.salt();
         let prev = header.chain();
         self.core.ring.rolled(Arc::clone(&file));
@@ -508,20 +532,22 @@ impl Writer {
         Ok(true)
     }
 
-    /// Writes the batch. With `sync`, also syncs and completes everything written so far.
-    fn flush(&mut self, sync: bool) -> io::Result<()> {
-        if !sync {
-            return self.out.write_out(false);
-        }
+    /// Writes the batch, syncs and completes everything written so far, and writes a superblock if one is due.
+    fn flush_durably(&mut self) -> io::Result<()> {
         self.out.pad();
-        self.out.write_out(true)?;
-        self.write_superblock(false)
+        let sync = true;
+        self.out.write_out(sync)?;
+
+        let Some(active) = &self.out.active else { return Ok(()) };
+        let force = false;
+        self.superblock.write(&self.core, active, &self.written, force)
     }
 
-    /// Writes the superblock if one is due, or if `now` is set and the journal has grown.
-    fn write_superblock(&mut self, now: bool) -> io::Result<()> {
+    /// Writes a superblock if the journal has grown since the last superblock, however little.
+    fn force_superblock(&mut self) -> io::Result<()> {
         let Some(active) = &self.out.active else { return Ok(()) };
-        self.superblock.write(&self.core, active, &self.written, now)
+        let force = true;
+        self.superblock.write(&self.core, active, &self.written, force)
     }
 }
 

@@ -35,7 +35,9 @@ impl JournalErasure {
     /// now.
     pub(super) fn step(&mut self, core: &Core, retirer: &mut Retirer, pump: Pump<'_>) -> io::Result<bool> {
         let Some((slot, role)) = core.ring.slots().into_iter().find(|(slot, _)| self.slots.contains(slot)) else {
-            let _ = self.done.take().map(|done| done.send(()));
+            if let Some(done) = self.done.take() {
+                let _ = done.send(());
+            }
             return Ok(true);
         };
 

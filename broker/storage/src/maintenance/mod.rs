@@ -75,30 +75,21 @@ impl Maintenance {
             Some(job) => self.run_job(job, pump).map(|()| true),
             None => match self.core.ring.need(&self.core.options) {
                 // On a full disk, skip zero-filling so that tasks which free space can run.
-                Need::Nothing => match (!self.warned_full)
-                    .then(|| self.core.ring.take_unfilled(self.core.options.file_bytes))
-                    .flatten()
-                {
+                Need::Nothing if self.warned_full => self.idle_step(pump),
+                Need::Nothing => match self.core.ring.take_unfilled(self.core.options.file_bytes) {
                     Some(spare) => zero_fill(&self.core, spare).map(|()| true),
                     None => self.idle_step(pump),
                 },
-                Need::File => match (add_file(&self.core), self.core.ring.oldest_sealed()) {
-                    // The disk has no space for another file, but may have enough for the oldest file's entries.
-                    (Err(error), Some(oldest)) if is_full(&error) && self.core.ring.is_under_pressure() => {
-                        self.retire_file(&oldest, pump)
-                    }
-                    // The disk has no space for the file that the ring needs, so run the tasks that free space.
-                    (Err(error), _) if is_full(&error) => shrink(&self.core)
-                        .and_then(|worked| (worked || self.rewriter.step()).then_some(true).ok_or(error)),
-                    (added, _) => added.map(|()| true),
-                },
+                Need::File => self.add_file_or_free_space(pump),
                 Need::Retire(file) => self.retire_file(&file, pump),
             },
         };
 
         match result {
             Ok(worked) => {
-                self.warned_full &= !worked;
+                if worked {
+                    self.warned_full = false;
+                }
                 let idle = matches!(self.core.ring.need(&self.core.options), Need::Nothing);
                 self.retry_at = (!worked && !idle).then(|| Instant::now() + BACK_OFF / 10);
                 worked
@@ -110,11 +101,30 @@ impl Maintenance {
         }
     }
 
+    /// Adds the file that the ring needs. On a full disk, runs a task that frees space instead.
+    fn add_file_or_free_space(&mut self, pump: Pump<'_>) -> io::Result<bool> {
+        let disk_full = match add_file(&self.core) {
+            Err(error) if is_full(&error) => error,
+            added => return added.map(|()| true),
+        };
+
+        // The disk has no space for another file, but may have enough for the oldest file's entries.
+        if let Some(oldest) = self.core.ring.oldest_sealed()
+            && self.core.ring.is_under_pressure()
+        {
+            return self.retire_file(&oldest, pump);
+        }
+
+        let worked = shrink(&self.core)? || self.rewriter.step();
+        if worked { Ok(true) } else { Err(disk_full) }
+    }
+
     /// Runs the work that can wait until the ring needs nothing.
     fn idle_step(&mut self, pump: Pump<'_>) -> io::Result<bool> {
         if shrink(&self.core)? {
             return Ok(true);
         }
+
         // Rewrites and the erasure both advance in each step, so that neither starves the other.
         let rewrote = self.rewriter.step();
         let Some(mut erasure) = self.erasure.take().filter(|erasure| !erasure.is_over()) else { return Ok(rewrote) };
@@ -126,8 +136,11 @@ impl Maintenance {
     fn retire_file(&mut self, file: &Arc<JournalFile>, pump: Pump<'_>) -> io::Result<bool> {
         let gained = self.retirer.retire(file, pump)?;
         self.core.ring.note_retired(gained);
+
         // Run a rewrite step here too, so that a busy ring cannot starve rewrites.
-        let _ = !self.core.ring.is_urgent() && self.rewriter.step();
+        if !self.core.ring.is_urgent() {
+            self.rewriter.step();
+        }
         Ok(gained)
     }
 
@@ -136,9 +149,11 @@ impl Maintenance {
         if self.core.stopped().is_some() || error.kind() == io::ErrorKind::BrokenPipe {
             return;
         }
+
         if !is_full(error) {
             self.core.poison("move entries into segments", error);
-        } else if !std::mem::replace(&mut self.warned_full, true) {
+        } else if !self.warned_full {
+            self.warned_full = true;
             tracing::warn!(
                 dir = %self.core.dir.display(),
                 "the disk is full: entries stay in the journal until space is freed"

@@ -72,7 +72,8 @@ pub(crate) fn promote(
         return Ok(false);
     }
 
-    let least = usual / if core.shared_files.has_capacity() { SHARE_PART } else { USED_PART };
+    let share_part = if core.shared_files.has_capacity() { SHARE_PART } else { USED_PART };
+    let least = usual / share_part;
     let mut parts = Vec::new();
     for group in groups.iter().filter(|group| file.is_contiguous(group.id)) {
         let next = directory::next_index(core, group)?;
@@ -86,10 +87,13 @@ pub(crate) fn promote(
 
     // A file that was created before the ring's files grew has smaller shares, so lower the threshold for it. Copying
     // such a file would take long and stall the writer.
-    let least = least / if core.shared_files.has_capacity() { wanted.div_ceil(file.bytes) } else { 1 };
+    let growth = if core.shared_files.has_capacity() { wanted.div_ceil(file.bytes) } else { 1 };
+    let least = least / growth;
     parts.retain(|(_, bytes)| *bytes >= least);
+
     let is_too_long = parts.iter().any(|(_, bytes)| *bytes > core.options.segment_bytes);
-    if is_too_long || parts.iter().map(|(_, bytes)| bytes).sum::<u64>() < file.bytes / 4 * QUARTERS {
+    let promoted_bytes: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
+    if is_too_long || promoted_bytes < file.bytes / 4 * QUARTERS {
         return Ok(false);
     }
 
@@ -106,6 +110,7 @@ pub(crate) fn promote(
             }
             extent
         };
+
         if let Some(extent) = extent {
             let indexes = extent.end.first..extent.end.last.index + 1;
             link_segment(core, unsynced, file, group, extent)?;
@@ -195,9 +200,12 @@ fn write_sidecars(
     }
 
     if group.segments.has_positions.load(Relaxed) {
-        unsynced.add(core, &new.positions_path(), &positions.write(&*core.vfs, new, new.first)?)?;
+        let positions_file = positions.write(&*core.vfs, new, new.first)?;
+        unsynced.add(core, &new.positions_path(), &positions_file)?;
     }
-    unsynced.add(core, &new.end_path(), &write_end(&*core.vfs, &new.end_path(), &new.salt, end)?)
+
+    let end_file = write_end(&*core.vfs, &new.end_path(), &new.salt, end)?;
+    unsynced.add(core, &new.end_path(), &end_file)
 }
 
 /// The part of `file` that can become the group's next segment, starting at entry `next`. `None` if there is none.
@@ -221,8 +229,11 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
         if slot.pos() < end.bytes || inner.damaged.contains(&index) {
             return None;
         }
-        points.extend(indexer.pass(index, slot.pos(), slot.mark, slot.time_ms));
+
+        let point = indexer.pass(index, slot.pos(), slot.mark, slot.time_ms);
+        points.extend(point);
         positions.push(slot.pos());
+
         last = slot.pos();
         end.bytes = slot.pos() + slot.size();
         bytes += slot.size();

@@ -21,12 +21,14 @@ pub(crate) fn reclaim_shared_files(core: &Core) {
         let Some((_, segment)) = left.first() else { continue };
         // Check the link count, because large or unlisted shares are not tracked. Check the length, because the file
         // may be smaller than current files.
-        let names = left.len() as u64 + u64::from(core.ring.find(generation as u32).is_some());
+        let is_in_ring = core.ring.find(generation as u32).is_some();
+        let names = left.len() as u64 + u64::from(is_in_ring);
         if core.vfs.links(&segment.path).is_ok_and(|links| links == names)
             && core.vfs.file_len(&segment.path).is_ok_and(|len| used < len / USED_PART)
         {
-            left.into_iter()
-                .for_each(|(group, segment)| core.rewrites.push(RewriteRequest::copy_out(group, segment.first)));
+            for (group, segment) in left {
+                core.rewrites.push(RewriteRequest::copy_out(group, segment.first));
+            }
         }
     }
 }

@@ -20,13 +20,16 @@ pub(crate) fn patch_segment(core: &Core, job: SegmentPatch) {
         }
 
         let file = core.vfs.open(&segment.path, Open::Existing)?;
-        overwrite(&*file, &[IoSlice::new(&bytes)], pos, false)?;
+        let ends_data = false;
+        overwrite(&*file, &[IoSlice::new(&bytes)], pos, ends_data)?;
         if is_end {
             file.set_len(pos + bytes.len() as u64)?;
         }
         file.sync_data().inspect_err(|error| core.poison("sync a repaired segment", error))
     };
-    let _ = done.send(write());
+
+    let written = write();
+    let _ = done.send(written);
 }
 
 /// Renames a rebuilt segment into place and adds it to its group's segments.
@@ -46,10 +49,12 @@ pub(crate) fn install_segment(core: &Core, job: NewSegment) {
         core.vfs.rename(log, &segment.path)?;
         core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a new segment", error))?;
 
-        if let Some(unreadable) = group.segments.insert(Arc::clone(&segment)).filter(|old| !old.is_written()) {
+        let replaced = group.segments.insert(Arc::clone(&segment));
+        if let Some(unreadable) = replaced.filter(|old| !old.is_written()) {
             let _ = remove(core, &unreadable); // it has a different name; on failure the next start removes it
         }
         core.add_job(Job::Unlink(Arc::clone(&group))); // a superseded segment may now lie before the log's start
+
         let inner = group.inner.lock();
         // If this is now the newest segment, the journal must record its end.
         if inner.hard.segment.is_some_and(|known| known.first <= end.first) && !inner.removed {
@@ -58,5 +63,7 @@ pub(crate) fn install_segment(core: &Core, job: NewSegment) {
         }
         Ok(())
     };
-    let _ = done.send(install());
+
+    let installed = install();
+    let _ = done.send(installed);
 }

@@ -12,7 +12,7 @@
 //! - A file becomes a spare only after its Freed frame is durable.
 //! - Damaged bytes are moved unchanged, so the damage stays detectable.
 
-use std::collections::HashSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,7 +29,7 @@ use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::group::state::GroupState;
 use crate::journal::file::{JournalFile, file_name};
-use crate::journal::queue::{Op, Pending, Relocated};
+use crate::journal::queue::{Lane, Op, Pending, Relocated};
 use crate::journal::reader::{Run, RunError};
 use crate::options::Threading;
 use crate::segment::direct_writer::DirectWriter;
@@ -87,6 +87,7 @@ impl Retirer {
         let began = Instant::now();
         self.paused = Duration::ZERO;
         self.sync_segments()?; // writes left by an earlier attempt
+
         let mut ids: Vec<GroupId> = file.groups.lock().iter().copied().collect();
         ids.sort_unstable();
         let groups: Vec<Arc<Group>> = {
@@ -124,9 +125,11 @@ impl Retirer {
         }
 
         let path = self.core.journal_dir().join(file_name(file.slot));
-        file.is_shared.store(self.core.vfs.links(&path)? > 1, Relaxed);
+        let is_promoted = self.core.vfs.links(&path)? > 1;
+        file.is_shared.store(is_promoted, Relaxed);
         self.barrier(Op::Freed(file.generation), &mut pump)?;
         shrink(&self.core)?; // deleting a file of an outdated size frees disk space for the next one
+
         let gained = file.bytes.saturating_sub(relocated);
         self.core.ring.note_emptied(gained, began.elapsed().saturating_sub(self.paused));
         Ok(relocated < (file.bytes - file.start) / 2)
@@ -163,7 +166,7 @@ impl Retirer {
                 return Ok(());
             }
 
-            if self.core.ring.take_lack_of_space(false) {
+            if self.core.ring.take_lack_of_space(Lane::Normal) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             if self.core.ring.is_waiting() {
@@ -207,6 +210,7 @@ impl Retirer {
             if core.ring.is_stopping() {
                 return Err(closed());
             }
+
             let step = self.step_bytes(many);
             let budget = step.saturating_sub(self.unsynced.bytes).max(1);
             let Some(run) = self.read_run(group, from, end, budget)? else { return Ok(()) };
@@ -237,6 +241,7 @@ impl Retirer {
         if self.unsynced.ends.is_empty() {
             return Ok(());
         }
+
         let began = Instant::now();
         if !planted(Bug::RecycleEarly)
             && let Err(error) = self.unsynced.sync(&self.core)
@@ -244,6 +249,7 @@ impl Retirer {
             self.core.poison("sync segments", &error);
             return Err(error);
         }
+
         let unsynced = std::mem::take(&mut self.unsynced);
         self.core.stats.retired_bytes.fetch_add(unsynced.bytes, Relaxed);
         let bytes = unsynced.bytes;
@@ -258,7 +264,8 @@ impl Retirer {
         }
 
         // A promotion copies no bytes and needs no pause. Its sync is slow only because of the journal's own writes.
-        self.pace(if bytes > 0 { began.elapsed() } else { Duration::ZERO }, bytes)
+        let took = if bytes > 0 { began.elapsed() } else { Duration::ZERO };
+        self.pace(took, bytes)
     }
 
     /// Gathers a run of entries for a segment, from the cache where possible and otherwise from journal files. Returns
@@ -325,6 +332,7 @@ impl Retirer {
         if options.threading == Threading::Manual || ring.is_stopping() {
             return Ok(());
         }
+
         let began = Instant::now();
         while ring.needs_file_now(options) {
             match add_file(&self.core) {
@@ -332,6 +340,7 @@ impl Retirer {
                 added => added?,
             }
         }
+
         self.core.pace_after(took, bytes);
         self.paused += began.elapsed();
         Ok(())
@@ -404,7 +413,7 @@ impl Retirer {
                 },
             }
 
-            if self.core.ring.take_lack_of_space(true) {
+            if self.core.ring.take_lack_of_space(Lane::Urgent) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             if self.core.ring.is_urgent_lane_waiting() {
@@ -434,7 +443,7 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
     let committed = inner.hard.committed.map_or(0, |at| at.index + 1);
     let limit = committed.max(inner.movable).min(inner.durable_next);
 
-    let mut known: (HashSet<u32>, HashSet<u32>) = Default::default();
+    let mut may_leave_by_tag = BTreeMap::new();
     let mut end = from;
     let mut needed = false;
     for (index, slot) in inner.slots.iter() {
@@ -447,12 +456,10 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
         if index >= limit || (inner.damaged.contains(&index) && !inner.is_unrepairable(index)) {
             break;
         }
+
         needed |= slot.tag == tag;
-        if !known.0.contains(&slot.tag) && !known.1.contains(&slot.tag) {
-            let side = if may_leave(slot.tag) { &mut known.0 } else { &mut known.1 };
-            side.insert(slot.tag);
-        }
-        if known.0.contains(&slot.tag) {
+        let leaves = *may_leave_by_tag.entry(slot.tag).or_insert_with(|| may_leave(slot.tag));
+        if leaves {
             end = index + 1;
         }
     }
@@ -477,6 +484,7 @@ fn damaged_header(group: GroupId, index: u64, slot: &Slot, payload: &Bytes) -> F
 fn read_raw(group: &Group, file: &JournalFile, index: u64, slot: &Slot) -> io::Result<Relocated> {
     let bytes = Bytes::from(read_vec(&*file.file, slot.pos(), slot.size() as usize)?);
     let payload = bytes.slice(HEADER.min(bytes.len())..(HEADER + slot.len as usize).min(bytes.len()));
+
     let known = damaged_header(group.id, index, slot, &payload);
     let read = decode(&bytes, &file.salt(), slot.pos());
     let head = read.map(|read| read.head).filter(|h| h.group == group.id && h.index == index && h.term == slot.term);

@@ -98,13 +98,9 @@ impl Rewriter {
         let done = rewriting.step(&core);
         let bytes = rewriting.pos.saturating_sub(from);
 
-        let result = match done {
-            Ok(None) => {
-                core.pace_after(began.elapsed(), bytes);
-                return true;
-            }
-            Ok(Some(rewritten)) => Ok(rewritten),
-            Err(error) => Err(error),
+        let Some(result) = done.transpose() else {
+            core.pace_after(began.elapsed(), bytes);
+            return true;
         };
 
         if let Some(rewriting) = self.rewriting.take() {
@@ -155,6 +151,11 @@ impl Rewrite {
         self.request.merge.is_some()
     }
 
+    /// Whether the probe has found a change or was skipped, and the new file is not created yet.
+    fn is_ready_to_write(&self) -> bool {
+        self.found.is_some() && self.builder.is_none()
+    }
+
     /// Reads, and possibly writes, a few frames. Returns the result once the rewrite is complete.
     fn step(&mut self, core: &Core) -> Result<Option<RewriteReport>, RewriteError> {
         let group = &self.request.group;
@@ -176,14 +177,14 @@ impl Rewrite {
             return Ok(None);
         }
 
-        let frames = if self.found.is_some() && self.builder.is_none() { Vec::new() } else { self.read(core)? };
+        let frames = if self.is_ready_to_write() { Vec::new() } else { self.read(core)? };
         if let Some(builder) = &mut self.builder {
             let written = builder.write(&self.new, &frames);
             written.map_err(|source| self.failed(source))?;
             self.sync(core)?;
         }
 
-        if self.found.is_some() && self.builder.is_none() {
+        if self.is_ready_to_write() {
             let [log, _] = unfinished(&self.new);
             let builder = SegmentBuilder::create(core, &log, &self.new, self.end.first_mark);
             self.builder = Some(builder.map_err(|source| self.failed(source))?);
@@ -195,7 +196,8 @@ impl Rewrite {
             return Ok(None);
         }
 
-        let bytes_before = self.old.bytes_to(&self.end, true);
+        let sealed = true;
+        let bytes_before = self.old.bytes_to(&self.end, sealed);
         match self.builder.take() {
             None => Ok(Some(RewriteReport { entries: 0, bytes_before, bytes_after: bytes_before })),
             Some(builder) => {
@@ -290,6 +292,7 @@ impl Rewrite {
             Some((found, new)) if head.index == *found => new.take(),
             _ => (self.request.decide)(&head.entry(payload.clone())),
         };
+
         if let Some(NewPayload { head_len, payload }) = &new {
             if payload.len() > limit || *head_len as usize > payload.len() {
                 let group = self.request.group.id;
@@ -297,7 +300,9 @@ impl Rewrite {
                 return Err(RewriteError::BadPayload { group, index, bytes: payload.len() });
             }
             // The first changed entry is seen twice, by the probe and by the write. Count it once.
-            self.replaced += u64::from(self.builder.is_some());
+            if self.builder.is_some() {
+                self.replaced += 1;
+            }
         }
         Ok(new)
     }
@@ -320,16 +325,18 @@ impl Rewrite {
         // A repair relies on its segment's boundaries, and reads wait for the repair. So a merge fails if a repair of
         // the group is running, and keeps repairs out during the swap.
         let _no_repair =
-            self.is_merge().then(|| group.repair_backoff.try_lock()).transpose().map_err(|_| self.missing())?;
+            if self.is_merge() { Some(group.repair_backoff.try_lock().map_err(|_| self.missing())?) } else { None };
 
         let [_, index] = unfinished(&self.new);
         let new_positions = std::mem::take(&mut builder.positions);
         let files = builder.finish(core, &index, &self.new).map_err(|source| self.failed(source))?;
-        self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
+        let result = files.iter().try_for_each(|file| file.sync_data());
+        self.synced(core, result)?;
 
         self.rename(core)?;
         let new = Arc::new(Segment::new(&group.segments.dir, group.id, self.new.first, Some(end)));
-        assert!(group.segments.replace(&self.inputs, new), "only maintenance changes the segment list");
+        let is_replaced = group.segments.replace(&self.inputs, new);
+        assert!(is_replaced, "only maintenance changes the segment list");
 
         if self.is_merge() {
             // No later merge or purge may run while a merged input is still on the disk, so a failure stops the engine.
@@ -366,15 +373,18 @@ impl Rewrite {
             // the old index would be accepted for the merged file and lack most of its points.
             merge_marker::create(core, group, self.new.first).and_then(|()| rename_index()).map_err(failed)?;
         }
-        if positions::remove(&*core.vfs, &self.new).map_err(failed)? || self.is_merge() {
+        let had_positions = positions::remove(&*core.vfs, &self.new).map_err(failed)?;
+        if had_positions || self.is_merge() {
             self.synced(core, core.vfs.sync_dir(&group.segments.dir))?;
         }
 
         self.inputs.iter().zip(&opened).for_each(|(input, (opened, _))| input.pin(opened));
         core.vfs.rename(&log, &self.new.path).map_err(failed)?;
+
         // From here on readers open the new file. A power loss may bring back the old one, which is also valid.
         let renamed = if self.is_merge() { Ok(()) } else { rename_index() };
-        self.synced(core, renamed.and_then(|()| core.vfs.sync_dir(&group.segments.dir)))
+        let result = renamed.and_then(|()| core.vfs.sync_dir(&group.segments.dir));
+        self.synced(core, result)
     }
 
     /// Writes the new segment's position file. The rewrite is complete without it.

@@ -26,12 +26,14 @@ pub(crate) fn add_file(core: &Core) -> io::Result<()> {
 
     let ring = &core.ring;
     let dir = core.journal_dir();
-    let bytes = Some(ring.file_bytes(usual)).filter(|bytes| core.has_space_for(*bytes)).unwrap_or(usual);
+    let wanted = ring.file_bytes(usual);
+    let bytes = if core.has_space_for(wanted) { wanted } else { usual };
 
     if ring.defers_zero_fill() {
         let spare = match preallocate(&*core.vfs, &dir, ring.new_slot(), bytes) {
             Err(error) if is_full(&error) && bytes > usual => {
-                ring.disable_large_files(false);
+                let permanently = false;
+                ring.disable_large_files(permanently);
                 preallocate(&*core.vfs, &dir, ring.new_slot(), usual)?
             }
             spare => spare?,
@@ -41,7 +43,9 @@ pub(crate) fn add_file(core: &Core) -> io::Result<()> {
             core.queue.wake();
             return Ok(());
         }
-        ring.disable_large_files(true);
+
+        let permanently = true; // the file system cannot preallocate
+        ring.disable_large_files(permanently);
     }
 
     add_zero_filled(core)
@@ -60,6 +64,7 @@ fn add_zero_filled(core: &Core) -> io::Result<()> {
     let spare = new_file(&*core.vfs, &dir, slot, core.options.file_bytes, &mut pace).inspect_err(|_| {
         let _ = core.vfs.remove_file(&dir.join(file_name(slot)).with_extension("new"));
     })?;
+
     core.ring.note_zeroed(spare.bytes, worked);
     core.ring.added(spare);
     core.queue.wake();
@@ -95,7 +100,10 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
 
     // An enlarged file that was never used shrinks to the configured size.
     if spare.bytes > usual && spare.filled_to == 0 {
-        result = spare.file.set_len(usual).map(|()| spare.bytes = usual);
+        result = spare.file.set_len(usual);
+        if result.is_ok() {
+            spare.bytes = usual;
+        }
     }
 
     while spare.filled_to < spare.bytes && result.is_ok() && !ring.is_urgent() && !ring.is_stopping() {
@@ -122,6 +130,7 @@ pub(crate) fn erase(core: &Core, spare: &Spare) -> io::Result<bool> {
         if core.ring.is_urgent() || core.ring.is_stopping() {
             return Ok(false);
         }
+
         let began = Instant::now();
         let mut bytes = read_vec(&*spare.file, pos, ZERO_STEP_QUIET as usize)?;
         if !is_zero(&bytes) {
@@ -131,6 +140,7 @@ pub(crate) fn erase(core: &Core, spare: &Spare) -> io::Result<bool> {
             core.pace_after(began.elapsed(), bytes.len() as u64);
         }
     }
+
     // An earlier process may have written zeros without syncing them.
     spare.file.sync_data().map(|()| true)
 }
@@ -167,7 +177,8 @@ pub(crate) fn new_file(
     let mut took = Duration::ZERO;
     let mut len = 0;
     while pos < bytes {
-        len = pace(took, len).min(zeros.len() as u64).min(bytes - pos);
+        let step_bytes = pace(took, len);
+        len = step_bytes.min(zeros.len() as u64).min(bytes - pos);
         let began = Instant::now();
         file.write_at(&[IoSlice::new(&zeros[..len as usize])], pos)?;
         file.sync_data()?;

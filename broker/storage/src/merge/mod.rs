@@ -41,6 +41,7 @@ pub(crate) fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<V
         let merges = policy::choose(&sizes, core.options.segment_bytes);
         merges.into_iter().map(|inputs| segments[inputs].to_vec()).collect::<Vec<_>>()
     });
+
     if !planned.as_ref().is_ok_and(Vec::is_empty) {
         group.segments.merged_below.store(0, Relaxed);
     }
@@ -56,6 +57,7 @@ fn input_size(core: &Core, group: &Group, segment: &Segment, next: u64) -> Optio
             return None;
         }
     }
+
     // `sealed_bytes` also caches the size. Without that, the log's size could later read the merged file under this
     // name, and count it in addition to the other inputs.
     let bytes = segment.sealed_bytes(&core.store).ok()?;

@@ -37,7 +37,8 @@ fn input_count(sizes: &[Option<u64>], segment_bytes: u64) -> usize {
     for (count, bytes) in (1..=INPUTS_MAX).zip(sizes.iter().map_while(|bytes| *bytes)) {
         total += bytes;
         largest = bytes.max(largest);
-        if total <= segment_bytes / 2 && (total <= CHEAP_BYTES || total >= 2 * largest) {
+        let is_worth_copying = total <= CHEAP_BYTES || total >= 2 * largest;
+        if total <= segment_bytes / 2 && is_worth_copying {
             best = count;
         }
     }

@@ -50,6 +50,7 @@ impl Draft {
         if group.inner.lock().removed {
             return Err(io::ErrorKind::NotFound.into()); // do not recreate a removed group's directory
         }
+
         core.vfs.create_dir_all(&group.segments.dir)?;
         core.vfs.sync_dir(&core.groups_dir())?;
 
@@ -61,6 +62,7 @@ impl Draft {
             PathBuf::from(name)
         };
         let files = [named(segment.path.clone()), named(segment.index_path())];
+
         let builder =
             SegmentBuilder::create(core, &files[0], &segment, first.mark).inspect_err(|_| discard(core, &files))?;
         Ok(Draft { segment, builder, files })
@@ -85,18 +87,18 @@ pub(super) async fn gap_at(log: &GroupLog, index: u64) -> Result<Option<Range<u6
 
 /// Builds a segment from other replicas' copies of the gap's entries, up to the segment size.
 ///
-/// With `whole`, builds the segment from all of the gap's entries or not at all. Such a segment starts at the log's
-/// start and supersedes a damaged segment that starts earlier, which is then deleted.
+/// With `all_or_nothing`, builds the segment from all of the gap's entries or not at all. Such a segment starts at
+/// the log's start and supersedes a damaged segment that starts earlier, which is then deleted.
 pub(super) async fn repair_gap(
     log: &GroupLog,
     gap: Range<u64>,
-    whole: bool,
+    all_or_nothing: bool,
 ) -> Result<(Range<u64>, RepairReport), RepairError> {
     let failed = |source| RepairError::Io { group: log.id(), source };
     let mut next = gap.start;
     let mut draft = None::<Draft>;
     let mut missing = Vec::new();
-    let has_space = |d: &Draft| whole || d.builder.end.bytes < log.core.options.segment_bytes;
+    let has_space = |d: &Draft| all_or_nothing || d.builder.end.bytes < log.core.options.segment_bytes;
 
     while next < gap.end && draft.as_ref().is_none_or(has_space) {
         let responses = fetch(log, next..gap.end, None).await;
@@ -114,6 +116,7 @@ pub(super) async fn repair_gap(
 
         response.entries.truncate(count);
         next += count as u64;
+
         let core = Arc::clone(&log.core);
         let group = Arc::clone(&log.group);
         let write = move || -> io::Result<Draft> {
@@ -124,10 +127,11 @@ pub(super) async fn repair_gap(
             };
             draft.write(&core, response.entries)
         };
-        draft = Some(log.run_blocking(move || Ok(write())).await?.map_err(failed)?);
+        let written = log.run_blocking(move || Ok(write())).await?;
+        draft = Some(written.map_err(failed)?);
     }
 
-    if whole && next < gap.end {
+    if all_or_nothing && next < gap.end {
         if let Some(Draft { files, .. }) = draft {
             discard(&log.core, &files);
         }

@@ -91,7 +91,9 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
     let steps = (0..count).map(|power| 1 << power); // powers of two below the range's length
     // A response is limited in size, so it may not reach the later entry that verifies the copies. Starting nearer the
     // end helps then. Starting later also helps if no replica has the first entries.
-    let later = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
+    let nearing_end = steps.clone().rev().map(|step| lost.end - step);
+    let leaving_start = steps.map(|step| lost.start + step);
+    let later = nearing_end.chain(leaving_start);
 
     for from in std::iter::once(lost.start).chain(later) {
         let known = log.group.inner.lock().position_after(lost.end);
@@ -122,10 +124,12 @@ async fn write_copies(log: &GroupLog, mut copies: Vec<Relocated>) -> Result<(), 
         if copies.is_empty() {
             return Ok(()); // truncated or moved meanwhile: the caller checks again
         }
+
         let done = Box::new(move |result| drop(done.send(result)));
         let pending = Pending::new(&log.group, Op::Relocate(copies), inner.epoch).durable(Some(done));
         log.core.queue.push_urgent(pending).map_err(|_| RepairError::Gone(log.id()))?;
     }
+
     let written = written.await.map_err(|_| RepairError::Gone(log.id()))?;
     written.map_err(|source| RepairError::Io { group: log.id(), source })
 }

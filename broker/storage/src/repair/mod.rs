@@ -76,26 +76,31 @@ impl RepairReport {
 
 /// Runs one repair attempt. Returns the range of entries examined and the result.
 pub(crate) async fn attempt(log: &GroupLog, index: u64) -> Result<(Range<u64>, RepairReport), RepairError> {
-    let (slot, lost) = {
+    let (is_retired, slot, lost) = {
         let inner = log.group.inner.lock();
         if inner.removed || !(inner.hard.first..inner.hard.next).contains(&index) {
             return Ok((index..index + 1, RepairReport::default()));
         }
-        ((index >= inner.slots.base).then(|| inner.slots.get(index).copied()), inner.lost_from(index))
+        (index < inner.slots.base, inner.slots.get(index).copied(), inner.lost_from(index))
     };
 
-    match slot {
-        Some(_) if !lost.is_empty() => repair_lost_entries(log, lost).await,
-        Some(Some(slot)) => Ok((index..index + 1, repair_journal_entry(log, index, slot).await?)),
-        Some(None) => Ok((index..index + 1, RepairReport::default())), // in memory only
-        None => {
-            check_disk(log).await?;
-            match gap_at(log, index).await? {
-                Some(gap) => repair_gap(log, gap, false).await,
-                None => repair_segment(log, index).await,
-            }
-        }
+    if is_retired {
+        check_disk(log).await?;
+        let all_or_nothing = false;
+        return match gap_at(log, index).await? {
+            Some(gap) => repair_gap(log, gap, all_or_nothing).await,
+            None => repair_segment(log, index).await,
+        };
     }
+    if !lost.is_empty() {
+        return repair_lost_entries(log, lost).await;
+    }
+
+    let report = match slot {
+        Some(slot) => repair_journal_entry(log, index, slot).await?,
+        None => RepairReport::default(), // in memory only
+    };
+    Ok((index..index + 1, report))
 }
 
 /// Fails if the whole disk is unreadable, by probing a journal file. For a small segment such an outage looks
@@ -129,13 +134,17 @@ pub(crate) async fn first_replaced(log: &GroupLog, last: u64) -> Option<u64> {
 
     let responses = fetch(log, first..last + 1, None).await;
     let found = replaced_in(&log.group.inner.lock(), &responses);
+    if found.is_some() {
+        return found;
+    }
+
     // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last
     // index is enough.
     let unanswered = |response: &RepairData| {
         let next = response.entries.last().map_or(first, |entry| entry.index + 1);
         Some(response.committed.min(last)).filter(|end| next <= *end)
     };
-    let Some(end) = responses.iter().filter_map(unanswered).max().filter(|_| found.is_none()) else { return found };
+    let end = responses.iter().filter_map(unanswered).max()?;
     let responses = fetch(log, end..end + 1, None).await;
     replaced_in(&log.group.inner.lock(), &responses)
 }

@@ -51,30 +51,30 @@ pub(crate) fn scrub(
     let segments = &view.segments;
     let known = |at: ScrubCursor| segments.iter().position(|segment| segment.first >= at.segment);
     let number = at.map_or(Some(0), known).unwrap_or(segments.len());
-    let here = at.filter(|at| segments.get(number).is_some_and(|segment| segment.first == at.segment));
-    let here = here.and_then(|at| at.frame);
+    let resume_at = at.filter(|at| segments.get(number).is_some_and(|segment| segment.first == at.segment));
+    let resume_at = resume_at.and_then(|at| at.frame);
 
     let mut damaged = Vec::new();
-    if here.is_none() {
+    if resume_at.is_none() {
         damaged.extend(gap_before(core, group, &view, number)?.map(|gap| gap.start));
     }
     let Some(segment) = segments.get(number) else { return Ok(ScrubReport { bytes: 0, next: None, damaged }) };
 
-    let behind = ScrubCursor { segment: segment.first + 1, frame: None };
+    let next_segment = ScrubCursor { segment: segment.first + 1, frame: None };
     let io = |source| ReadError::Io { group: group.id, source };
     let end = match segment.end(&core.store) {
         Ok(end) => end,
         Err(SegmentError::Io(source)) if source.kind() != std::io::ErrorKind::NotFound => return Err(io(source)),
         // The whole segment is unreadable and counts as a gap.
-        Err(_) => return Ok(ScrubReport { bytes: 0, next: Some(behind), damaged }),
+        Err(_) => return Ok(ScrubReport { bytes: 0, next: Some(next_segment), damaged }),
     };
 
     // A rewrite since the last step may have shortened the file. In that case, scrub the segment from its start.
-    let here = here.filter(|from| from.pos <= end.bytes);
+    let resume_at = resume_at.filter(|from| from.pos <= end.bytes);
     let file = match uncached::open(&*core.vfs, &segment.path) {
         // A purge or a merge has just deleted the segment.
         Err(_) if !group.segments.contains(segment) => {
-            return Ok(ScrubReport { bytes: 0, next: Some(behind), damaged });
+            return Ok(ScrubReport { bytes: 0, next: Some(next_segment), damaged });
         }
         opened => opened.map_err(io)?,
     };
@@ -82,18 +82,20 @@ pub(crate) fn scrub(
         let _ = segment.opened(&core.store); // loads the index, so the scan can skip other groups' frames
     }
 
-    let around = match here {
+    let is_sealed = number + 1 < segments.len();
+    let edge_damage = match resume_at {
         Some(_) => Vec::new(),
-        None => verify_header_and_footer(segment, &*file, &end, number + 1 < segments.len()).map_err(io)?,
+        None => verify_header_and_footer(segment, &*file, &end, is_sealed).map_err(io)?,
     };
-    let from = here.unwrap_or_else(|| segment.start());
+    let from = resume_at.unwrap_or_else(|| segment.start());
     let VerifyProgress { next, damage, read_bytes } = verify(&*file, segment, from, &end, bytes).map_err(io)?;
 
     // Ignore the findings if a rewrite replaced the file meanwhile.
     if group.segments.contains(segment) {
-        damaged.extend(around.into_iter().chain(damage).filter_map(|damage| needed(&damage, view.first)));
+        damaged.extend(edge_damage.into_iter().chain(damage).filter_map(|damage| needed(&damage, view.first)));
     }
 
-    let next = if next.pos < end.bytes { ScrubCursor { segment: segment.first, frame: Some(next) } } else { behind };
+    let next =
+        if next.pos < end.bytes { ScrubCursor { segment: segment.first, frame: Some(next) } } else { next_segment };
     Ok(ScrubReport { bytes: read_bytes, next: Some(next), damaged })
 }

@@ -38,19 +38,19 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
     let found = log.run_blocking(move || segment_of(&core, &group, index)).await?;
     let Some((segment, sealed)) = found else { return Ok((index..index + 1, RepairReport::default())) };
 
-    let around = move |core: &Core, segment: &Arc<Segment>| {
+    let verify_edges = move |core: &Core, segment: &Arc<Segment>| {
         let file = uncached::open(&*core.vfs, &segment.path)?;
         let end = segment.end(&core.store)?;
         Ok(verify_header_and_footer(segment, &*file, &end, sealed)?)
     };
-    for damage in read_blocking(log, &segment, around).await? {
+    for damage in read_blocking(log, &segment, verify_edges).await? {
         fill(log, &segment, &damage, &[]).await?;
     }
 
     let mut repaired = RepairReport::default();
     let mut others = BTreeMap::new();
     let start = log.group.inner.lock().hard.first;
-    let mut before = false;
+    let mut has_purged_damage = false;
     let mut at = segment.start();
     let mut filled = None;
     loop {
@@ -87,7 +87,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
             // Entries before the log's start are not missing: other replicas may have deleted them, and they are never
             // read.
             Outcome::Missing => {
-                before |= indexes.start < start;
+                has_purged_damage |= indexes.start < start;
                 if indexes.end > start {
                     repaired.add_missing(indexes.start.max(start)..indexes.end);
                 }
@@ -100,8 +100,9 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         return Ok((index..index, RepairReport::default())); // the segment was deleted or rewritten meanwhile
     }
 
-    if sealed && before && start < at.index {
-        let (_, rebuilt) = repair_gap(log, start..at.index, true).await?;
+    if sealed && has_purged_damage && start < at.index {
+        let all_or_nothing = true;
+        let (_, rebuilt) = repair_gap(log, start..at.index, all_or_nothing).await?;
         if rebuilt.missing.is_empty() {
             let missing: u64 = repaired.missing.iter().map(|missing| missing.end - missing.start).sum();
             let entries = repaired.entries + missing + others.len() as u64;
@@ -109,8 +110,8 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         }
     }
 
-    others.retain(|index, _| !before || *index >= start);
-    rewrite_with_copies(log, &segment, !before, others, &mut repaired).await?;
+    others.retain(|index, _| !has_purged_damage || *index >= start);
+    rewrite_with_copies(log, &segment, !has_purged_damage, others, &mut repaired).await?;
     Ok((segment.first..at.index, repaired))
 }
 
@@ -171,6 +172,7 @@ async fn fill_from_copies(
             let run = (next..indexes.end).zip(&response.entries);
             run.take_while(|(index, e)| e.index == *index && known(e)).count()
         };
+
         // Some replicas may have compacted their copies, so try every complete response.
         for response in responses.iter().filter(|response| next == indexes.start && !response.entries.is_empty()) {
             let count = fits(response);
@@ -186,7 +188,8 @@ async fn fill_from_copies(
         entries.extend(response.entries.into_iter().take(count));
     }
 
-    Ok(if fill(log, segment, damage, &entries).await? {
+    let is_filled = fill(log, segment, damage, &entries).await?;
+    Ok(if is_filled {
         Outcome::Filled
     } else if next == indexes.end {
         Outcome::Other(entries)

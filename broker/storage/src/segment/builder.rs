@@ -33,6 +33,7 @@ impl SegmentBuilder {
     pub(crate) fn create(core: &Core, log: &Path, segment: &Segment, first_mark: u64) -> io::Result<SegmentBuilder> {
         let file = core.vfs.open(log, Open::Fresh)?;
         file.write_at(&[IoSlice::new(&header(segment.group, segment.first))], 0)?;
+
         let end = SegmentEnd {
             chain: segment.start().chain.unwrap_or_default(),
             first_mark,
@@ -57,7 +58,8 @@ impl SegmentBuilder {
             let point = self.indexer.pass(head.index, self.end.bytes, head.mark, head.time_ms);
             self.points.extend(point.iter().flat_map(|point| point.encode(&segment.salt)));
             self.positions.push(self.end.bytes);
-            headers.push(self.end.extend(head, &segment.salt));
+            let frame_header = self.end.extend(head, &segment.salt);
+            headers.push(frame_header);
         }
 
         let mut slices = Vec::with_capacity(frames.len() * 3);

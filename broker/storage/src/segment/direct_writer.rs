@@ -80,7 +80,9 @@ impl DirectWriter {
         {
             return Some(Arc::clone(file));
         }
-        let file = core.vfs.open_direct(&segment.path, false)?;
+
+        let durable = false;
+        let file = core.vfs.open_direct(&segment.path, durable)?;
         self.file = Some((Arc::clone(segment), Arc::clone(&file)));
         Some(file)
     }

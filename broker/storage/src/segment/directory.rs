@@ -47,7 +47,8 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     }
 
     // After a restart, entries may be retired before the caller has asked for positions again.
-    group.segments.has_positions.fetch_or(names.iter().any(|name| name.ends_with(positions::EXTENSION)), Relaxed);
+    let has_positions = names.iter().any(|name| name.ends_with(positions::EXTENSION));
+    group.segments.has_positions.fetch_or(has_positions, Relaxed);
 
     let mut segments = VecDeque::new();
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
@@ -57,10 +58,10 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     for (start, origin) in found {
         let end = newest.filter(|end| end.first == start && origin.ends_at(end));
         let segment = Segment::of(origin, &group.segments.dir, group.id, start, end);
+
         let mut duplicate = segments.back().filter(|before: &&Arc<Segment>| before.first == start).cloned();
-        if let Some(empty) =
-            duplicate.take_if(|before| before.bytes(&core.store).is_ok_and(|bytes| bytes <= SEGMENT_HEADER_BYTES))
-        {
+        let is_empty = |segment: &Segment| segment.bytes(&core.store).is_ok_and(|bytes| bytes <= SEGMENT_HEADER_BYTES);
+        if let Some(empty) = duplicate.take_if(|before| is_empty(before)) {
             remove(core, &empty)?; // created on a full disk and never written
             segments.pop_back();
         }
@@ -160,6 +161,7 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
+
     for name in names {
         core.vfs.remove_file(&group.segments.dir.join(&name))?;
         if let Some((_, origin)) = Origin::parse(&name) {
@@ -171,17 +173,22 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
 
 /// The segments that hold entry `first` or later entries. Earlier segments are purged and wait for their deletion.
 pub(super) fn retained(segments: &VecDeque<Arc<Segment>>, first: u64) -> impl Iterator<Item = &Arc<Segment>> {
-    segments.range(segments.iter().skip(1).take_while(|next| next.first <= first).count()..)
+    let purged_count = segments.iter().skip(1).take_while(|next| next.first <= first).count();
+    segments.range(purged_count..)
 }
 
 /// The total size of the segments that [`infos`] lists. This function is called often and there may be thousands of
 /// segments, so the list is not cloned.
 pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, first: u64, newest: Option<SegmentEnd>) -> io::Result<u64> {
     let size = |segment: &Arc<Segment>| match newest {
-        Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => Ok(segment.bytes_to(&end, false)),
+        Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => {
+            let sealed = false;
+            Ok(segment.bytes_to(&end, sealed))
+        }
         Some(end) if end.first >= segment.first => segment.sealed_bytes(&core.store),
         _ => Ok(0), // its entries still count in the journal
     };
+
     loop {
         if let Some(segments) = &*group.segments.list.lock() {
             return retained(segments, first).map(size).sum();
@@ -203,6 +210,7 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
         if growing.is_none() && newest.is_none_or(|end| end.first < segment.first) {
             break; // being written for the first time
         }
+
         let Some(end) = growing.or_else(|| segment.end(&core.store).ok()) else { break };
         infos.push(SegmentInfo {
             first_index: segment.first,

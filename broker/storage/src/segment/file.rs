@@ -170,6 +170,7 @@ impl Segment {
         if self.is_written() {
             return scanner;
         }
+
         let opened = self.pinned.get().cloned().or_else(|| self.opened.lock().clone());
         let offsets = opened.map(|opened| -> OffsetLookup<'a> { Box::new(move |index| opened.offset_of(index)) });
         scanner.only(self.group, from.index, offsets)
@@ -219,12 +220,14 @@ impl Segment {
         let read = decode(bytes, &self.salt, at)
             .or_else(|| decode(&correct_header(bytes, &self.salt, at, None)?, &self.salt, at))
             .filter(|read| read.head.kind == Kind::Footer && read.head.size() == FOOTER)?;
+
         let payload = bytes.get(HEADER..HEADER + SEGMENT_END)?;
         let end = if crc32fast::hash(payload) == read.head.payload_crc {
             SegmentEnd::decode(payload)
         } else {
             SegmentEnd::decode(&correct_short(payload, read.head.payload_crc)?)
         };
+
         let fits = |end: &SegmentEnd| end.first == self.first && end.bytes == at && end.chain == read.prev;
         end.filter(|end| fits(end) && end.first <= end.last.index)
     }
@@ -310,7 +313,8 @@ impl Segment {
             match scanner.next()? {
                 Found::Frame(read, _) | Found::BadPayload(read) => {
                     let head = read.head;
-                    points.extend(indexer.pass(head.index, scanner.found_at(), head.mark, head.time_ms));
+                    let point = indexer.pass(head.index, scanner.found_at(), head.mark, head.time_ms);
+                    points.extend(point);
                 }
                 // Skip the damage. Readers report it when they reach it.
                 Found::Bad => drop(scanner.resync()?),

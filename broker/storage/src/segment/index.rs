@@ -80,6 +80,7 @@ impl IndexBuilder {
         if due {
             self.last_pos = pos;
         }
+
         self.mark = mark;
         self.max_time_ms = self.max_time_ms.max(time_ms);
         point

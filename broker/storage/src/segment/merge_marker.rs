@@ -68,11 +68,13 @@ fn inputs_end(core: &Core, group: &Group, first: u64, segments: &[(u64, Origin)]
     if !segments.contains(&(first, Origin::Written)) {
         return Some(first);
     }
+
     let holder_of = |index: u64| segments.iter().map(|(start, _)| *start).rfind(|start| *start <= index);
     let log_start = group.inner.lock().hard.first;
     if holder_of(log_start) > Some(first) {
         return None;
     }
+
     let end = Segment::new(&group.segments.dir, group.id, first, None).end(&core.store).ok()?;
     holder_of(end.last.index + 1)
 }

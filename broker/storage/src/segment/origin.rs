@@ -46,6 +46,7 @@ impl Origin {
     pub(crate) fn parse(name: &str) -> Option<(u64, Origin)> {
         let name = name.strip_suffix(".log")?;
         let Some((first, journal)) = name.split_once('.') else { return Some((name.parse().ok()?, Origin::Written)) };
+
         let mut parts = journal.split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let slot = parts.next()??;
         let generation = parts.next()??;
@@ -81,6 +82,7 @@ pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt, end: &Segme
     bytes[..SEGMENT_END].copy_from_slice(&end.encode());
     let crc = salt.crc(0, &bytes[..SEGMENT_END]);
     bytes[SEGMENT_END..SEGMENT_END + 4].copy_from_slice(&crc.to_le_bytes());
+
     let file = vfs.open(path, Open::Fresh)?;
     file.write_at(&[IoSlice::new(&bytes)], 0)?;
     Ok(file)
@@ -93,6 +95,7 @@ pub(crate) fn read_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt) -> io::Resul
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
     let is_whole = bytes.len() == SEGMENT_END + 8 && u32_at(&bytes, SEGMENT_END) == salt.crc(0, &bytes[..SEGMENT_END]);
     Ok(is_whole.then(|| SegmentEnd::decode(&bytes)).flatten())
 }

@@ -41,7 +41,9 @@ impl Positions {
             Err(error) if error.kind() == io::ErrorKind::NotFound => vfs.open(&path, Open::Fresh)?,
             opened => opened?,
         };
-        overwrite(&*file, &[IoSlice::new(&self.0)], place(segment, from).start, false)?;
+
+        let ends_data = false;
+        overwrite(&*file, &[IoSlice::new(&self.0)], place(segment, from).start, ends_data)?;
         Ok(file)
     }
 }
@@ -58,6 +60,7 @@ pub(crate) fn read(core: &Core, segment: &Segment, indexes: impl Iterator<Item =
     let file = core.vfs.open(&segment.positions_path(), Open::Existing);
     let found = file.and_then(|file| read_ranges(&core.buffers, &*file, &places));
     let Ok(found) = found else { return vec![None; places.len()] };
+
     let decode = |bytes: &[u8]| (bytes.len() as u64 == WIDTH).then(|| u64::from(u32_at(bytes, 0)) * ALIGN as u64);
     found.iter().map(|bytes| decode(bytes).filter(|pos| *pos > 0)).collect()
 }

@@ -88,7 +88,8 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
         };
 
         let payload_pos = next - head.size() + HEADER as u64;
-        let entry = head.entry(core.file_ranges.track(segment, &opened.file, payload_pos, payload.clone()));
+        let tracked = core.file_ranges.track(segment, &opened.file, payload_pos, payload.clone());
+        let entry = head.entry(tracked);
         let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
         bytes += entry.payload.len();
         entries.push(entry);
@@ -203,7 +204,10 @@ fn walk_from(
     while scanner.pos() < end.bytes {
         let pos = scanner.pos();
         let header = scanner.next_header()?;
-        if header.is_some_and(|read| read.head.index == expected && !visit(Visited::Header(&read.head), pos, pos)) {
+        if let Some(read) = &header
+            && read.head.index == expected
+            && !visit(Visited::Header(&read.head), pos, pos)
+        {
             return Ok(());
         }
 
@@ -224,8 +228,11 @@ fn walk_from(
             Found::Bad => {
                 let next = scanner.resync()?.map_or(end.last.index + 1, |read| read.head.index);
                 // No entry is lost if the damage is in another group's frames.
-                let proceed =
-                    next == expected || next > expected && visit(Visited::Lost(expected..next), pos, scanner.pos());
+                let proceed = if next > expected {
+                    visit(Visited::Lost(expected..next), pos, scanner.pos())
+                } else {
+                    next == expected
+                };
                 expected = next;
                 first = false;
                 if !proceed {

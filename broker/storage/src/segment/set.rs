@@ -55,6 +55,7 @@ impl SegmentSet {
         let mut list = self.list.lock();
         let list = list.as_mut()?;
         self.merged_below.store(0, Relaxed);
+
         let at = list.partition_point(|known| known.first < segment.first);
         if let Some(known) = list.get_mut(at).filter(|known| known.first == segment.first) {
             return Some(std::mem::replace(known, segment));
@@ -96,5 +97,7 @@ impl SegmentSet {
 fn position(list: &VecDeque<Arc<Segment>>, neighbours: &[Arc<Segment>]) -> Option<usize> {
     let first = neighbours.first()?;
     let at = list.iter().position(|known| Arc::ptr_eq(known, first))?;
-    list.range(at..).take(neighbours.len()).map(Arc::as_ptr).eq(neighbours.iter().map(Arc::as_ptr)).then_some(at)
+    let listed = list.range(at..).take(neighbours.len()).map(Arc::as_ptr);
+    let wanted = neighbours.iter().map(Arc::as_ptr);
+    listed.eq(wanted).then_some(at)
 }

@@ -84,8 +84,12 @@ impl SharedFiles {
         let share = Share { first: segment.first, bytes };
         let mut known = self.known.lock();
         let before = known.files.entry(file).or_default().insert(segment.group, share);
-        known.count += usize::from(is_small(self.file_bytes, bytes));
-        known.count -= usize::from(before.is_some_and(|before| is_small(self.file_bytes, before.bytes)));
+        if is_small(self.file_bytes, bytes) {
+            known.count += 1;
+        }
+        if before.is_some_and(|before| is_small(self.file_bytes, before.bytes)) {
+            known.count -= 1;
+        }
         known.mark_changed(file, schedule);
     }
 
@@ -95,9 +99,13 @@ impl SharedFiles {
         let mut known = self.known.lock();
         let file = (slot, generation);
         let Some(sharers) = known.files.get_mut(&file) else { return };
+
         let was = sharers.remove(&group);
         let is_last = sharers.is_empty();
-        known.count -= usize::from(was.is_some_and(|was| is_small(self.file_bytes, was.bytes)));
+        if was.is_some_and(|was| is_small(self.file_bytes, was.bytes)) {
+            known.count -= 1;
+        }
+
         if is_last {
             known.files.remove(&file);
         } else {

@@ -59,9 +59,10 @@ impl UnsyncedWrites {
             })?;
         }
 
-        let is_left = |path: &Path| !(self.needs_sync_all && core.file_systems.sync_all_covers(&*core.vfs, path));
-        self.files.iter().filter(|(path, _)| is_left(path)).try_for_each(|(_, file)| file.sync_data())?;
-        self.dirs.iter().filter(|dir| is_left(dir)).try_for_each(|dir| match core.vfs.sync_dir(dir) {
+        let needs_own_sync =
+            |path: &Path| !(self.needs_sync_all && core.file_systems.sync_all_covers(&*core.vfs, path));
+        self.files.iter().filter(|(path, _)| needs_own_sync(path)).try_for_each(|(_, file)| file.sync_data())?;
+        self.dirs.iter().filter(|dir| needs_own_sync(dir)).try_for_each(|dir| match core.vfs.sync_dir(dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()), // left by a failed attempt; its group was removed
             result => result,
         })

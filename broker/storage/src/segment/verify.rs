@@ -139,6 +139,7 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
         end.last = Position { term: head.term, index: head.index };
         end.max_time_ms = end.max_time_ms.max(head.time_ms);
     }
+
     // If the truncation cut into the last payload, that entry is lost too.
     Ok(found.filter(|end| end.bytes <= len && end.last.index < u64::MAX))
 }
@@ -204,10 +205,12 @@ impl DamagedRange {
                     if entry.index != index || at.bytes >= *to {
                         return None;
                     }
-                    bytes.extend_from_slice(&at.extend(&FrameHeader::of_entry(Kind::Entry, group, entry), salt));
+                    let frame_header = at.extend(&FrameHeader::of_entry(Kind::Entry, group, entry), salt);
+                    bytes.extend_from_slice(&frame_header);
                     bytes.extend_from_slice(&entry.payload);
                     bytes.extend_from_slice(padding(entry.payload.len()));
                 }
+
                 let whole = self.at.index + entries.len() as u64 == *next && at.bytes == *to && at.chain == *last;
                 whole.then(|| (self.at.pos, bytes.into()))
             }

@@ -41,6 +41,7 @@ pub(crate) struct SegmentView {
 pub(crate) fn segment_view(core: &Core, group: &Arc<Group>) -> Result<SegmentView, ReadError> {
     let end = group.inner.lock().slots.base; // read first: segments added meanwhile are harmless
     let segments = directory::list(core, group).map_err(|source| ReadError::Io { group: group.id, source })?;
+
     let inner = group.inner.lock();
     let newest = inner.hard.segment.map(|end| end.first);
     let first = inner.hard.first;
@@ -57,10 +58,9 @@ pub(crate) fn segment_of(
 ) -> Result<Option<(Arc<Segment>, bool)>, ReadError> {
     let segments = segment_view(core, group)?.segments;
     let at = segments.partition_point(|segment| segment.first <= index);
-    Ok(at
-        .checked_sub(1)
-        .and_then(|found| segments.get(found))
-        .map(|segment| (Arc::clone(segment), at < segments.len())))
+    let holder = at.checked_sub(1).and_then(|found| segments.get(found));
+    let is_sealed = at < segments.len();
+    Ok(holder.map(|segment| (Arc::clone(segment), is_sealed)))
 }
 
 /// The entries that are missing just before segment number `at`, or after the last segment.
@@ -81,6 +81,7 @@ pub(crate) fn gap_before(
             Err(error) => return Err(corrupt(group, before.first, error)),
         },
     };
+
     let start = start.max(view.first);
     Ok((start < end).then_some(start..end))
 }

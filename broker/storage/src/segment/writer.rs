@@ -48,13 +48,14 @@ pub(crate) fn append(
     let mut positions = Positions::default();
     let mut headers = Vec::with_capacity(run.len());
     for (head, _) in run {
-        assert!(
-            end.is_none() && at.bytes == SEGMENT_HEADER_BYTES || head.index == at.last.index + 1,
-            "segments are contiguous"
-        );
-        points.extend(indexer.pass(head.index, at.bytes, head.mark, head.time_ms));
+        let is_first_entry = end.is_none() && at.bytes == SEGMENT_HEADER_BYTES;
+        assert!(is_first_entry || head.index == at.last.index + 1, "segments are contiguous");
+
+        let point = indexer.pass(head.index, at.bytes, head.mark, head.time_ms);
+        points.extend(point);
         positions.push(at.bytes);
-        headers.push(at.extend(head, &segment.salt));
+        let frame_header = at.extend(head, &segment.salt);
+        headers.push(frame_header);
     }
 
     let mut slices = Vec::with_capacity(run.len() * 3);
@@ -64,7 +65,8 @@ pub(crate) fn append(
 
     let len = at.bytes - start;
     let is_kept = core.page_cache.wants(group);
-    if is_kept || !direct_writer.write(core, (&segment, &*opened.file), (start, len), &slices)? {
+    let wrote_directly = !is_kept && direct_writer.write(core, (&segment, &*opened.file), (start, len), &slices)?;
+    if !wrote_directly {
         opened.file.write_at(&slices, start)?;
     }
     if is_kept && len >= core.options.direct_run_bytes {
@@ -78,7 +80,8 @@ pub(crate) fn append(
         let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.salt)).collect();
         let mut known = opened.points.lock();
         let index = core.vfs.open(&segment.index_path(), Open::Existing)?;
-        overwrite(&*index, &[IoSlice::new(&encoded)], (known.len() * POINT) as u64, false)?;
+        let ends_data = false;
+        overwrite(&*index, &[IoSlice::new(&encoded)], (known.len() * POINT) as u64, ends_data)?;
         known.extend(points);
     }
 
@@ -199,6 +202,7 @@ fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut Uns
     let opened = segment.opened(&core.store).map_err(into_io)?;
     write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
     unsynced.add(core, &segment.path, &opened.file)?;
+
     // The index and the position file are only hints, and may be missing.
     for path in [segment.index_path(), segment.positions_path()] {
         if let Ok(file) = core.vfs.open(&path, Open::Existing) {

@@ -86,6 +86,7 @@ fn salt_of(path: &Path, bytes: &[u8]) -> Option<(FileSalt, bool)> {
         let generation = u64_at(bytes.get(16..24)?, 0);
         return Some((FileSalt::journal(slot.parse().ok()?, generation), true));
     }
+
     let group = path.parent()?.file_name()?.to_str()?;
     let group = u64::from_str_radix(group, 16).ok()?;
     let (first, origin) = Origin::parse(name)?;

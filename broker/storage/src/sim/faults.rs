@@ -47,6 +47,7 @@ impl BadBlocks {
         if self.lost.is_empty() && self.misread.is_empty() {
             return Ok(());
         }
+
         let end = pos + buf.len() as u64;
         for block in blocks(&(pos..end)) {
             if self.lost.contains(&(inode, block)) {
@@ -67,6 +68,7 @@ impl BadBlocks {
         if blocks.clone().any(|block| is_part(block) && self.lost.contains(&(inode, block))) {
             return Err(unreadable());
         }
+
         self.damaged.retain(|(file, hit)| *file != inode || hit.start < bytes.start || bytes.end < hit.end);
         for block in blocks {
             self.lost.remove(&(inode, block));
@@ -77,8 +79,8 @@ impl BadBlocks {
 
     /// Clears all faults of a file.
     pub(super) fn forget(&mut self, inode: Inode) {
-        self.lost.retain(|(bad_blocks, _)| *bad_blocks != inode);
-        self.misread.retain(|(bad_blocks, _), _| *bad_blocks != inode);
+        self.lost.retain(|(file, _)| *file != inode);
+        self.misread.retain(|(file, _), _| *file != inode);
     }
 }
 

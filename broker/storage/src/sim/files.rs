@@ -129,6 +129,7 @@ impl Vfs for SimVfs {
         if hits(&state.sync_fails, dir) {
             return Err(injected("sync"));
         }
+
         let device = state.device(dir);
         match state.mount {
             _ if state.ignores_sync_all => {}
@@ -169,6 +170,7 @@ impl VfsFile for SimFile {
         let len = buf.len().min(file.len() - from);
         buf[..len].copy_from_slice(&file[from..from + len]);
         state.bad_blocks.read(self.inode, pos, &mut buf[..len])?;
+
         if let Some(blocks) = state.blocks_read.as_mut().filter(|_| len > 0) {
             blocks.extend(faults::blocks(&(pos..pos + len as u64)).map(|block| (self.inode, block)));
         }
@@ -189,8 +191,8 @@ impl VfsFile for SimFile {
 
         let bytes = bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat();
         state.check_capacity(self.inode, pos + bytes.len() as u64)?;
-        let whole = (pos | bytes.len() as u64).is_multiple_of(4096);
-        if self.mode != OpenMode::Cached && (state.refuses_direct || !whole) {
+        let is_aligned = pos.is_multiple_of(4096) && bytes.len().is_multiple_of(4096);
+        if self.mode != OpenMode::Cached && (state.refuses_direct || !is_aligned) {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
 

@@ -67,6 +67,7 @@ fn seal_frames(bytes: &mut [u8], salt: &FileSalt, mut pos: usize, mut prev: u32)
             let crc = crc32fast::hash(payload);
             bytes[pos + 20..pos + 24].copy_from_slice(&crc.to_le_bytes());
         }
+
         bytes[pos + 4..pos + 8].copy_from_slice(&prev.to_le_bytes());
         prev = salt.crc(pos as u64, &bytes[pos + 4..pos + HEADER]);
         bytes[pos..pos + 4].copy_from_slice(&prev.to_le_bytes());

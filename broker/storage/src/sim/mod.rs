@@ -164,7 +164,9 @@ impl SimVfs {
     /// restart from the remaining trace.
     pub fn settle(&self) {
         let state = &mut *self.state.lock();
-        state.trace = settle::settle(&mut state.base, std::mem::take(&mut state.trace));
+        let trace = std::mem::take(&mut state.trace);
+        state.trace = settle::settle(&mut state.base, trace);
+
         state.open.retain(|_, open| Arc::strong_count(open) > 1);
         let named: BTreeSet<Inode> = state.disk.names.values().copied().collect();
         state.disk.files.retain(|inode, _| named.contains(inode) || state.open.contains_key(inode));
@@ -293,6 +295,7 @@ fn replay_torn(base: &Disk, trace: &[Change], keep: impl Fn(u64) -> usize) -> Di
     let last = trace.iter().rposition(|change| matches!(change, Change::Write(..)));
     let later_sync =
         last.is_some_and(|at| trace[at..].iter().any(|change| matches!(change, Change::Sync(_) | Change::SyncAll)));
+
     for (n, change) in trace.iter().enumerate() {
         match change {
             Change::Write(inode, pos, bytes) if Some(n) == last && !later_sync => {

@@ -64,17 +64,17 @@ fn failed(trace: &[Change]) -> BTreeSet<Inode> {
 
 fn has_lost_writes(trace: &[Change], inode: Inode) -> bool {
     // Going backwards: whether the next sync succeeded, and the byte ranges that are durable.
-    let mut next = None;
+    let mut next_sync_succeeded = None;
     let mut durable = Vec::new();
     for change in trace.iter().rev() {
         match change {
-            Change::SyncAll => next = Some(true),
-            Change::Sync(synced) if *synced == inode => next = Some(true),
-            Change::SyncFailed(synced) if *synced == inode => next = Some(false),
-            Change::SetLen(changed, _) if *changed == inode && next == Some(false) => return true,
+            Change::SyncAll => next_sync_succeeded = Some(true),
+            Change::Sync(synced) if *synced == inode => next_sync_succeeded = Some(true),
+            Change::SyncFailed(synced) if *synced == inode => next_sync_succeeded = Some(false),
+            Change::SetLen(changed, _) if *changed == inode && next_sync_succeeded == Some(false) => return true,
             Change::Write(written, pos, bytes) if *written == inode => {
                 let bytes = *pos..pos + bytes.len() as u64;
-                match next {
+                match next_sync_succeeded {
                     Some(true) => durable.push(bytes),
                     Some(false) if !is_covered(bytes, &durable) => return true,
                     _ => {}

@@ -68,6 +68,7 @@ impl BufferPool {
             }
             read => read?,
         };
+
         lease.len = before.len() + read;
         Ok(Bytes::from_owner(lease))
     }
@@ -83,6 +84,7 @@ impl BufferPool {
         if !POOLED_BYTES.contains(&len) {
             return None;
         }
+
         let reused = self.idle.lock().take(len);
         // Four sizes for each doubling, so that a buffer also fits slightly longer reads.
         let buffer = reused.unwrap_or_else(|| vec![0; len.next_multiple_of(len.next_power_of_two() / 8)]);

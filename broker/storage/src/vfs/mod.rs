@@ -173,13 +173,13 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
 
     let mut done = 0;
     let mut lost = 0;
-    let mut is_there = false;
+    let mut is_disk_available = false;
     while done < len {
         let at = pos + done as u64;
         let next = done + (BLOCK - at % BLOCK) as usize;
         let block = &mut buf[done..next.min(len)];
         match file.read_at(block, at) {
-            Ok(_) => is_there = true,
+            Ok(_) => is_disk_available = true,
             Err(error) if lost < UNREADABLE_MAX && is_unreadable(&error) => {
                 block.fill(LOST);
                 lost += 1;
@@ -191,16 +191,17 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
 
     // In a small file, bad blocks cannot be distinguished from an unavailable disk.
     let reads = |at: u64| file.read_at(&mut [0], at).is_ok();
-    let is_there = is_there || bytes <= SMALL_FILE_BYTES || [0, bytes / 2, bytes - 1].into_iter().any(reads);
-    if is_there { Ok(len) } else { Err(error) }
+    let is_disk_available =
+        is_disk_available || bytes <= SMALL_FILE_BYTES || [0, bytes / 2, bytes - 1].into_iter().any(reads);
+    if is_disk_available { Ok(len) } else { Err(error) }
 }
 
 /// Writes all buffers at `pos`, even over a bad block.
 ///
 /// A partial block write makes the kernel read the block first, which fails for a bad block. This function then writes
-/// whole blocks, which makes them readable again; their other bytes remain damaged. With `last`, the write is the end
-/// of the file's data: the bytes after it are unused, but the bytes before it were durable and must be readable.
-pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last: bool) -> io::Result<()> {
+/// whole blocks, which makes them readable again; their other bytes remain damaged. With `ends_data`, the write is the
+/// end of the file's data: the bytes after it are unused, but the bytes before it were durable and must be readable.
+pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, ends_data: bool) -> io::Result<()> {
     match file.write_at(bufs, pos) {
         Err(error) if is_unreadable(&error) => {}
         written => return written,
@@ -212,9 +213,10 @@ pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last
     let len = file.len()?;
     let before = (pos - start) as usize;
     let whole = (end.next_multiple_of(BLOCK) - start) as usize;
-    let mut blocks = if last { Vec::new() } else { read_vec(file, start, whole)? };
+
+    let mut blocks = if ends_data { Vec::new() } else { read_vec(file, start, whole)? };
     blocks.resize(whole, 0);
-    if last {
+    if ends_data {
         file.read_at(&mut blocks[..before], start)?;
     }
 

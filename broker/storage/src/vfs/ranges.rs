@@ -36,11 +36,13 @@ impl Span {
 /// as by [`super::read_vec`].
 pub(crate) fn read_ranges(buffers: &BufferPool, file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
     prefetch_ranges(file, ranges);
+
     let mut found = Vec::with_capacity(ranges.len());
     for span in spans(ranges) {
         let bytes = buffers.read(file, span.bytes.start, span.len() as usize)?;
         let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
         let ranges = &ranges[found.len()..found.len() + span.count];
+
         // If the span has large gaps between the ranges, copy the ranges out: slices would keep the gaps in memory.
         let has_gaps = ranges.iter().map(|range| range.end - range.start).sum::<u64>() < span.len() / 8 * 7;
         let parts = ranges.iter().map(|range| at(range.start)..at(range.end));

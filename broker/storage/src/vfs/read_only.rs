@@ -15,7 +15,8 @@ struct ReadOnlyFile(Option<Arc<dyn VfsFile>>);
 
 impl Vfs for ReadOnlyVfs {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>> {
-        Ok(Arc::new(ReadOnlyFile(if how == Open::Fresh { None } else { Some(self.0.open(path, how)?) })))
+        let file = if how == Open::Fresh { None } else { Some(self.0.open(path, how)?) };
+        Ok(Arc::new(ReadOnlyFile(file)))
     }
 
     fn open_direct(&self, _: &Path, _: bool) -> Option<Arc<dyn VfsFile>> {

@@ -261,9 +261,11 @@ fn next_call<'a>(bufs: &'a [IoSlice<'a>], pos: u64) -> Vec<IoSlice<'a>> {
     let bufs = &bufs[..bufs.len().min(SLICES_MAX)];
     let mut long = bufs.iter().enumerate().filter(|(_, buf)| buf.len() >= 2 * SPLIT_BYTES);
     let (Some((at, last)), Some(_)) = (long.next(), long.next()) else { return bufs.to_vec() };
+
     let end = pos + bufs[..=at].iter().map(|buf| buf.len() as u64).sum::<u64>();
+    let unaligned_bytes = (end % SPLIT_BYTES as u64) as usize;
     let mut call = bufs[..at].to_vec();
-    call.push(IoSlice::new(&last[..last.len() - (end % SPLIT_BYTES as u64) as usize]));
+    call.push(IoSlice::new(&last[..last.len() - unaligned_bytes]));
     call
 }
 

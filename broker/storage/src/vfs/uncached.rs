@@ -38,7 +38,9 @@ pub(crate) struct Uncached {
 
 /// Opens `path` for direct reads, or for buffered reads if direct I/O is not supported.
 pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
-    let Some(file) = vfs.open_direct(path, false) else { return vfs.open(path, super::Open::Existing) };
+    let durable = false;
+    let Some(file) = vfs.open_direct(path, durable) else { return vfs.open(path, super::Open::Existing) };
+
     let chunk = usize::try_from(file.len()?).unwrap_or(CHUNK).clamp(1, CHUNK).next_multiple_of(BLOCK as usize);
     let memory = vec![0; chunk + BLOCK as usize];
     let base = memory.as_ptr().align_offset(BLOCK as usize).min(BLOCK as usize);

@@ -144,6 +144,7 @@ impl GroupState {
             return Vec::new();
         };
         let count = count.min(usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX));
+
         let mut sum = 0;
         let within = |entry: &&Entry| {
             let first = sum == 0;
@@ -206,6 +207,7 @@ impl GroupState {
             cost += entry.cost();
             self.cache.push_back(entry.clone());
         }
+
         self.clear_reached_tombstone();
         cost
     }
@@ -258,7 +260,7 @@ impl GroupState {
     /// Advances the log's start. Returns the freed cache bytes, or `None` if the start does not move.
     pub(crate) fn purge(&mut self, upto: Position) -> Option<usize> {
         let first = upto.index.checked_add(1).filter(|first| *first <= INDEX_LIMIT)?;
-        if self.hard.started && (first < self.hard.first || (first == self.hard.first && self.hard.purged.is_some())) {
+        if self.hard.is_purged_below(first) {
             return None;
         }
 

@@ -83,11 +83,11 @@ pub(super) fn newest(
         let newest = candidates.iter().filter_map(|c| c.header).max_by_key(|h| h.generation);
         let Some(header) = newest else {
             let used: Vec<&Candidate> = candidates.iter().filter(|c| !c.blank).collect();
-            let proof = match used.first() {
+            let was_in_use = match used.first() {
                 Some(first) => used.len() > 1 || first.was_used(1)?,
                 None => has_segments,
             };
-            if proof {
+            if was_in_use {
                 return Err(damage(dir, 0, "no journal file has a readable header, but the directory was in use"));
             }
             return Ok(None);
@@ -113,6 +113,7 @@ fn restore_header(dir: &Path, candidates: &mut [Candidate], known: &FileHeader) 
     if candidates.iter().filter_map(|c| c.header).any(|h| h.generation >= known.generation) {
         return Ok(());
     }
+
     match candidates.iter_mut().find(|c| c.slot == known.slot && known.fits(c.bytes)) {
         Some(c) => {
             c.header = Some(*known);

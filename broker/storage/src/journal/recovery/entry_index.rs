@@ -21,7 +21,10 @@ impl EntryIndex {
     pub(super) fn set(&mut self, index: u64, slot: Slot) {
         if let Some((first, run)) = self.0.range_mut(..=index).next_back() {
             match usize::try_from(index - first).ok().filter(|at| *at <= run.len()) {
-                Some(at) if at < run.len() => return run[at] = slot,
+                Some(at) if at < run.len() => {
+                    run[at] = slot;
+                    return;
+                }
                 Some(_) => return run.push(slot),
                 None => {}
             }

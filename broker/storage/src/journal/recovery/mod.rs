@@ -123,7 +123,9 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     let mut candidates = candidates(vfs, dir)?;
     let next_slot = candidates.iter().map(|c| c.slot + 1).max().unwrap_or(0);
     // An upper bound on lost entries, derived from the journal's capacity.
-    let lost_max = candidates.iter().map(|c| c.bytes).sum::<u64>().saturating_add(file_bytes) / HEADER as u64 * 2;
+    let journal_bytes = candidates.iter().map(|c| c.bytes).sum::<u64>().saturating_add(file_bytes);
+    let lost_max = journal_bytes / HEADER as u64 * 2;
+
     let (superblock, next_superblock) = superblock::read(vfs, dir)?;
     let newest = newest(dir, &mut candidates, has_segments, superblock.as_ref())?;
 
@@ -183,19 +185,20 @@ fn payload_has_bit_rot(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<
 /// after a failed sync, Linux keeps the pages but marks them clean. The `bad` ranges are skipped, because the disk may
 /// still return their original bytes later.
 fn rewrite_tail(c: &Candidate, mut from: u64, to: u64, bad: &[Range<u64>]) -> Result<(), OpenError> {
-    let to_be_left = bad.iter().cloned().chain(std::iter::once(to..to));
-    for left in to_be_left {
-        while from < left.start {
-            let mut bytes = vec![0; REWRITTEN_AT_ONCE.min(left.start - from) as usize];
-            match c.file.read_at(&mut bytes, from) {
+    let skipped_ranges = bad.iter().cloned().chain(std::iter::once(to..to));
+    for skipped in skipped_ranges {
+        while from < skipped.start {
+            let mut bytes = vec![0; REWRITTEN_AT_ONCE.min(skipped.start - from) as usize];
+            let rewritten = match c.file.read_at(&mut bytes, from) {
                 Err(error) if is_unreadable(&error) => Ok(()),
                 read => read.and_then(|read| c.file.write_at(&[io::IoSlice::new(&bytes[..read])], from)),
-            }
-            .map_err(OpenError::io("rewrite", &c.path))?;
+            };
+            rewritten.map_err(OpenError::io("rewrite", &c.path))?;
             from += bytes.len() as u64;
         }
-        from = from.max(left.end);
+        from = from.max(skipped.end);
     }
+
     c.file.sync_data().map_err(OpenError::io("sync", &c.path))
 }
 
@@ -218,6 +221,7 @@ impl Recovery<'_> {
         let mut active = None;
         let mut next = None;
         self.report.files = run.len();
+
         for (n, c) in run.iter().enumerate() {
             let header = c.header.ok_or_else(|| damage(&c.path, 0, "no readable header"))?;
             if next.is_some_and(|next| next != header.generation) {
@@ -225,7 +229,9 @@ impl Recovery<'_> {
             }
             next = Some(header.generation + 1);
 
-            if !self.replay.begin_file(c.snapshot(&header)?) {
+            let snapshot = c.snapshot(&header)?;
+            let continues_previous = self.replay.begin_file(snapshot);
+            if !continues_previous {
                 tracing::debug!(file = %c.path.display(), "the snapshot differs from the replayed state");
             }
 
@@ -241,7 +247,8 @@ impl Recovery<'_> {
                 filled_to: c.bytes.into(),
             });
 
-            match self.read_file(c, &header, &file, n + 1 == run.len())? {
+            let is_newest = n + 1 == run.len();
+            match self.read_file(c, &header, &file, is_newest)? {
                 None => sealed.push_back(file),
                 at => active = at,
             }
@@ -275,6 +282,7 @@ impl Recovery<'_> {
         let mut scanner = Scanner::new(&*c.file, salt, start, end, Some(header.chain()));
         let mut synced = 0;
         let mut bad = Vec::new();
+
         loop {
             if is_newest && self.replay.is_lost() && scanner.pos() >= durable {
                 let Some(known) = superblock.take() else {
@@ -306,12 +314,15 @@ impl Recovery<'_> {
                 return Ok(Some(Active { file, header, salt, pos, prev, synced: pos, direct: None }));
             }
 
-            bad.extend(matches!(found, Found::BadPayload(_)).then(|| pos..scanner.pos()));
+            if matches!(found, Found::BadPayload(_)) {
+                bad.push(pos..scanner.pos());
+            }
             let kind = match self.take(c, file, pos, found) {
                 Ok(kind) => kind,
                 Err(OpenError::Corrupt { .. }) if was_durable => {
                     self.replay.begin_loss();
                     file.fragmented.lock().take();
+
                     let mut behind = Search::new(&*c.file, salt, pos + ALIGN as u64, durable);
                     let next = behind.next_since(synced).map_err(OpenError::io("read", &c.path))?;
                     if next.is_none() && !is_newest {
@@ -425,12 +436,12 @@ impl Recovery<'_> {
 
         let bytes = read_vec(&*c.file, pos, TORN_BYTES_MAX.min(end - pos) as usize).ok()?;
         let path = self.dir.join(format!("torn-{generation}-{pos}"));
-        let kept = || -> io::Result<()> {
+        let save = || -> io::Result<()> {
             let file = self.vfs.open(&path, Open::Fresh)?;
             file.write_at(&[io::IoSlice::new(&bytes)], 0)?;
             file.sync_data()?;
             self.vfs.sync_dir(self.dir)
         };
-        kept().ok().map(|()| path)
+        save().ok().map(|()| path)
     }
 }

@@ -36,6 +36,7 @@ impl GroupReplay {
                 return;
             }
         }
+
         self.entries.set(index, slot);
         self.damaged.remove(&index);
         if damaged {
@@ -140,8 +141,8 @@ impl Replay {
         payload: Option<&[u8]>,
     ) -> Result<(), String> {
         let head = &read.head;
-        let can_miss = matches!(head.kind, Kind::Entry | Kind::Relocated | Kind::Pad);
-        if payload.is_none() && !can_miss && !self.is_lost() {
+        let may_lack_payload = matches!(head.kind, Kind::Entry | Kind::Relocated | Kind::Pad);
+        if payload.is_none() && !may_lack_payload && !self.is_lost() {
             return Err(format!("a {:?} frame of group {} has a damaged payload", head.kind, head.group));
         }
 
@@ -162,6 +163,7 @@ impl Replay {
                 if hard.is_some_and(|hard| !(hard.first..hard.next).contains(&head.index)) {
                     return Ok(()); // relocated, and purged since
                 }
+
                 let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
                 let run = self.runs.entry(head.group).or_default();
                 if hard.is_none() && head.kind == Kind::Entry {
@@ -224,8 +226,8 @@ fn complete(
     hard: &HardState,
     damaged: &mut BTreeSet<u64>,
 ) -> (VecDeque<Slot>, BTreeSet<u64>) {
-    let before = hard.segment.filter(|end| end.last.index + 1 == from).map(|end| end.last.term);
-    let mut before = before.or(hard.purged.filter(|at| at.index + 1 == from).map(|at| at.term));
+    let previous_term = hard.segment.filter(|end| end.last.index + 1 == from).map(|end| end.last.term);
+    let mut previous_term = previous_term.or(hard.purged.filter(|at| at.index + 1 == from).map(|at| at.term));
     let mut slots = VecDeque::new();
     let mut unknown_term = BTreeSet::new();
 
@@ -236,14 +238,15 @@ fn complete(
             // Use the next entry's mark and time as upper bounds, so that a search never skips a lost entry.
             slots.push_back(Slot::lost(slot.term, slot.mark, slot.time_ms));
             damaged.insert(lost);
-            if before != Some(slot.term) && lost + 1 != hard.next {
+            let is_term_known = previous_term == Some(slot.term) || lost + 1 == hard.next;
+            if !is_term_known {
                 unknown_term.insert(lost);
             }
         }
         if index < hard.next {
             slots.push_back(slot);
         }
-        before = Some(slot.term);
+        previous_term = Some(slot.term);
     }
     (slots, unknown_term)
 }

@@ -30,6 +30,7 @@ impl FillRate {
         if took < WINDOW {
             return;
         }
+
         let latest = rate(*sum, took);
         let kept = if took < WINDOW * FORGOTTEN_AFTER { (self.rate * 3 + latest) / 4 } else { latest };
         self.rate = latest.max(kept);

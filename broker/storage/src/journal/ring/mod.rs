@@ -21,6 +21,7 @@ use self::fill_rate::rate;
 use self::state::State;
 use super::file::{JournalFile, Spare};
 use super::file_size::scaled_size;
+use super::queue::Lane;
 use crate::options::LogOptions;
 
 mod fill_rate;
@@ -91,9 +92,10 @@ impl Ring {
     /// A file for the next generation, or `None` when this lane has to wait for one.
     pub(crate) fn take_spare(&self, urgent: bool) -> Option<Spare> {
         let mut state = self.state.lock();
-        let reserved = if urgent || (state.sealed.is_empty() && state.active.is_none()) { 0 } else { 1 };
+        let may_take_last = urgent || (state.sealed.is_empty() && state.active.is_none());
+        let reserved = if may_take_last { 0 } else { 1 };
         if state.spares.len() > reserved {
-            return state.take(reserved == 0);
+            return state.take(may_take_last);
         }
 
         state.wait();
@@ -103,17 +105,17 @@ impl Ring {
     }
 
     /// Undoes [`Ring::take_spare`], if the disk has no space to enlarge the spare.
-    pub(crate) fn put_back(&self, spare: Spare, urgent: bool) {
+    pub(crate) fn put_back(&self, spare: Spare, lane: Lane) {
         let mut state = self.state.lock();
         state.next_active = None;
         state.spares.push_front(spare);
-        state.lacks_space[usize::from(urgent)] = true;
+        state.lacks_space[usize::from(lane == Lane::Urgent)] = true;
     }
 
     /// Whether this lane has put a spare back for lack of disk space since the last call. Maintenance must not wait for
     /// the lane then.
-    pub(crate) fn take_lack_of_space(&self, urgent: bool) -> bool {
-        std::mem::take(&mut self.state.lock().lacks_space[usize::from(urgent)])
+    pub(crate) fn take_lack_of_space(&self, lane: Lane) -> bool {
+        std::mem::take(&mut self.state.lock().lacks_space[usize::from(lane == Lane::Urgent)])
     }
 
     /// Whether the normal lane may write to the active file.
@@ -163,6 +165,7 @@ impl Ring {
         if let Some(now) = now {
             state.fill_rate.note(now, bytes.saturating_sub(before));
         }
+
         if let Some(active) = &state.active {
             let marks = [active.bytes / GROW_AT_PART, active.bytes / 2];
             if marks.iter().any(|mark| before < *mark && bytes >= *mark) {
@@ -208,7 +211,9 @@ impl Ring {
         let wanted = state.file_bytes(usual);
         let suits = spare.bytes == wanted || (spare.bytes >= usual && state.must_keep(spare.bytes, wanted));
         if !suits || is_shared {
-            state.replacements_due += usize::from(is_shared || !state.fill_rate.is_quiet());
+            if is_shared || !state.fill_rate.is_quiet() {
+                state.replacements_due += 1;
+            }
             state.to_delete.push(spare);
             return;
         }
@@ -223,6 +228,7 @@ impl Ring {
         if size_factor > state.size_factor.max(1) {
             state.replacements_due = state.replacements_due.max(SPARES_TO_ROLL);
         }
+
         state.size_factor = size_factor;
         state.is_disk_tight = !has_space(scaled_size(usual, size_factor));
         state.file_bytes(usual)
@@ -252,10 +258,10 @@ impl Ring {
     /// with [`Ring::return_spare`], promptly if the ring becomes urgent.
     pub(crate) fn take_unfilled(&self, usual: u64) -> Option<Spare> {
         let mut state = self.state.lock();
-        let unfilled = state.unfilled(usual);
-        let taken = unfilled.filter(|_| state.fill_rate.is_quiet()).and_then(|at| state.spares.remove(at));
-        state.being_filled += usize::from(taken.is_some());
-        taken
+        let at = state.unfilled(usual).filter(|_| state.fill_rate.is_quiet())?;
+        let spare = state.spares.remove(at)?;
+        state.being_filled += 1;
+        Some(spare)
     }
 
     /// Takes the spare in `slot`, if another remains for the writer. Return it with [`Ring::return_spare`].
@@ -355,24 +361,26 @@ impl Ring {
     pub(crate) fn need(&self, options: &LogOptions) -> Need {
         let under_pressure = self.is_under_pressure();
         let emptied = self.emptied_per_second.load(Ordering::Relaxed);
-        let slow = emptied > 0 && emptied < self.zeroed_per_second.load(Ordering::Relaxed) / 2;
+        let is_retirement_slow = emptied > 0 && emptied < self.zeroed_per_second.load(Ordering::Relaxed) / 2;
 
         let state = self.state.lock();
         let files = state.files();
         let fill = self.fill.load(Ordering::Relaxed);
         let grows = state.active.as_ref().is_some_and(|file| fill >= file.bytes / GROW_AT_PART);
-        let few = files < FILES_TO_ROLL && (grows || under_pressure) && state.spares.len() < SPARES_TO_ROLL;
-        let missed = !under_pressure && files < state.files_wanted;
+        let lacks_files_to_roll =
+            files < FILES_TO_ROLL && (grows || under_pressure) && state.spares.len() < SPARES_TO_ROLL;
+        let lacked_files_in_stall = !under_pressure && files < state.files_wanted;
 
         if state.urgent_lane_waiting
             || (under_pressure && state.is_stuck())
             || files < options.files_min
-            || (files < options.files_max && (few || missed))
+            || (files < options.files_max && (lacks_files_to_roll || lacked_files_in_stall))
         {
             return Need::File;
         }
 
-        if state.spares.len() >= state.spares_wanted(options) + usize::from(state.should_shrink(options)) {
+        let spares_to_delete = usize::from(state.should_shrink(options));
+        if state.spares.len() >= state.spares_wanted(options) + spares_to_delete {
             return Need::Nothing;
         }
         if state.replacements_due > 0 && files < options.files_max {
@@ -380,7 +388,7 @@ impl Ring {
         }
 
         match state.sealed.front() {
-            Some(_) if under_pressure && slow && files < options.files_max => Need::File,
+            Some(_) if under_pressure && is_retirement_slow && files < options.files_max => Need::File,
             Some(oldest) => Need::Retire(Arc::clone(oldest)),
             None => Need::Nothing,
         }

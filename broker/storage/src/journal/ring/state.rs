@@ -94,8 +94,8 @@ impl State {
         let used = self.largest_used();
         let is_large_enough = |spare: &Spare| spare.bytes >= used;
         let large = self.spares.iter().filter(|spare| is_large_enough(spare)).count();
-        let may_go =
-            |spare: &Spare| spare.bytes <= usual || used <= usual || large > usize::from(is_large_enough(spare));
+        let leaves_large_spare = |spare: &Spare| large > usize::from(is_large_enough(spare));
+        let may_go = |spare: &Spare| spare.bytes <= usual || used <= usual || leaves_large_spare(spare);
         self.spares.iter().position(|spare| !spare.is_filled() && may_go(spare))
     }
 
@@ -124,7 +124,9 @@ impl State {
 
         let spares = self.spares.iter().enumerate().filter(|(_, spare)| !stays(spare));
         let (taken, _) = spares.max_by_key(|(at, spare)| (worth(spare), Reverse(*at)))?;
-        self.spares.remove(taken).inspect(|spare| self.next_active = Some(spare.slot))
+        let spare = self.spares.remove(taken)?;
+        self.next_active = Some(spare.slot);
+        Some(spare)
     }
 
     /// The target number of spares, limited by the ring's size.
@@ -166,7 +168,8 @@ impl State {
 
     pub(super) fn wait(&mut self) {
         self.throttled_at = Some(Instant::now());
-        if !std::mem::replace(&mut self.waiting, true) {
+        if !self.waiting {
+            self.waiting = true;
             self.files_wanted = self.files() + 1;
         }
     }
