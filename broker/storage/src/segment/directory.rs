@@ -193,7 +193,12 @@ pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, first: u64, newest: Op
         if let Some(segments) = &*group.segments.list.lock() {
             return retained(segments, first).map(size).sum();
         }
-        list(core, group)?; // loads the list
+
+        // A removed group's list is empty and is never stored, so another round would not find it.
+        let loaded = list(core, group)?;
+        if loaded.is_empty() {
+            return Ok(0);
+        }
     }
 }
 

@@ -85,6 +85,16 @@ fn a_larger_file_than_usual_is_shared_too() {
     assert!(read_all(&logs[0]) == want(80));
 }
 
+#[test]
+fn a_removed_group_has_no_size_although_its_segments_were_never_listed() {
+    let vfs = SimVfs::new();
+    let (engine, _) = open(&vfs);
+    let log = engine.group(GroupId(1)).unwrap();
+    log.group.inner.lock().removed = true;
+
+    assert_eq!(log.size_bytes(), 0);
+}
+
 /// Entries that are being retired count only in the journal. Otherwise retention would count them twice.
 #[test]
 fn nothing_counts_twice_while_it_moves() {
