@@ -33,6 +33,29 @@ pub enum LossWarning<'a> {
         /// The number of such records so far.
         records: u64,
     },
+    /// Records expire no later than they are due.
+    Expiry {
+        /// The records' topic.
+        topic: &'a str,
+        /// The number of such records so far.
+        records: u64,
+    },
+    /// A topic's retention time or size was lowered.
+    LowerRetention {
+        /// The topic.
+        topic: &'a str,
+    },
+    /// A member without a dead-letter topic has given a record up.
+    Dropped {
+        /// The member's group.
+        group: &'a str,
+        /// The record, as `topic/partition/offset`.
+        record: &'a str,
+        /// Why the record was given up.
+        reason: &'a str,
+        /// The number of records that the member has dropped so far.
+        records: u64,
+    },
 }
 
 impl LossWarning<'_> {
@@ -59,6 +82,21 @@ impl fmt::Display for LossWarning<'_> {
                 "a record is delayed beyond the retention of topic {topic} ({retention:?}), and will be removed before \
                  it is due ({records} so far); shorten the delay or raise the retention"
             ),
+            Self::Expiry { topic, records } => write!(
+                f,
+                "a record of topic {topic} expires before it is due, so no group or queue will deliver it ({records} so \
+                 far); the TTL counts from the send, and must be longer than the delay"
+            ),
+            Self::LowerRetention { topic } => write!(
+                f,
+                "the retention of topic {topic} is lower now, so older records will be removed, including any that a \
+                 group or queue has not finished or that are scheduled for later"
+            ),
+            Self::Dropped { group, record, reason, records } => write!(
+                f,
+                "group {group} drops record {record}, because this member has no dead-letter topic ({records} so far); \
+                 the last failure was {reason:?}"
+            ),
         }
     }
 }
@@ -68,23 +106,37 @@ pub(crate) fn outlasts(delay: Duration, retention: Duration) -> bool {
     delay >= retention
 }
 
-/// Counts the delays that are longer than their topic's retention.
+/// Counts the records that one kind of warning applies to.
 #[derive(Debug, Default)]
-pub(crate) struct LongDelays(AtomicU64);
+pub(crate) struct LossCounter(AtomicU64);
 
-impl LongDelays {
-    /// Warns at each power of ten, so that a stream of such records does not flood the log.
-    pub(crate) fn check(&self, topic: &str, retention: Option<Duration>, delay: Duration) {
-        let Some(retention) = retention.filter(|retention| outlasts(delay, *retention)) else { return };
-
+impl LossCounter {
+    /// Counts a record. Warns at each power of ten, so that a stream of such records does not flood the log.
+    pub(crate) fn add<'a>(&self, warning: impl FnOnce(u64) -> LossWarning<'a>) {
         let before = self.0.fetch_add(1, Ordering::Relaxed);
         let records = before + 1;
         if records.checked_ilog10() != before.checked_ilog10() {
-            LossWarning::Delay { topic, retention, records }.log();
+            warning(records).log();
         }
     }
 
     pub(crate) fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Counts the delays that are longer than their topic's retention.
+#[derive(Debug, Default)]
+pub(crate) struct LongDelays(LossCounter);
+
+impl LongDelays {
+    pub(crate) fn check(&self, topic: &str, retention: Option<Duration>, delay: Duration) {
+        if let Some(retention) = retention.filter(|retention| outlasts(delay, *retention)) {
+            self.0.add(|records| LossWarning::Delay { topic, retention, records });
+        }
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.0.count()
     }
 }

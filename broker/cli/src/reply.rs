@@ -61,6 +61,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    output::report_data_loss();
     let mut signals = ShutdownSignals::listen()?;
     let mut responder = tokio::select! {
         biased;

@@ -105,6 +105,11 @@ impl QueueState {
         self.slots.get_mut(&key)
     }
 
+    /// The principals that a rate limit keeps from leasing records of this partition now.
+    pub(crate) fn debtors(&self, key: PartitionKey) -> Vec<Arc<str>> {
+        self.debts.keys().filter(|(topic, _)| *topic == key.topic).map(|(_, principal)| principal.clone()).collect()
+    }
+
     /// `None` once that handle is closed.
     pub(crate) fn slot(&mut self, handle: &Arc<Handle>) -> Option<&mut Slot> {
         self.get(handle.key).filter(|slot| Arc::ptr_eq(&slot.handle, handle))

@@ -17,7 +17,10 @@ use super::{
     assigned_partition::AssignedPartition, control::DeliveryAction, isolation, member::Member,
     partition_reader::BufferedRecord,
 };
-use crate::error::{ClientError, DeliveryError, SendError};
+use crate::{
+    data_loss::LossWarning,
+    error::{ClientError, DeliveryError, SendError},
+};
 
 /// The limit on dead letters in flight per member.
 const IN_FLIGHT_MAX: usize = 256;
@@ -57,16 +60,16 @@ impl DlqTask {
             }
 
             let policy = settings.max_deliveries_policy.as_ref().filter(|_| entry.exhausted);
-            (self.member.dlq.letter(&entry, policy), entry.record.batch_records, policy)
+            (self.member.dlq.letter(&entry, policy), entry.record.batch_records, policy, entry.reason)
         };
         let found = owned.with_window(|window| window.dlq_entry(offset).map(letter));
-        let Some((mut letter, batch_records, policy)) = found.flatten() else { return };
+        let Some((mut letter, batch_records, policy, reason)) = found.flatten() else { return };
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         // A batch is stored whole or not at all.
         let mut parts = OMIT_ORDER.into_iter().filter(|_| batch_records.is_none());
         while !owned.is_closed() {
             let Some(producer) = self.member.dlq.producer(&owned.topic) else {
-                self.member.counters.dropped.add(1);
+                self.report_dropped(&owned, offset, &reason);
                 return self.dead_lettered(&owned, offset);
             };
             let error = match producer.send(letter.clone()).await {
@@ -116,6 +119,13 @@ impl DlqTask {
             tracing::warn!(topic = %owned.topic, %offset, error, "dead letter not stored yet");
             tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
         }
+    }
+
+    fn report_dropped(&self, owned: &AssignedPartition, offset: Offset, reason: &str) {
+        let group = self.member.options.group.as_str();
+        let record = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
+        tracing::debug!(group, record, reason, "dropping a record");
+        self.member.counters.dropped.add(|records| LossWarning::Dropped { group, record: &record, reason, records });
     }
 
     fn dead_lettered(&self, owned: &AssignedPartition, offset: Offset) {

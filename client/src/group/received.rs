@@ -366,6 +366,19 @@ impl Received {
         self.member.counters.panicked.add(1);
     }
 
+    /// Whether this delivery has reached the limit on deliveries. A group's canary leaves the last one to a stable member.
+    pub(crate) fn is_last_delivery(&self) -> bool {
+        match &self.source {
+            Source::Window(owned, delivery_id) => {
+                let nack = owned.with_window(|window| window.describe_nack(owned.claim.partition, *delivery_id));
+                nack.flatten().is_some_and(|nack| nack.attempt >= nack.deliveries_max)
+            }
+            Source::Queue(lease) => lease.max_deliveries != 0 && lease.attempt >= lease.max_deliveries,
+            #[cfg(feature = "testing")]
+            Source::Test(_) => false,
+        }
+    }
+
     pub(super) fn job(&self) -> Job {
         let last_failure = if self.deliveries() > 1 { self.last_failure() } else { None };
         Job::new(self.record.clone(), self.attempt(), self.claim(), last_failure)

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::data_loss::LongDelays;
+use crate::data_loss::{LongDelays, LossCounter};
 
 /// The counters of a group consumer.
 ///
@@ -101,6 +101,7 @@ macro_rules! counters {
         pub(super) struct Counters {
             $(pub(super) $name: Counter,)*
             pub(super) long_delays: LongDelays,
+            pub(super) dropped: LossCounter,
             paused_us: Counter,
             paused_max_us: AtomicU64,
         }
@@ -110,6 +111,7 @@ macro_rules! counters {
                 GroupStats {
                     $($name: self.$name.get(),)*
                     delayed_beyond_retention: self.long_delays.count(),
+                    dropped: self.dropped.count(),
                     paused: Duration::from_micros(self.paused_us.get()),
                     paused_max: Duration::from_micros(self.paused_max_us.load(Ordering::Relaxed)),
                 }
@@ -130,7 +132,6 @@ counters!(
     panicked,
     timed_out,
     dead_lettered,
-    dropped,
     filtered,
     duplicates,
     expired_records,

@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use crate::{
+    data_loss::LossWarning,
     error::SendError,
     policy_effect::PolicyAction,
     producer::{
@@ -44,13 +45,17 @@ const STICKY_BATCHES: u64 = 3;
 const SPLIT_BACKLOG_BYTES: u64 = 512 << 10;
 const SPLIT_LINGER: Duration = Duration::from_millis(20);
 
-/// Counts and logs a record that retention will remove before it is due. Shadow copies may be lost by design.
+/// Counts and logs a record that is removed or expires before it is due. Shadow copies may be lost by design.
 pub(super) fn check_delay(core: &Core, record: &Record) {
     if core.options.role != Role::Shadow
         && let Some(delay) = record.delay(|| core.cluster.time_ms_unless_wrong())
     {
         let retention = core.topic.view().retention;
         core.counters.long_delays.check(&core.topic.name, retention, delay);
+
+        if record.expires_before_due(|| core.cluster.time_ms_unless_wrong()) {
+            core.counters.early_expiries.add(|records| LossWarning::Expiry { topic: &core.topic.name, records });
+        }
     }
 }
 

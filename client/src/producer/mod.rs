@@ -350,6 +350,12 @@ impl Producer {
         core.topic.view().retention.is_some_and(|retention| crate::data_loss::outlasts(delay, retention))
     }
 
+    /// Whether this record expires before it is due, so that no group or queue would deliver it. Sending such a record
+    /// succeeds, and logs a warning.
+    pub fn expires_before_due(&self, record: &Record) -> bool {
+        record.expires_before_due(|| self.handle.core.cluster.time_ms_unless_wrong())
+    }
+
     /// Waits until the topic is deleted, even if another topic then has its name. The producer accepts no records from
     /// then on. Cancel safe.
     pub async fn topic_deleted(&self) {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    data_loss::LongDelays,
+    data_loss::{LongDelays, LossCounter},
     producer::{completion::Stored, outcome::FinishedBatch},
     resilience::broker_health::BlockReason,
 };
@@ -78,6 +78,7 @@ pub(crate) struct Counters {
     breakers_opened: AtomicU64,
     waited_us: AtomicU64,
     pub(super) long_delays: LongDelays,
+    pub(super) early_expiries: LossCounter,
 }
 
 impl Counters {

@@ -347,3 +347,8 @@ fn check_topics(topics: &[&str]) -> Result<(), ClientError> {
 fn too_old() -> ClientError {
     Refusal::new(Reason::FailedPrecondition, "this broker has no queues: upgrade all nodes first").into()
 }
+
+/// Whether a queue's start position moves with time. The queue's setting overrides the caller's option.
+pub(crate) fn is_moving_start(setting: Option<&str>, option: StartAt) -> bool {
+    setting.map_or(option.needs_leader(), |start| start != "earliest")
+}

@@ -15,11 +15,12 @@ use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    LeasedRecord, PullOptions, Queue, check_topics,
+    LeasedRecord, PullOptions, Queue, START_SETTING, check_topics,
     exchange::{self, HEDGE_DELAY, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
+    is_moving_start,
 };
 use crate::{
-    cluster::watch::TopicWatch,
+    cluster::{staleness::Staleness, watch::TopicWatch},
     error::ClientError,
     resilience::RETRY_BACKOFF,
     runtime::{env::FAR, task::Kind},
@@ -72,10 +73,9 @@ pub(super) fn pull<'a>(
 
         if !topics.iter().all(|topic| queue.is_opened(topic)) {
             // A pull may reach only one leader, and the queue would not count the records of the others.
-            let is_moving_start = options.start.needs_leader();
-            if is_moving_start || exchange::by_leader(&topics).len() > 1 {
+            if options.start.needs_leader() || !has_single_leader(&topics) {
                 let opened = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
-                if opened.is_err() && is_moving_start {
+                if opened.is_err() && is_moving_start(start_setting(queue).await.as_deref(), options.start) {
                     queue.require_start_offsets(&topics, &request).await?;
                 }
             }
@@ -193,4 +193,16 @@ impl Pull<'_> {
         }
         Ok(None)
     }
+}
+
+/// Whether one node leads every partition.
+fn has_single_leader(topics: &[Arc<TopicWatch>]) -> bool {
+    let partitions: usize = topics.iter().map(|topic| topic.view().partitions() as usize).sum();
+    exchange::by_leader(topics).values().any(|led| led.len() == partitions)
+}
+
+/// The queue's start setting, if readable. A pull needs no right to read settings, and must not wait for a silent node.
+async fn start_setting(queue: &Queue) -> Option<String> {
+    let reading = Staleness::allow(queue.setting(START_SETTING));
+    tokio::time::timeout(HEDGE_DELAY, reading).await.ok()?.ok()?
 }

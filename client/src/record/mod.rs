@@ -194,13 +194,24 @@ impl Record {
 
     /// The time until the record is due, by its field or its header. `None` if the record is not delayed.
     pub(crate) fn delay(&self, now_ms: impl FnOnce() -> i64) -> Option<Duration> {
-        let due = self.deliver_at.or_else(|| {
-            let (_, text) = self.headers.iter().rfind(|(name, _)| name == DELIVER_AT)?;
-            times::parse(text).map(ScheduleTime::AtMs)
-        })?;
+        let due = self.deliver_at.or_else(|| self.time_header(DELIVER_AT))?;
 
         let now_ms = now_ms();
         u64::try_from(due.unix_ms(now_ms).saturating_sub(now_ms)).ok().map(Duration::from_millis)
+    }
+
+    /// Whether the record has a delivery time, and has expired by then.
+    pub(crate) fn expires_before_due(&self, now_ms: impl FnOnce() -> i64) -> bool {
+        let Some(due) = self.deliver_at.or_else(|| self.time_header(DELIVER_AT)) else { return false };
+        let Some(expiry) = self.expires_at.or_else(|| self.time_header(EXPIRES_AT)) else { return false };
+
+        let now_ms = now_ms();
+        expiry.unix_ms(now_ms) <= due.unix_ms(now_ms)
+    }
+
+    fn time_header(&self, header: &str) -> Option<ScheduleTime> {
+        let (_, text) = self.headers.iter().rfind(|(name, _)| name == header)?;
+        times::parse(text).map(ScheduleTime::AtMs)
     }
 
     /// The most bytes that the record takes in a batch.

@@ -150,6 +150,7 @@ fn describe_in_queue(stage: RecordStage, obstacle: Obstacle, is_live: bool) -> &
         (Unread | Queued, Obstacle::WindowFull) => "the queue's window is full of unfinished records",
         (Unread | Queued, Obstacle::Isolation) => "it may have crashed a worker, and waits for one that holds no other",
         (Queued, Obstacle::RetryBudget) => "the queue's retry budget is used up",
+        (Unread | Queued, Obstacle::RateLimit) => "the queue's workers wait for a rate limit",
         (Unread, _) => "the queue has not reached it yet",
         (Queued, _) => "it waits for a worker",
         (BreakerOpen, _) => "the queue's breaker is open",

@@ -1,4 +1,4 @@
-//! Delays that outlast a topic's retention succeed, and are counted.
+//! Delays that outlast a topic's retention or a record's TTL succeed, and are reported.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use busbar_client::{Record, TopicOptions};
 use crate::{
     fake::Cluster,
     groups::{joined, next},
+    logged::Logged,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -32,5 +33,20 @@ async fn delays_of_records_and_nacks_are_compared_with_the_retention() {
             next(&mut consumer).await.nack(3 * HOUR).unwrap();
             assert_eq!(consumer.stats().delayed_beyond_retention, expected);
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_expire_before_they_are_due_warn_without_flooding_the_log() {
+    let (logged, _guard) = Logged::capture();
+    let (_cluster, client) = Cluster::with_topic(1).await;
+    let producer = client.producer("t").build().await.unwrap();
+
+    for (ttl, warnings) in [(3 * HOUR, 0), (2 * HOUR, 1), (HOUR, 1)] {
+        let record = Record::new("x").deliver_after(2 * HOUR).ttl(ttl);
+        assert_eq!(producer.expires_before_due(&record), warnings > 0);
+
+        producer.send(record).await.unwrap().await.unwrap();
+        assert_eq!(logged.count("expires before it is due"), warnings);
     }
 }

@@ -17,6 +17,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use crate::{
     fake::{Cluster, PublishFault},
+    logged::Logged,
     soon, until,
 };
 
@@ -273,4 +274,25 @@ async fn building_a_responder_waits_until_its_start_offsets_are_committed() {
     cluster.edit_all(|state| state.coordinator.refuse_with = None);
     let _responder = building.await;
     assert_eq!(cluster.edit_all(|state| state.group("responders").committed.len()), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_outlasts_every_lease_gets_an_error_and_is_logged() {
+    let (logged, _guard) = Logged::capture();
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut responder = responder(&client).await;
+    let group = responder.group().expect("a group").handle();
+    let requester = requester(&client).await;
+    cluster.set_policies([json!({"name": "p", "groups": ["responders"], "redelivery": {"lease": "1s"}})]).await;
+    let hang = |_: Request| std::future::pending::<Result<Record, Infallible>>();
+    tokio::spawn(async move { responder.serve(1, hang).await });
+
+    let result = requester.request("x", LONG).await;
+    let Err(RequestError::Failed { message, .. }) = result else { panic!("no failure reply") };
+    assert!(message.contains("cancelled"), "{message}");
+
+    sleep(LONG).await;
+    assert_eq!(group.stats().timed_out, 5);
+    assert_eq!(group.stats().dropped, 1);
+    assert_eq!(logged.count("group responders drops record t/0/0"), 1);
 }

@@ -94,6 +94,25 @@ async fn the_retry_of_a_failed_first_pull_needs_the_start_offsets_too() {
     assert_eq!(queue.pull(&["t"], options).await.unwrap().len(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_pull_needs_the_start_offsets_if_the_queue_is_set_to_start_at_the_end() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.lead(1, 0);
+    let queue = client.queue("q");
+    queue.configure(vec![("share.auto.offset.reset".to_owned(), Some("latest".to_owned()))]).await.unwrap();
+    let mut options = PullOptions::default();
+    options.start = StartAt::Earliest;
+    options.wait = SECOND;
+
+    let error = queue.pull(&["t"], options.clone()).await.expect_err("the end of a partition is not known");
+    assert!(error.is_retryable(), "{error}");
+
+    cluster.lead(1, 2);
+    assert!(queue.pull(&["t"], options.clone()).await.unwrap().is_empty());
+    cluster.fill(1, 1, 1);
+    assert_eq!(queue.pull(&["t"], options).await.unwrap().len(), 1);
+}
+
 fn refuse_topics(cluster: &Cluster) {
     let refusal = Refusal::new(Reason::FailedPrecondition, "too few nodes");
     cluster.edit_all(|state| state.creation_refusal = Some(refusal));

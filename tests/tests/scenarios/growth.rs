@@ -56,7 +56,8 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
     ensure!(grown.stderr.contains("another partition"), "{grown:?}");
     let again = topic(&cluster, "set orders --partitions 3 --retention-ms 1500 -o json").await?.success()?;
     let settings = ["partitions", "retention_ms", "retention_bytes"].map(|key| Some(again.json().ok()?[key].take()));
-    assert_eq!((settings, &*again.stderr), ([3, 1500, 10_u64 << 30].map(|number| Some(json!(number))), ""));
+    assert_eq!(settings, [3, 1500, 10_u64 << 30].map(|number| Some(json!(number))));
+    ensure!(!again.stderr.contains("another partition"), "{again:?}");
     for (arguments, text) in [
         ("set orders --partitions 2 --retention 1h", "can't shrink"),
         ("set orders --partitions 2 --remote", "can't shrink"),

@@ -74,6 +74,14 @@ async fn a_job_that_is_handed_back_uses_no_rate_limit() -> anyhow::Result<()> {
 
     options.wait = Duration::from_millis(500);
     assert!(queue.pull(&["t"], options).await?.is_empty(), "a failed job was not charged");
+
+    eventually(LIMIT, "why names the rate limit", || async {
+        let delivery = client.admin().why("t", 0, 0).group("q").run().await?.groups.remove(0);
+        ensure!(delivery.detail.contains("rate limit"), "{delivery:?}");
+        ensure!(delivery.policy.as_ref().is_some_and(|policy| &*policy.name == "slow"), "{delivery:?}");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
 

@@ -1,6 +1,7 @@
 //! `busbar topic create | set | config | list | describe | delete`.
 
 mod remote;
+mod retention;
 
 use std::{collections::BTreeMap, convert::Infallible, process::ExitCode};
 
@@ -13,7 +14,10 @@ use busbar_views::topics::{
 use clap::Subcommand;
 use serde::Serialize;
 
-use self::remote::{RemoteArgs, limit_text, settings_line};
+use self::{
+    remote::{RemoteArgs, limit_text, settings_line},
+    retention::{Retention, warn_if_lowered},
+};
 use crate::{
     output::{OutputArgs, Table, count, list},
     server::ServerArgs,
@@ -282,12 +286,18 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     let name = args.topic.as_str();
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
     let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
+    let sets_retention = changes.retention_ms.is_some() || changes.retention_bytes.is_some();
+    let before = if sets_retention { Retention::read(&admin, name).await } else { None };
+
     let storage = if args.remote.changes().is_empty() {
         Storage::default()
     } else {
         set_remote(&admin, name, &args.remote, partitions, &mut changes).await?
     };
-    let changed = match set_others(&admin, name, partitions, args.raft_groups, changes).await {
+    let changed = set_others(&admin, name, partitions, args.raft_groups, changes).await;
+    warn_if_lowered(&admin, name, before).await;
+
+    let changed = match changed {
         Err(error) if storage.remote.is_some() => {
             Err(error.context("remote storage is set, but not all other settings"))
         }
@@ -353,12 +363,18 @@ async fn set_remote(
 }
 
 async fn config(args: ConfigArgs) -> anyhow::Result<()> {
-    let configs = args.common.server.connect().await?.admin().topic_configs();
+    let admin = args.common.server.connect().await?.admin();
+    let configs = admin.topic_configs();
     let name = args.topic.as_str();
     let mut changes: BTreeMap<_, _> = args.reset.into_iter().map(|name| (name, None)).collect();
     changes.extend(args.set.into_iter().map(|(name, value)| (name, Some(value))));
+    let sets_retention = changes.keys().any(|config| config.starts_with("retention.") || config == "cleanup.policy");
+    let before = if sets_retention { Retention::read(&admin, name).await } else { None };
+
     let mut entries =
         if changes.is_empty() { configs.describe(name).await? } else { configs.alter(name, changes).await? };
+    warn_if_lowered(&admin, name, before).await;
+
     entries.retain(|entry| args.all || !entry.is_default);
     args.common.output.print(&TopicConfigs::from(entries), |shown| {
         if shown.configs.is_empty() {

@@ -45,6 +45,10 @@ struct Stored {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     delayed_beyond_retention: Option<bool>,
+    /// Only if true: `busbar-expires-at` is not after `busbar-deliver-at`, so no group or queue will deliver the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    expires_before_due: Option<bool>,
 }
 
 impl From<Delivered> for Stored {
@@ -55,6 +59,7 @@ impl From<Delivered> for Stored {
             offset: done.offset,
             duplicate: None,
             delayed_beyond_retention: None,
+            expires_before_due: None,
         }
     }
 }
@@ -247,6 +252,7 @@ mod tests {
             offset: 4,
             duplicate: None,
             delayed_beyond_retention: None,
+            expires_before_due: None,
         });
         let [full, unknown] = [Reason::DiskFull, Reason::OutcomeUnknown].map(|reason| Err(Problem::new(reason, "")));
         let problem = |outcomes| serde_json::to_value(respond(outcomes, true).err()).unwrap();

@@ -122,13 +122,14 @@ impl Publisher {
         outcomes
     }
 
-    /// Marks the stored records that retention will remove before they are due.
+    /// Marks the stored records that are removed or expire before they are due.
     pub(super) fn mark_long_delays(&self, records: &[Record], outcomes: &mut Outcomes) {
         for (record, outcome) in records.iter().zip(outcomes) {
+            let Ok(stored) = outcome else { continue };
+            stored.expires_before_due = self.producer.expires_before_due(record).then_some(true);
+
             // The target of a split has its own retention, of which the producer warns in the log.
-            if let Ok(stored) = outcome
-                && stored.topic == self.producer.topic()
-            {
+            if stored.topic == self.producer.topic() {
                 stored.delayed_beyond_retention = self.producer.is_delayed_beyond_retention(record).then_some(true);
             }
         }
@@ -154,6 +155,7 @@ impl Publisher {
             offset: done.offset,
             duplicate: Some(done.duplicate),
             delayed_beyond_retention: None,
+            expires_before_due: None,
         };
         let outcomes = sent.unwrap_or_else(|refusal| vec![Err(refusal); records.len()]);
         outcomes.into_iter().map(|outcome| outcome.map(stored).map_err(Problem::from)).collect()

@@ -18,7 +18,11 @@ use busbar_machine::group::{
         Worker,
     },
 };
-use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal, TopicId, limits};
+use busbar_proto::{
+    GroupName, NodeId, Offset, Reason, Refusal, TopicId, limits,
+    ops::{Obstacle, RecordInspection, RecordStage},
+    policy::{RateLimit, Scope},
+};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
@@ -90,14 +94,38 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             Ok(Reply::Status(statuses.buffered(STATUS_READS_MAX).collect().await))
         }
         Call::Inspect { group, key, offset } => {
-            let inspection = node.queues.get(&group).and_then(|queue| {
-                let mut state = queue.state.lock();
-                Some(inspect(state.get(key)?.partition.as_ref()?, offset, &clock(node)))
-            });
+            let inspection = inspect_record(node, &group, key, offset);
             Ok(Reply::Inspected(inspection.map(|inspection| inspection.encode_to_vec().into())))
         }
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
     }
+}
+
+/// The state of a record, including a rate limit that holds the queue's workers back.
+fn inspect_record(node: &LocalNode, group: &GroupName, key: PartitionKey, offset: Offset) -> Option<RecordInspection> {
+    let queue = node.queues.get(group)?;
+    let mut inspection = inspect(queue.state.lock().get(key)?.partition.as_ref()?, offset, &clock(node));
+    let is_waiting = matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued);
+    if !is_waiting || inspection.obstacle() != Obstacle::Unspecified {
+        return Some(inspection);
+    }
+
+    let debtors = queue.state.lock().debtors(key);
+    let limiting = node.catalog.read(|catalog| {
+        let topic = catalog.topics().by_id(key.topic)?;
+        let policies = catalog.policies().active();
+        debtors
+            .iter()
+            .flat_map(|principal| policies.matching(Scope::new(topic.name.as_str(), principal, None)))
+            .find(|active| active.policy.rate_limit.as_ref().is_some_and(RateLimit::limits_consuming))
+            .map(|active| active.id.clone())
+    });
+    if let Some(policy) = limiting {
+        inspection.set_obstacle(Obstacle::RateLimit);
+        inspection.policy = policy.name.to_string();
+        inspection.policy_version = policy.version;
+    }
+    Some(inspection)
 }
 
 /// Returns the topics that the queue's stable workers read.

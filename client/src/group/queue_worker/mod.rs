@@ -64,6 +64,8 @@ pub(super) struct Lease {
     /// The length of the lease that the broker granted.
     pub(super) granted: Duration,
     pub(super) attempt: u32,
+    /// The queue's limit on attempts; 0 means no limit.
+    pub(super) max_deliveries: u32,
     pub(super) deliveries: u32,
     pub(super) last_failure: Option<Arc<str>>,
 }
@@ -123,8 +125,16 @@ impl QueueWorker {
         let attempt = leased.attempt;
         let deliveries = leased.deliveries;
         let last_failure = leased.last_failure.map(Arc::from);
-        let lease =
-            Lease { worker: self.clone(), id, receipt, granted: leased.lease, attempt, deliveries, last_failure };
+        let lease = Lease {
+            worker: self.clone(),
+            id,
+            receipt,
+            granted: leased.lease,
+            attempt,
+            max_deliveries: leased.max_deliveries,
+            deliveries,
+            last_failure,
+        };
         Ok(Received::leased(Arc::new(leased.record), self.member.clone(), lease, events))
     }
 

@@ -18,7 +18,7 @@ use crate::{
         dead_letter::DlqProducers,
         member::{Member, Options},
     },
-    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, START_SETTING, exchange, settle::FIRST_TIMEOUT},
+    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, START_SETTING, exchange, is_moving_start, settle::FIRST_TIMEOUT},
     runtime::task::Kind,
 };
 
@@ -76,10 +76,9 @@ pub(in crate::group) async fn join(
     let topics = worker.topics.lock().clone();
     let opened = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
     // A queue that starts at the earliest record misses nothing if a partition opens only with the first lease.
-    let start = settings.iter().find_map(|(name, value)| value.as_ref().filter(|_| name == START_SETTING));
-    let is_moving_start = start.map_or(member.options.from.needs_leader(), |start| start != "earliest");
+    let start = settings.iter().find_map(|(name, value)| value.as_deref().filter(|_| name == START_SETTING));
     if opened.is_err()
-        && is_moving_start
+        && is_moving_start(start, member.options.from)
         && let Err(error) = worker.queue.require_start_offsets(&topics, &request).await
     {
         worker.leave().await;

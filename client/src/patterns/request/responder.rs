@@ -3,7 +3,7 @@
 //! Invariants: only the holder of a [`Request`] replies to it, and dropping it sends no reply. With a group, a request
 //! is acknowledged only once its reply is stored, and is redelivered if it is dropped without a reply.
 
-use std::{fmt::Display, future::Future, ops::Deref, pin::pin, sync::Arc, time::SystemTime};
+use std::{fmt::Display, future::Future, ops::Deref, sync::Arc, time::SystemTime};
 
 use busbar_proto::Reason;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     consumer::{ConsumedRecord, Consumer},
     error::{DeliveryError, SendError},
-    group::{Contained, GroupConsumer, LeaseEnd, Received, SettleError},
+    group::{Contained, GroupConsumer, HandlerError, LeaseEnd, Received, SettleError},
     producer::Delivery,
     record::Record,
     resilience::RETRY_BACKOFF,
@@ -215,7 +215,7 @@ impl Responder {
     ///
     /// With a group, a request's lease is renewed for the [rebalance timeout](crate::GroupBuilder::rebalance_timeout),
     /// or for a policy's lease. After that, or when the responder is cut off from the brokers, the handler is cancelled
-    /// and the request is delivered again.
+    /// and the request is delivered again. If the last delivery takes too long as well, the requester gets a failure reply.
     ///
     /// Not cancel safe: requests that are being handled get no reply.
     ///
@@ -337,7 +337,7 @@ async fn supervise<E: Display>(
     request: &Request,
     handling: Contained<impl Future<Output = Result<Record, E>>>,
 ) -> Result<(), String> {
-    let mut work = pin!(handle_and_reply(request, handling));
+    let mut work = Box::pin(handle_and_reply(request, handling));
     let Some(renewal) = request.with_unsettled(Received::renewal) else { return work.await };
     let end = match renewal.during(renewal.default_limit(), &mut work).await {
         Ok(result) => return result,
@@ -348,8 +348,17 @@ async fn supervise<E: Display>(
     // A reply that is on its way settles the request.
     let Some(received) = request.take_unsettled() else { return work.await };
 
+    // The handler must have stopped before the requester hears of a failure.
+    drop(work);
+
     let problem = format!("its handler was cancelled: {end}");
     match renewal.report_cancelled(end) {
+        Some(_) if received.is_last_delivery() => {
+            let replied = stored(request.fail(&problem).await).await;
+            // A retry could be spared as part of an outage, and would run a request that was reported as failed.
+            received.finish(Err(HandlerError::reject(problem.clone())));
+            replied.map_err(|error| format!("{problem}; {error}"))?;
+        }
         Some(failure) => received.finish(Err(failure)),
         None => received.give_back(),
     }

@@ -62,5 +62,21 @@ async fn a_long_delay_a_replay_and_a_reset_warn() -> anyhow::Result<()> {
 
     let metrics = Scrape::of(&cluster.http_addresses()).await?;
     assert_eq!(metrics.values("busbar_reset_skipped_records_total"), [3.0]);
+
+    let expired = run("pub t --key e --deliver-after 1h --ttl 3s job").await?;
+    assert!(expired.stderr.contains("expires before it is due"), "{expired:?}");
+    let headers = ["Busbar-Key: f", "Busbar-Deliver-At: 99999999999999", "Busbar-Expires-At: 99999999999998"];
+    let published = api.0.post("/v1/topics/t/records", &headers, "job").await?.json()?;
+    assert_eq!(published["expires_before_due"], true);
+
+    for (line, warnings) in [
+        ("topic set t --retention 1h", 1),
+        ("topic set t --retention 2h", 0),
+        ("topic config t --set retention.bytes=1000000000", 1),
+        ("topic config t --set retention.ms=-1", 0),
+    ] {
+        let output = run(line).await?;
+        assert_eq!(output.stderr.matches("warning: the retention of topic t is lower").count(), warnings, "{line}");
+    }
     cluster.finish().await
 }
