@@ -102,7 +102,7 @@ impl Limiter {
 
     /// How long no request may start.
     pub(crate) fn pause_left(&self, now: Instant) -> Duration {
-        let asked = self.asked_pause.map_or(Duration::ZERO, |pause| pause.wait(now));
+        let asked = self.asked_pause_left(now);
         self.paused_until.unwrap_or(now).saturating_duration_since(now).max(asked)
     }
 
@@ -121,21 +121,14 @@ impl Limiter {
         self.pauses > PAUSES_MAX
     }
 
-    /// Call it for each record that is taken. Returns false if other records go first.
-    pub(crate) fn admit(&mut self, plan: Plan, now: Instant) -> bool {
-        let Some(pause) = &mut self.asked_pause else { return true };
-        if plan.was_overloaded && pause.has_head_start(now) {
-            return false;
-        }
-
-        pause.took_record(now);
-        true
+    /// Whether a record may be posted now. Returns false if other records go first.
+    pub(crate) fn admit(&self, plan: Plan, now: Instant) -> bool {
+        !(plan.was_overloaded && self.asked_pause.is_some_and(|pause| pause.has_head_start(now)))
     }
 
     /// Call it after [`Self::finish`], if the service has asked for a pause.
-    pub(crate) fn retry_after(&mut self, length: Duration, permit: Permit, plan: Plan, now: Instant) {
+    pub(crate) fn retry_after(&mut self, length: Duration, plan: Plan, now: Instant) {
         match &mut self.asked_pause {
-            Some(pause) if pause.is_probe(permit.sent_at) => {}
             Some(pause) if !pause.left(now).is_zero() => pause.extend(now + length),
             _ => {
                 self.asked_pause = Some(Pause::new(length, now));
@@ -163,8 +156,6 @@ impl Limiter {
     pub(crate) fn finish(&mut self, permit: Permit, outcome: Outcome, now: Instant) {
         match outcome {
             Outcome::Accepted => self.accepted(permit, now - permit.sent_at),
-            // The service had announced this refusal.
-            Outcome::Overloaded if self.asked_pause.is_some_and(|pause| pause.is_probe(permit.sent_at)) => {}
             Outcome::Overloaded => {
                 if self.limit() == 1 && permit.decreases == self.decreases {
                     self.paused_until = Some(now + PAUSE.after(self.pauses).delay());
@@ -179,7 +170,6 @@ impl Limiter {
     }
 
     fn accepted(&mut self, permit: Permit, latency: Duration) {
-        self.asked_pause.take_if(|pause| pause.is_probe(permit.sent_at));
         self.pauses = 0;
         self.latency_min = self.latency_min.min(latency);
         self.measure_work(permit, latency);

@@ -65,7 +65,7 @@ fn run(
             let verdict = judge.finish(request, outcome, None);
             limiter.finish(permit, verdict.as_load(outcome), now);
             if let Some(length) = retry_after.filter(|_| verdict == Verdict::Overload) {
-                limiter.retry_after(length, permit, plan, now);
+                limiter.retry_after(length, plan, now);
             }
             if verdict != Verdict::Done {
                 retries.insert((now + overload_delay(plan.uncounted + 1, retry_after), offset));
@@ -82,7 +82,7 @@ fn count(log: &[Logged], outcome: Outcome, seconds: Range<u64>) -> usize {
 #[test]
 fn the_rate_returns_within_seconds_after_an_overload() {
     for (fault, retry_after) in
-        [(Outcome::Overloaded, None), (Outcome::TimedOut, None), (Outcome::Overloaded, Some(60 * SECOND))]
+        [(Outcome::Overloaded, None), (Outcome::TimedOut, None), (Outcome::Overloaded, Some(SECOND))]
     {
         let service = |second, _| if (3..8).contains(&second) { fault } else { Outcome::Accepted };
         let log = run(13, SECOND / 10, retry_after, service);
@@ -95,11 +95,12 @@ fn the_rate_returns_within_seconds_after_an_overload() {
 }
 
 #[test]
-fn a_long_pause_has_one_probe_in_two_seconds_and_repeats_no_record() {
-    let log = run(59, SECOND / 10, Some(60 * SECOND), |_, _| Outcome::Overloaded);
+fn nothing_is_posted_during_a_pause_and_the_rate_returns_after_it() {
+    let service = |second, _| if second == 3 { Outcome::Overloaded } else { Outcome::Accepted };
+    let log = run(29, SECOND / 10, Some(20 * SECOND), service);
 
-    assert_eq!(count(&log, Outcome::Overloaded, 1..59), 29);
-    assert_eq!(BTreeSet::from_iter(log.iter().map(|request| request.offset)).len(), log.len());
+    assert_eq!(count(&log, Outcome::Accepted, 4..23), 0);
+    assert!(count(&log, Outcome::Accepted, 28..29) > 1000);
 }
 
 #[test]

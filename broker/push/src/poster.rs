@@ -211,7 +211,7 @@ impl Poster {
         let verdict = state.judge.finish(request, reply.outcome, is_healthy);
         state.limiter.finish(permit, verdict.as_load(reply.outcome), Instant::now());
         if let Some(length) = reply.retry_after.filter(|_| verdict == Verdict::Overload) {
-            state.limiter.retry_after(length, permit, plan, Instant::now());
+            state.limiter.retry_after(length, plan, Instant::now());
         }
         state.is_unreachable = reply.outcome == Outcome::Unreachable;
         if verdict != Verdict::Done {
