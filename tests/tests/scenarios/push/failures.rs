@@ -151,13 +151,13 @@ async fn a_canary_may_ask_for_a_pause_and_is_rolled_back_when_it_fails() -> anyh
     let _service = setup.serve().await?;
     let sidecar = setup.push(&["--version", "v2"]).await?;
     let mut stable = setup.client.group("billing").topics(["orders"]).build().await?;
-    // The second arrives during the pause, and is posted as a probe.
-    for (count, value) in [(1, "first"), (2, "second")] {
-        setup.publish([Record::new(value).header("status", "429")]).await?;
-        setup.responded(429, count).await?;
+    // The second arrives during the pause.
+    for record in [Record::new("first").header("status", "429"), Record::new("second")] {
+        setup.publish([record]).await?;
+        shows(&setup.monitor, "/metrics", r#"outcome="overloaded"} 1"#).await?;
     }
     assert!(tokio::time::timeout(Duration::from_secs(7), stable.next()).await.is_err(), "the canary was rolled back");
-    assert_eq!(setup.log().len(), 2, "each record waits for its Retry-After");
+    assert_eq!(setup.log().len(), 1, "Retry-After pauses all requests");
     sidecar.signal(rustix::process::Signal::TERM)?;
     sidecar.wait().await?.success()?;
 
