@@ -12,7 +12,7 @@ const ADDRESS: &str = "127.0.0.1:1";
 /// transactions. Any other call fails with `FAILED_PRECONDITION` and says that it is not supported. It checks no
 /// credentials, keeps every record, and accepts any number of replicas.
 ///
-/// It follows tokio's clock. On paused time, delays, backoffs and timeouts pass at once, even if they last for days.
+/// The broker follows tokio's clock. On paused time, delays, backoffs and timeouts pass at once, however long.
 ///
 /// [`Self::refuse_publishes`], [`Self::lose_acknowledgements`] and [`Self::disconnect`] inject failures, which last until
 /// [`Self::recover`].
