@@ -85,7 +85,13 @@ class Results:
         return [f"| {' | '.join(cells)} |" for cells in lines]
 
     def _phases(self, row: str) -> dict[str, tuple[Figure, ...]]:
-        return ROWS[row].phases if row in ROWS else {EXPERIMENTS[row].title: tuple(self.figures[row].values())}
+        if row in EXPERIMENTS:
+            return {EXPERIMENTS[row].title: tuple(self.figures[row].values())}
+        return {title: figures for title, figures in ROWS[row].phases.items() if self._was_measured(row, figures)}
+
+    def _was_measured(self, row: str, figures: tuple[Figure, ...]) -> bool:
+        reports = [report for rounds in self.runs[row].values() for report in rounds]
+        return any(figure.key in report for figure in figures for report in reports)
 
     def _values(self, row: str, figure: Figure, system: str) -> list[float | None]:
         return [value(report, figure) for report in self.runs[row].get(system, [])]

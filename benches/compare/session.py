@@ -95,9 +95,15 @@ class Session:
                     if name in EXPERIMENTS:
                         report = self._experiment(label, name, system)
                     else:
-                        report = self._run(label, ROWS[name], system, self._seconds(name))
+                        report = self._run(label, self._row(name), system, self._seconds(name))
                     self.results.add(name, system, report)
                     self.results.write(self.arguments.out)
+
+    def _row(self, name: str) -> Row:
+        """A long headline run omits the replay, which would triple the run's time. The row `trickle` has a replay."""
+        if self.arguments.headline_seconds and name in HEADLINE_ROWS:
+            return dataclasses.replace(ROWS[name], trickle=0)
+        return ROWS[name]
 
     def _seconds(self, row: str) -> float:
         headline = self.arguments.headline_seconds if row in HEADLINE_ROWS else None
