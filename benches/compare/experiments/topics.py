@@ -38,10 +38,22 @@ def _gauge(nodes: Nodes, node: int, name: str) -> float:
 
 
 def _wait_for_leaders(nodes: Nodes, ids: tuple[int, ...], partitions: int) -> None:
+    """Adds up the nodes' own counts, which match only while no leadership moves between the scrapes."""
+
     def lead_all() -> bool:
         return sum(_gauge(nodes, node, "led_partitions") for node in ids) == partitions
 
     eventually(f"nodes {ids} lead all partitions", lead_all, WAIT_SECONDS_MAX)
+
+
+def _wait_until_none_leaderless(nodes: Nodes) -> None:
+    """Uses one node's view of the whole cluster, which stays consistent while leaderships move."""
+
+    def knows_all_leaders(node: int) -> bool:
+        lines = (_get(nodes, node, "/metrics") or "").splitlines()
+        return "busbar_leaderless_partitions 0" in lines
+
+    eventually("no partition is leaderless", lambda: any(map(knows_all_leaders, ALL)), WAIT_SECONDS_MAX)
 
 
 def _wait_until_ready(nodes: Nodes, node: int) -> None:
@@ -95,5 +107,6 @@ def _fail_over(lab: Lab, nodes: Nodes, partitions: int) -> None:
     nodes.cluster.up()
     for node in ALL:
         _wait_until_ready(nodes, node)
-    _wait_for_leaders(nodes, ALL, partitions)
+    # Leaderships are still returning to their preferred replicas.
+    _wait_until_none_leaderless(nodes)
     elapsed("all nodes restart: all led and in sync")
