@@ -17,7 +17,7 @@ use busbar_delivery::{
     outage::{Detector, Nack, Rule, Sampling},
     window::Clock,
 };
-use busbar_proto::{PartitionId, TopicId};
+use busbar_proto::{Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -74,6 +74,10 @@ impl Outage {
 
     pub(super) fn prefers_new_jobs(&self, now: Instant) -> bool {
         self.detector.lock().sampling(now) == Sampling::BeforeRedeliveries
+    }
+
+    pub(super) fn defers(&self, offset: Offset, now: Instant) -> bool {
+        self.detector.lock().defers((self.partition, offset), now)
     }
 
     pub(super) fn succeeded(&mut self, first_delivery_ms: i64, clock: &Clock) {

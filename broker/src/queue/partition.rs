@@ -113,6 +113,18 @@ impl QueuePartition {
         if is_held { Offer { redelivery: false, ..offer } } else { offer }
     }
 
+    /// Whether the next job is a retry that the outage detector puts after the topic's other jobs.
+    pub(super) fn is_next_job_deferred(&self, now: Instant) -> bool {
+        let Some(retry) = self.backlog.first(Pick::Redelivery) else { return false };
+        self.outage.defers(retry, now) && !self.offer(Pick::Redelivery).new
+    }
+
+    /// Whether the worker would get a job whose result the outage detector needs.
+    pub(super) fn has_sample_for(&self, want: &Want, workers: &Workers, now: Instant) -> bool {
+        let offer = Offer { suspect: false, ..self.offer(Pick::SafeRedelivery) };
+        !self.is_next_job_deferred(now) && self.gate.pick(offer, want, workers, now).is_some()
+    }
+
     /// Whether some worker might get a record now.
     pub(super) fn has_records(&self, now: Instant) -> bool {
         let Offer { new, redelivery, suspect } = self.offer(Pick::Redelivery);

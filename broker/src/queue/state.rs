@@ -412,6 +412,10 @@ fn serve(
     let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true, takes_suspect };
     let rotated = want.partitions.iter().skip(first).chain(want.partitions.iter().take(first));
     for (key, rules) in rotated {
+        if !takes_suspect && yields_to_sample(slots, key, workers, want, clock.now) {
+            continue;
+        }
+
         let Some(LedPartition { partition: Some(partition), handle, .. }) = slots.get_mut(key) else { continue };
         let debtor = payer_of(want, key, rules);
         if debtor.as_ref().is_some_and(|payer| debts.contains_key(payer)) {
@@ -449,6 +453,24 @@ fn serve(
         *debts.entry(payer).or_default() += 1;
     }
     grants
+}
+
+/// Whether a request skips a partition, because the outage detector needs the result of a job in another partition.
+/// Otherwise one job could use up its deliveries before enough others have failed to show an outage.
+fn yields_to_sample(
+    slots: &BTreeMap<PartitionKey, LedPartition>,
+    key: &PartitionKey,
+    workers: &Workers,
+    want: &Want,
+    now: Instant,
+) -> bool {
+    let partition_of = |key: &PartitionKey| slots.get(key)?.partition.as_ref();
+    if !partition_of(key).is_some_and(|partition| partition.is_next_job_deferred(now)) {
+        return false;
+    }
+
+    let keys_of_topic = want.partitions.keys().filter(|other| other.topic == key.topic);
+    keys_of_topic.filter_map(partition_of).any(|other| other.has_sample_for(want, workers, now))
 }
 
 /// Who pays for a request's leases in a partition, if a rate limit applies.

@@ -28,7 +28,9 @@ use super::{
     probe,
     queue_worker::QueueWorker,
     received::Received,
-    running, session,
+    running,
+    sample::SampleSearch,
+    session,
     stats::GroupStats,
 };
 use crate::{consumer::Item, context, resilience::breaker::BreakerState};
@@ -409,6 +411,7 @@ impl GroupConsumer {
     fn poll_round_robin(&mut self, clock: &Clock) -> Polled {
         let mut wake_at: Option<Instant> = None;
         let mut topics_without_probe = Vec::new();
+        let mut samples = SampleSearch::default();
         // Each poll that finds nothing counts, so the loop ends once it is back at the partition where it began.
         let mut polls_left = self.partitions.len() + 1;
         while polls_left > 0 {
@@ -418,7 +421,10 @@ impl GroupConsumer {
             }
 
             let Some(owned) = self.partitions.get(self.current) else { break };
-            let (owned, next) = poll_or_probe(&self.member, &self.partitions, owned, &mut topics_without_probe, clock);
+            let (owned, next) = match samples.next(&self.member, &self.partitions, owned, clock) {
+                Some(sample) => sample,
+                None => poll_or_probe(&self.member, &self.partitions, owned, &mut topics_without_probe, clock),
+            };
 
             match next {
                 Next::Record(delivery_id, record, events) => {

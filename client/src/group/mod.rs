@@ -19,6 +19,7 @@
 // | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy and producers |
 // | `inspector` | task: answers questions about single records |
 // | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
+// | `sample` | the choice of a record that tells an outage from a bad record |
 // | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 // | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
 // | `solo` | keeps a solo delivery apart from the other partitions' suspects |
@@ -62,6 +63,7 @@ mod renewal;
 mod rules;
 mod runner;
 mod running;
+mod sample;
 mod session;
 mod solo;
 mod start_offsets;

@@ -285,7 +285,7 @@ impl PartitionReader {
     fn read_ahead(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Option<Next> {
         // `busbar push` gives a record up only while others succeed. So its probe must find another record, even if
         // failing records fill the window and hold all the credit.
-        let must_find_other = turn != Turn::Regular && self.dispatcher.probes_beyond_window();
+        let must_find_other = turn.is_probe() && self.dispatcher.probes_beyond_window();
         if must_find_other {
             self.window.replace_all(BufferedRecord::detach);
         }

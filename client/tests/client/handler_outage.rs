@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{GroupBuilder, GroupStats, HandlerError, Job, Record, TopicOptions, testing::TestBroker};
+use busbar_client::{Client, GroupBuilder, GroupStats, HandlerError, Job, Record, TopicOptions, testing::TestBroker};
 use tokio::time::{Instant, sleep};
 
 use crate::within;
@@ -11,16 +11,24 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A group on a topic with one partition and this many records.
 async fn group_with(records: u64) -> GroupBuilder {
+    client_with(&[records]).await.group("g").topics(["t"])
+}
+
+/// A client of a broker whose topic has this many records in each partition.
+async fn client_with(records: &[u64]) -> Client {
     let client = TestBroker::start().client().await;
-    client.ensure_topic("t", TopicOptions { partitions: 1, ..TopicOptions::default() }).await.expect("a topic");
+    let partitions = records.len() as u32;
+    client.ensure_topic("t", TopicOptions { partitions, ..TopicOptions::default() }).await.expect("a topic");
 
     let producer = client.producer("t").build().await.expect("a producer");
-    for _ in 0..records {
-        drop(producer.send(Record::new("order")).await.expect("room"));
+    for (partition, &count) in (0..).zip(records) {
+        for _ in 0..count {
+            drop(producer.send(Record::new("order").partition(partition)).await.expect("room"));
+        }
     }
     producer.close().await.expect("stored");
 
-    client.group("g").topics(["t"])
+    client
 }
 
 /// Handles one record at a time until all are done, which must take less than the default grace period.
@@ -57,6 +65,40 @@ async fn an_outage_makes_no_dead_letters_whether_handlers_fail_quickly_or_slowly
         let stats = work_through_outage(group_with(10).await, handling).await;
         assert_eq!(stats.acked, 10, "{stats:?}");
         assert!(stats.spared > 0, "{stats:?}");
+    }
+}
+
+/// Nacks `count` deliveries. Each backoff is over before the next poll, as for a worker that pulls over HTTP.
+async fn nack_slowly(group: GroupBuilder, count: usize) -> GroupStats {
+    let mut consumer = group.build().await.expect("a consumer");
+    for _ in 0..count {
+        let record = within(60 * SECOND, "a record", consumer.next()).await.expect("a member").expect("a record");
+        record.nack_because(Some(Duration::ZERO), "no database").expect("a lease");
+        sleep(SECOND).await;
+    }
+
+    consumer.close().await.expect("a commit");
+    consumer.stats()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_makes_no_dead_letters_however_the_records_are_spread() {
+    for records in [[1, 1, 1], [1, 2, 0], [2, 0, 1], [2, 2, 2]] {
+        for limit in [2, 3, 5] {
+            let group = client_with(&records).await.group("g").topics(["t"]);
+
+            let stats = nack_slowly(group.max_deliveries(limit).outage_grace(300 * SECOND), 20).await;
+            assert_eq!(stats.dead_lettered, 0, "{records:?}, limit {limit}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_restarts_during_an_outage_detects_the_outage_again() {
+    let client = client_with(&[1, 1, 1]).await;
+    for run in 0..2 {
+        let stats = nack_slowly(client.group("g").topics(["t"]), 20).await;
+        assert_eq!(stats.dead_lettered, 0, "run {run}");
     }
 }
 

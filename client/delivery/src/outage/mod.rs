@@ -120,8 +120,8 @@ pub fn spared_delay(requested: Option<Duration>, backoff: Duration) -> Duration 
 pub enum Sampling {
     #[default]
     None,
-    /// New records go before redeliveries. Otherwise a slow handler, or one without a backoff, would use up the first
-    /// record's deliveries before enough others have failed.
+    /// Other records of the topic go before the [deferred](Detector::defers) retries. Otherwise a slow handler, or one
+    /// without a backoff, would use up the first record's deliveries before enough others have failed.
     BeforeRedeliveries,
     /// A full window reads on. Otherwise bad records that fill the window would keep out the good record that ends the
     /// supposed outage.
@@ -164,6 +164,12 @@ impl Detector {
 
     pub fn sampling(&self, now: Instant) -> Sampling {
         self.streak.sampling.filter(|(_, until)| now < *until).map_or(Sampling::None, |(sampling, _)| sampling)
+    }
+
+    /// Whether the record's retry goes after the topic's other records, in any partition. Another failure of the same
+    /// record would use up a delivery, and tell nothing about an outage.
+    pub fn defers(&self, record: RecordId, now: Instant) -> bool {
+        self.sampling(now) == Sampling::BeforeRedeliveries && self.streak.records.contains(&record)
     }
 
     /// Notes the acknowledgement of a record that was first delivered at `first_delivery_ms`.
@@ -246,7 +252,10 @@ impl Detector {
         // A record that has failed twice between successes is bad. Such records are all that is left at the end of a
         // backlog, or at the head of each key, and must not look like an outage there.
         let has_met_outage = nack.first_delivery_ms <= self.last_outage_ms;
-        let is_known_bad = nack.attempt > 2 && self.successes.is_some() && !has_met_outage;
+        // A slow success that started before this record may also have started before an outage.
+        let was_overtaken =
+            self.successes.is_some_and(|successes| successes.first_delivery_ms >= nack.first_delivery_ms);
+        let is_known_bad = nack.attempt > 2 && was_overtaken && !has_met_outage;
 
         let streak = &mut self.streak;
         if !streak.records.contains(&nack.record) {

@@ -141,6 +141,18 @@ fn slow_successes_from_before_an_outage_blame_no_record() {
 }
 
 #[test]
+fn a_slow_success_does_not_blame_the_first_records_of_an_outage() {
+    let mut fixture = Fixture::new(Choices::default());
+    let started_ms = fixture.clock.unix_ms;
+    fixture.advance(SECOND);
+    fixture.fail_rounds(0..2, 2);
+    fixture.detector.succeeded(started_ms, &fixture.clock);
+
+    fixture.fail_rounds(0..3, 100);
+    assert_eq!(fixture.dead_letters(), 0);
+}
+
+#[test]
 fn bad_records_get_no_extra_delivery_while_others_succeed() {
     let mut fixture = Fixture::new(Choices::default());
     for _ in 0..DELIVERIES_MAX {

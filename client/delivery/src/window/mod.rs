@@ -528,8 +528,9 @@ impl<R> Window<R> {
         self.prefers_first_deliveries = prefers;
     }
 
-    pub fn has_redeliveries(&self) -> bool {
-        !self.redeliveries.is_empty()
+    /// The record that is redelivered next. The record may still wait for a commit.
+    pub fn next_redelivery(&self) -> Option<Offset> {
+        self.redeliveries.first().map(|&(_, offset)| offset)
     }
 
     /// Holds back the redeliveries until a call with `None`. The window asks to be woken at `check_at`.

@@ -42,10 +42,18 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::group) enum Turn {
     Regular,
+    /// For the outage detector, which needs any record but the retries that it defers.
+    Sample,
     /// For the breaker's probe. `has_alternative` says that another partition has a record that a probe could get.
     Probe {
         has_alternative: bool,
     },
+}
+
+impl Turn {
+    pub(in crate::group) fn is_probe(self) -> bool {
+        matches!(self, Self::Probe { .. })
+    }
 }
 
 /// Whether the window may deliver.
@@ -170,17 +178,16 @@ impl<C> Dispatcher<C> {
         expired
     }
 
-    /// Decides by the group's pause and the breaker whether the window may deliver, and by the retry budget whether it
-    /// may redeliver.
+    /// Decides by the group's pause and the breaker whether the window may deliver, and by the retry budget and the
+    /// outage detector whether it may redeliver.
     pub(in crate::group) fn gate<R>(&mut self, window: &mut Window<R>, turn: Turn, clock: &Clock) -> Gate<C> {
         if self.settings.pause_policy.is_some() {
             return Gate::Paused(None);
         }
 
-        let is_probe = turn != Turn::Regular;
+        let is_probe = turn.is_probe();
         window.prefer_first_deliveries(self.prefers_new_record(turn, clock));
-        let needs_budget = !is_probe && window.has_redeliveries();
-        window.hold_redeliveries(if needs_budget { self.budget_spent_until(clock) } else { None });
+        window.hold_redeliveries(self.redeliveries_held_until(window, turn, clock));
 
         let admission =
             if self.settings.breaker.is_some() { self.control.admission(clock.now) } else { Admission::All };
@@ -210,9 +217,19 @@ impl<C> Dispatcher<C> {
         }
     }
 
+    /// When to check again, if the window must not redeliver in this turn.
+    fn redeliveries_held_until<R>(&self, window: &Window<R>, turn: Turn, clock: &Clock) -> Option<Instant> {
+        let record = (self.partition, window.next_redelivery()?);
+        match turn {
+            Turn::Probe { .. } => None,
+            Turn::Sample if self.control.outage.defers(record, clock.now) => Some(clock.now),
+            Turn::Sample | Turn::Regular => self.budget_spent_until(clock),
+        }
+    }
+
     /// Whether a record that has not failed yet goes first, because its result says more about the handlers.
     fn prefers_new_record(&self, turn: Turn, clock: &Clock) -> bool {
-        turn != Turn::Regular || self.control.outage.sampling(clock.now) == Sampling::BeforeRedeliveries
+        turn.is_probe() || self.control.needs_sample(clock.now)
     }
 
     /// Whether a full window reads on, to find a record whose success disproves an outage.
@@ -271,7 +288,7 @@ impl<C> Dispatcher<C> {
             let event = self.control.report(Some(record), action, Some(&active.id));
             if event.action == DeliveryAction::FaultAbort {
                 // The breaker sees an abort as a delivery, or a probe, that has failed at once.
-                if turn != Turn::Regular {
+                if turn.is_probe() {
                     let is_lone = false;
                     self.control.start_probe(record, is_lone);
                 }
@@ -305,7 +322,7 @@ impl<C> Dispatcher<C> {
             let is_for_record =
                 |event: &mut DeliveryEvent| event.record.is_some_and(|(_, offset)| offset == id.offset.get());
             events.extend(self.held_events.extract_if(.., is_for_record));
-            let may_repeat = id.delivery == 1 && !id.solo && turn == Turn::Regular;
+            let may_repeat = id.delivery == 1 && !id.solo && !turn.is_probe();
             if may_repeat
                 && !self.control.is_transactional.load(Ordering::Relaxed)
                 && faults::in_force(active, clock.shared_ms).is_some_and(|fault| fault.draw_duplicate(random()))

@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use busbar_delivery::{
+    breaker::RecordId,
     outage::{Detector, Nack, Rule, Sampling, Spared},
     window::Clock,
 };
@@ -29,6 +30,10 @@ impl SharedDetector {
 
     pub(super) fn sampling(&self, now: Instant) -> Sampling {
         if self.is_idle() { Sampling::None } else { self.detector.lock().sampling(now) }
+    }
+
+    pub(super) fn defers(&self, record: RecordId, now: Instant) -> bool {
+        self.detector.lock().defers(record, now)
     }
 
     pub(super) fn succeeded(&self, first_delivery_ms: i64, clock: &Clock) {

@@ -10,7 +10,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
     budget::Budget,
-    outage::Spared,
+    outage::{Sampling, Spared},
 };
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
 use parking_lot::Mutex;
@@ -144,6 +144,11 @@ impl TopicControl {
             self.report(None, DeliveryAction::BreakerOpened, self.settings().breaker_policy.as_ref());
         }
         failure.counts
+    }
+
+    /// Whether the outage detector needs the result of a record that is not failing yet.
+    pub(in crate::group) fn needs_sample(&self, now: Instant) -> bool {
+        self.outage.sampling(now) == Sampling::BeforeRedeliveries
     }
 
     pub(super) fn report_spared(&self, spared: Spared) {

@@ -18,7 +18,7 @@ use busbar_delivery::{
     window::{Clock, LEASE_EXPIRED},
 };
 use busbar_proto::{
-    PartitionId,
+    Offset, PartitionId,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
     limits,
     ops::{self, SettlementKind, SettlementResult},
@@ -136,9 +136,14 @@ impl Leases {
         self.jobs.values().filter_map(until).min()
     }
 
-    /// Leases ready jobs in offset order. The caller fills in the response's partition. The last record may exceed the
-    /// room for bytes.
-    pub(super) fn lease(&mut self, room: &mut Room, clock: &Clock) -> ops::LeasedPartition {
+    /// Leases the ready jobs that are not skipped, in offset order. The caller fills in the response's partition. The
+    /// last record may exceed the room for bytes.
+    pub(super) fn lease(
+        &mut self,
+        room: &mut Room,
+        is_skipped: impl Fn(Offset) -> bool,
+        clock: &Clock,
+    ) -> ops::LeasedPartition {
         let rules = self.rules;
         let mut leased = ops::LeasedPartition::default();
         leased.lease_id = clock.random;
@@ -152,6 +157,10 @@ impl Leases {
         for (&offset, job) in self.jobs.iter_mut().filter(|(_, job)| job.phase == Phase::Ready) {
             if room.records == 0 || room.bytes == 0 || leased.records.len() as u64 == free {
                 break;
+            }
+
+            if is_skipped(job.record.offset) {
+                continue;
             }
 
             // With key order, a job takes its key at its first delivery, and keeps the key until it is done.

@@ -64,6 +64,29 @@ impl Queue {
     pub(super) fn is_used(&self) -> bool {
         !self.workers.is_empty() || !self.partitions.is_empty()
     }
+
+    fn lease(
+        &mut self,
+        key: &TopicPartition,
+        deferred: DeferredRetries,
+        room: &mut Room,
+        clock: &Clock,
+    ) -> ops::LeasedPartition {
+        let (topic, partition) = key;
+        let detector = self.outages.entry(topic.clone()).or_default();
+        let is_skipped = |offset| {
+            deferred == DeferredRetries::Skip && detector.defers((PartitionId::new(*partition), offset), clock.now)
+        };
+
+        self.partitions.get_mut(key).map(|leases| leases.lease(room, is_skipped, clock)).unwrap_or_default()
+    }
+}
+
+/// What an attempt to lease does with the retries that an outage detector puts after other jobs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DeferredRetries {
+    Skip,
+    Lease,
 }
 
 /// The result of one attempt to lease.
@@ -208,6 +231,11 @@ impl State {
     }
 
     fn lease(&mut self, node: u64, request: &ops::LeaseRequest) -> Round {
+        let round = self.lease_round(node, request, DeferredRetries::Skip);
+        if round.leased.is_empty() { self.lease_round(node, request, DeferredRetries::Lease) } else { round }
+    }
+
+    fn lease_round(&mut self, node: u64, request: &ops::LeaseRequest, deferred: DeferredRetries) -> Round {
         let bytes = if request.max_bytes == 0 { BYTES_MAX } else { request.max_bytes.min(BYTES_MAX) };
         let mut room = Room { records: request.max_records.min(RECORDS_MAX) as usize, bytes: bytes as usize };
         let mut round = Round::default();
@@ -223,8 +251,9 @@ impl State {
                 Ok(key) => {
                     self.advance(&request.group, &key).ok();
                     let clock = self.queue_clock(&request.group);
+                    leased = self.queue(&request.group).lease(&key, deferred, &mut room, &clock);
+
                     let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
-                    leased = leases.lease(&mut room, &clock);
                     round.wake_at = round.wake_at.into_iter().chain(leases.wake_at()).min();
                 }
                 Err(refusal) => leased.error = Some(partition_error(refusal)),

@@ -34,7 +34,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             dead_letters_are_stored_and_replayed;
         queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,
             jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together,
-            an_outage_uses_up_no_deliveries;
+            an_outage_uses_up_no_deliveries, an_outage_is_detected_wherever_the_jobs_are;
         transactions: readers_get_only_committed_records, an_acknowledgement_follows_its_transaction,
             a_new_instance_aborts_the_last, an_open_transaction_times_out;
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, HandlerError, Job, LeasedRecord, PullOptions, Queue, Reason, Record, Settle, Settled};
 
-use super::{LIMIT, dead_letters, summaries, text, topic_with, until};
+use super::{LIMIT, dead_letters, options, summaries, text, topic_with, until};
 
 fn setting(name: &str, value: &str) -> (String, Option<String>) {
     (name.to_owned(), Some(value.to_owned()))
@@ -123,22 +123,47 @@ pub(super) async fn an_outage_uses_up_no_deliveries(client: &Client, name: &str)
         }
         topic_with(client, queue.name(), ["a", "b", "c"]).await?;
 
-        fail_three_jobs(&queue).await?;
-        fail_three_jobs(&queue).await?;
+        settle_three_jobs(&queue, nack(Duration::ZERO)).await?;
+        settle_three_jobs(&queue, nack(Duration::ZERO)).await?;
         let attempt = pull(&queue, LIMIT).await?.context("no job")?.attempt;
         ensure!(attempt == expected, "{case}: the third delivery is attempt {attempt}");
     }
     Ok(())
 }
 
-async fn fail_three_jobs(queue: &Queue) -> anyhow::Result<()> {
+pub(super) async fn an_outage_is_detected_wherever_the_jobs_are(client: &Client, name: &str) -> anyhow::Result<()> {
+    let cases = [("apart", [0, 1, 2], false), ("released", [0, 1, 2], true), ("together", [0, 0, 0], true)];
+
+    for (case, partitions, are_released) in cases {
+        let queue = client.queue(format!("{name}-{case}"));
+        // A lease starts at a random partition, and from each empty partition it reaches partition 0 first.
+        client.admin().create_topic(queue.name(), options(12)).await?;
+        let producer = client.producer(queue.name()).build().await?;
+        for partition in partitions {
+            producer.send(Record::new("job").partition(partition)).await?.await?;
+        }
+
+        if are_released {
+            settle_three_jobs(&queue, Settle::Release { after: Duration::ZERO }).await?;
+        }
+
+        for _ in 0..10 {
+            let job = pull(&queue, LIMIT).await?.context("no job")?;
+            ensure!(job.attempt < job.max_deliveries, "{case}: the outage has used up the deliveries of {job:?}");
+            settle(&queue, &job, nack(Duration::ZERO)).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn settle_three_jobs(queue: &Queue, settlement: Settle) -> anyhow::Result<()> {
     let mut jobs = Vec::new();
     for _ in 0..3 {
         jobs.push(pull(queue, LIMIT).await?.context("no job")?);
     }
 
     for job in &jobs {
-        settle(queue, job, nack(Duration::ZERO)).await?;
+        settle(queue, job, settlement.clone()).await?;
     }
     Ok(())
 }

@@ -1,0 +1,51 @@
+//! Searches all partitions of a topic for a *sample*: a record whose result tells an outage from a bad record.
+//!
+//! A partition keeps its turn for as long as it has a record. Without this search, the retries of one record could use
+//! up that record's deliveries while the other partitions' records are still untried.
+
+use std::sync::Arc;
+
+use busbar_delivery::window::Clock;
+
+use super::{
+    assigned_partition::{AssignedPartition, Next},
+    control::Turn,
+    member::Member,
+};
+
+/// The search during one round over a member's partitions.
+#[derive(Default)]
+pub(super) struct SampleSearch<'a> {
+    /// A topic that has no sample is searched once in a round, instead of once for each partition.
+    topics_without_sample: Vec<&'a str>,
+}
+
+impl<'a> SampleSearch<'a> {
+    /// Asks the partitions of `current`'s topic for a sample, if the topic needs one. Returns the first partition that
+    /// has something for the application, and that partition's result.
+    pub(super) fn next(
+        &mut self,
+        member: &Member,
+        partitions: &'a [Arc<AssignedPartition>],
+        current: &'a AssignedPartition,
+        clock: &Clock,
+    ) -> Option<(&'a Arc<AssignedPartition>, Next)> {
+        let topic: &str = &current.topic;
+        if !current.control.needs_sample(clock.now) || self.topics_without_sample.contains(&topic) {
+            return None;
+        }
+
+        for owned in partitions.iter().filter(|owned| owned.topic == current.topic) {
+            let (next, events) = owned.next(Turn::Sample, clock);
+            member.handle_events(events);
+
+            // The regular turns that follow set the timers and start the breaker's probe.
+            if !matches!(next, Next::Nothing(_) | Next::ProbeDue) {
+                return Some((owned, next));
+            }
+        }
+
+        self.topics_without_sample.push(topic);
+        None
+    }
+}
