@@ -119,7 +119,7 @@ impl QueuePartition {
         self.outage.defers(retry, now) && !self.offer(Pick::Redelivery).new
     }
 
-    /// Whether the worker would get a job whose result the outage detector needs.
+    /// Whether the worker would get a *sample*: a job that the outage detector does not defer.
     pub(super) fn has_sample_for(&self, want: &Want, workers: &Workers, now: Instant) -> bool {
         let offer = Offer { suspect: false, ..self.offer(Pick::SafeRedelivery) };
         !self.is_next_job_deferred(now) && self.gate.pick(offer, want, workers, now).is_some()

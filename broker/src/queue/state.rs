@@ -411,11 +411,10 @@ fn serve(
     let mut grants = Vec::new();
     let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true, takes_suspect };
     let rotated = want.partitions.iter().skip(first).chain(want.partitions.iter().take(first));
-    for (key, rules) in rotated {
-        if !takes_suspect && yields_to_sample(slots, key, workers, want, clock.now) {
-            continue;
-        }
+    let yields = |key| !takes_suspect && yields_to_sample(slots, key, workers, want, clock.now);
+    let (yielding, others): (Vec<_>, Vec<_>) = rotated.partition(|&(key, _)| yields(key));
 
+    for (key, rules) in others.into_iter().chain(yielding) {
         let Some(LedPartition { partition: Some(partition), handle, .. }) = slots.get_mut(key) else { continue };
         let debtor = payer_of(want, key, rules);
         if debtor.as_ref().is_some_and(|payer| debts.contains_key(payer)) {
@@ -455,7 +454,7 @@ fn serve(
     grants
 }
 
-/// Whether a request skips a partition, because the outage detector needs the result of a job in another partition.
+/// Whether a partition is served last, because the outage detector needs the result of a job in another partition.
 /// Otherwise one job could use up its deliveries before enough others have failed to show an outage.
 fn yields_to_sample(
     slots: &BTreeMap<PartitionKey, LedPartition>,

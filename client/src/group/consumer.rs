@@ -37,6 +37,8 @@ use crate::{consumer::Item, context, resilience::breaker::BreakerState};
 
 /// How many records one partition delivers before the next partition is polled.
 const RECORDS_PER_ROUND: u32 = 64;
+/// Ends a partition's turn early, so that slow handlers don't keep the other partitions' records waiting for minutes.
+const TURN_TIME_MAX: Duration = Duration::from_millis(100);
 /// How often a closing consumer checks whether it still waits for the application.
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,6 +70,7 @@ pub struct GroupConsumer {
     /// The index of the partition being polled, and how many more records it may deliver.
     current: usize,
     quota: u32,
+    turn_ends_at: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -88,12 +91,23 @@ impl Drop for GroupConsumer {
 
 impl GroupConsumer {
     pub(super) fn new(member: Arc<Member>, worker: Option<Arc<QueueWorker>>) -> Self {
-        let timer = Box::pin(tokio::time::sleep_until(member.cluster.env.now()));
+        let now = member.cluster.env.now();
+        let timer = Box::pin(tokio::time::sleep_until(now));
         let items = VecDeque::new();
         let partitions = Vec::new();
         let ending = member.clone();
         member.tasks.on_runtime_end(move || ending.fail(GroupError::RuntimeEnded));
-        Self { member, worker, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }
+        Self {
+            member,
+            worker,
+            items,
+            partitions,
+            partitions_version: 0,
+            current: 0,
+            quota: RECORDS_PER_ROUND,
+            turn_ends_at: now + TURN_TIME_MAX,
+            timer,
+        }
     }
 
     /// Waits for the next record. Returns `None` after [`Self::close`] or [`GroupHandle::stop`].
@@ -406,8 +420,8 @@ impl GroupConsumer {
         self.poll_round_robin(&clock)
     }
 
-    /// Asks the partitions in turn for a record. A partition keeps its turn for `RECORDS_PER_ROUND` records, or until
-    /// it has none.
+    /// Asks the partitions in turn for a record. A partition keeps its turn for `RECORDS_PER_ROUND` records, for
+    /// `TURN_TIME_MAX`, or until it has no record. A sample for the outage detector may come out of turn.
     fn poll_round_robin(&mut self, clock: &Clock) -> Polled {
         let mut wake_at: Option<Instant> = None;
         let mut topics_without_probe = Vec::new();
@@ -415,13 +429,14 @@ impl GroupConsumer {
         // Each poll that finds nothing counts, so the loop ends once it is back at the partition where it began.
         let mut polls_left = self.partitions.len() + 1;
         while polls_left > 0 {
-            if self.current >= self.partitions.len() || self.quota == 0 {
+            if self.current >= self.partitions.len() || self.quota == 0 || clock.now >= self.turn_ends_at {
                 self.current = (self.current + 1) % self.partitions.len().max(1);
                 self.quota = RECORDS_PER_ROUND;
+                self.turn_ends_at = clock.now + TURN_TIME_MAX;
             }
 
             let Some(owned) = self.partitions.get(self.current) else { break };
-            let (owned, next) = match samples.next(&self.member, &self.partitions, owned, clock) {
+            let (owned, next) = match samples.next(&self.member, &self.partitions, self.current, clock) {
                 Some(sample) => sample,
                 None => poll_or_probe(&self.member, &self.partitions, owned, &mut topics_without_probe, clock),
             };

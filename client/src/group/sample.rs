@@ -1,6 +1,6 @@
 //! Searches all partitions of a topic for a *sample*: a record whose result tells an outage from a bad record.
 //!
-//! A partition keeps its turn for as long as it has a record. Without this search, the retries of one record could use
+//! A partition keeps its turn for many deliveries in a row. Without this search, the retries of one record could use
 //! up that record's deliveries while the other partitions' records are still untried.
 
 use std::sync::Arc;
@@ -21,21 +21,24 @@ pub(super) struct SampleSearch<'a> {
 }
 
 impl<'a> SampleSearch<'a> {
-    /// Asks the partitions of `current`'s topic for a sample, if the topic needs one. Returns the first partition that
+    /// Asks the partitions of the current topic for a sample, if the topic needs one. Returns the first partition that
     /// has something for the application, and that partition's result.
     pub(super) fn next(
         &mut self,
         member: &Member,
         partitions: &'a [Arc<AssignedPartition>],
-        current: &'a AssignedPartition,
+        current_index: usize,
         clock: &Clock,
     ) -> Option<(&'a Arc<AssignedPartition>, Next)> {
+        let current = partitions.get(current_index)?;
         let topic: &str = &current.topic;
         if !current.control.needs_sample(clock.now) || self.topics_without_sample.contains(&topic) {
             return None;
         }
 
-        for owned in partitions.iter().filter(|owned| owned.topic == current.topic) {
+        // A released or rejected sample does not end the search, so a fixed start could starve the later partitions.
+        let from_current = partitions.iter().cycle().skip(current_index).take(partitions.len());
+        for owned in from_current.filter(|owned| owned.topic == current.topic) {
             let (next, events) = owned.next(Turn::Sample, clock);
             member.handle_events(events);
 

@@ -68,13 +68,16 @@ async fn an_outage_makes_no_dead_letters_whether_handlers_fail_quickly_or_slowly
     }
 }
 
-/// Nacks `count` deliveries. Each backoff is over before the next poll, as for a worker that pulls over HTTP.
-async fn nack_slowly(group: GroupBuilder, count: usize) -> GroupStats {
+/// Nacks `count` deliveries. Each retry is due at the next poll, as for a worker that pulls over HTTP.
+async fn nack_and_commit(group: GroupBuilder, count: usize) -> GroupStats {
     let mut consumer = group.build().await.expect("a consumer");
+    // Let the member open and fetch all partitions.
+    sleep(SECOND).await;
+
     for _ in 0..count {
         let record = within(60 * SECOND, "a record", consumer.next()).await.expect("a member").expect("a record");
         record.nack_because(Some(Duration::ZERO), "no database").expect("a lease");
-        sleep(SECOND).await;
+        consumer.commit().await.expect("a commit");
     }
 
     consumer.close().await.expect("a commit");
@@ -87,7 +90,7 @@ async fn an_outage_makes_no_dead_letters_however_the_records_are_spread() {
         for limit in [2, 3, 5] {
             let group = client_with(&records).await.group("g").topics(["t"]);
 
-            let stats = nack_slowly(group.max_deliveries(limit).outage_grace(300 * SECOND), 20).await;
+            let stats = nack_and_commit(group.max_deliveries(limit).outage_grace(300 * SECOND), 20).await;
             assert_eq!(stats.dead_lettered, 0, "{records:?}, limit {limit}");
         }
     }
@@ -97,7 +100,7 @@ async fn an_outage_makes_no_dead_letters_however_the_records_are_spread() {
 async fn a_member_that_restarts_during_an_outage_detects_the_outage_again() {
     let client = client_with(&[1, 1, 1]).await;
     for run in 0..2 {
-        let stats = nack_slowly(client.group("g").topics(["t"]), 20).await;
+        let stats = nack_and_commit(client.group("g").topics(["t"]), 20).await;
         assert_eq!(stats.dead_lettered, 0, "run {run}");
     }
 }
@@ -120,6 +123,22 @@ async fn a_lone_bad_record_gets_no_extra_delivery() {
     let stats = work(group_with(10).await, SECOND / 100, |offset| offset == 4).await;
     assert_eq!(stats.dead_lettered, 1);
     assert_eq!(stats.nacked, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_consumer_retries_a_bad_record_beside_the_backlog_of_other_partitions() {
+    let client = client_with(&[1, 100, 100]).await;
+    let mut consumer = client.group("g").topics(["t"]).build().await.expect("a consumer");
+
+    for _ in 0..30 {
+        let record = within(60 * SECOND, "a record", consumer.next()).await.expect("a member").expect("a record");
+        sleep(SECOND).await;
+
+        let settled = if record.partition() == 0 { record.nack_because(None, "bad") } else { record.ack() };
+        settled.expect("a lease");
+    }
+
+    assert_eq!(consumer.stats().dead_lettered, 1);
 }
 
 #[tokio::test(start_paused = true)]

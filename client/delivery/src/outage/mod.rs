@@ -115,7 +115,7 @@ pub fn spared_delay(requested: Option<Duration>, backoff: Duration) -> Duration 
     requested.map_or(backoff, |delay| delay.max(BACKOFF_MIN))
 }
 
-/// Whether the detector needs the result of a record that has not been tried yet.
+/// Whether the detector needs the result of a record outside the current streak of failures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sampling {
     #[default]
@@ -157,7 +157,8 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// Whether further successes change nothing until the next failure, so that the caller may omit them.
+    /// Whether a record that started after the last failure has succeeded. The caller may then omit further successes
+    /// until the next failure.
     pub fn is_idle(&self) -> bool {
         self.successes.is_some_and(|successes| successes.first_delivery_ms > self.last_failure_ms)
     }

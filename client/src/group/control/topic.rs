@@ -146,7 +146,7 @@ impl TopicControl {
         failure.counts
     }
 
-    /// Whether the outage detector needs the result of a record that is not failing yet.
+    /// Whether the outage detector needs the result of another record than the retries that it defers.
     pub(in crate::group) fn needs_sample(&self, now: Instant) -> bool {
         self.outage.sampling(now) == Sampling::BeforeRedeliveries
     }

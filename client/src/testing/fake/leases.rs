@@ -136,44 +136,51 @@ impl Leases {
         self.jobs.values().filter_map(until).min()
     }
 
-    /// Leases the ready jobs that are not skipped, in offset order. The caller fills in the response's partition. The
-    /// last record may exceed the room for bytes.
-    pub(super) fn lease(
-        &mut self,
-        room: &mut Room,
-        is_skipped: impl Fn(Offset) -> bool,
-        clock: &Clock,
-    ) -> ops::LeasedPartition {
-        let rules = self.rules;
-        let mut leased = ops::LeasedPartition::default();
-        leased.lease_id = clock.random;
-        leased.lease_ms = rules.lease.as_millis() as u64;
-        leased.max_deliveries = rules.deliveries_max;
+    /// The jobs that may be leased now, in offset order.
+    pub(super) fn available(&self) -> Vec<Offset> {
+        if self.free_leases() == 0 {
+            return Vec::new();
+        }
 
-        let free = rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })));
         let started = self.jobs.values().filter(|job| job.deliveries > 0);
-        let mut busy_keys: BTreeSet<Bytes> = started.filter_map(|job| job.record.key.clone()).collect();
-
-        for (&offset, job) in self.jobs.iter_mut().filter(|(_, job)| job.phase == Phase::Ready) {
-            if room.records == 0 || room.bytes == 0 || leased.records.len() as u64 == free {
-                break;
-            }
-
-            if is_skipped(job.record.offset) {
-                continue;
-            }
-
+        let mut busy_keys: BTreeSet<&Bytes> = started.filter_map(|job| job.record.key.as_ref()).collect();
+        let mut available = Vec::new();
+        for job in self.jobs.values().filter(|job| job.phase == Phase::Ready) {
             // With key order, a job takes its key at its first delivery, and keeps the key until it is done.
-            if rules.by_key
+            if self.rules.by_key
                 && job.deliveries == 0
                 && let Some(key) = &job.record.key
             {
                 if busy_keys.contains(key) {
                     continue;
                 }
-                busy_keys.insert(key.clone());
+                busy_keys.insert(key);
+            }
+            available.push(job.record.offset);
+        }
+        available
+    }
+
+    fn free_leases(&self) -> u64 {
+        self.rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })))
+    }
+
+    /// Leases these available jobs, as far as there is room. The caller fills in the response's partition. The last
+    /// record may exceed the room for bytes.
+    pub(super) fn lease(&mut self, offsets: &[Offset], room: &mut Room, clock: &Clock) -> ops::LeasedPartition {
+        let rules = self.rules;
+        let mut leased = ops::LeasedPartition::default();
+        leased.lease_id = clock.random;
+        leased.lease_ms = rules.lease.as_millis() as u64;
+        leased.max_deliveries = rules.deliveries_max;
+
+        let free = self.free_leases();
+        for offset in offsets.iter().map(|offset| offset.get()) {
+            if room.records == 0 || room.bytes == 0 || leased.records.len() as u64 == free {
+                break;
             }
 
+            let Some(job) = self.jobs.get_mut(&offset) else { continue };
             room.records -= 1;
             room.bytes = room.bytes.saturating_sub(job.bytes());
             if job.deliveries == 0 {

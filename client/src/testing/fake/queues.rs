@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use busbar_delivery::{outage::Detector, window::Clock};
 use busbar_proto::{
-    NodeId, PartitionId, Reason, Refusal,
+    NodeId, Offset, PartitionId, Reason, Refusal,
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
 };
@@ -65,28 +65,21 @@ impl Queue {
         !self.workers.is_empty() || !self.partitions.is_empty()
     }
 
-    fn lease(
-        &mut self,
-        key: &TopicPartition,
-        deferred: DeferredRetries,
-        room: &mut Room,
-        clock: &Clock,
-    ) -> ops::LeasedPartition {
-        let (topic, partition) = key;
-        let detector = self.outages.entry(topic.clone()).or_default();
-        let is_skipped = |offset| {
-            deferred == DeferredRetries::Skip && detector.defers((PartitionId::new(*partition), offset), clock.now)
+    /// A partition's available jobs. The retries that the outage detector defers are left out while the `requested`
+    /// partitions of the topic have another job.
+    fn offer(&self, key: &TopicPartition, requested: &[TopicPartition], now: Instant) -> Vec<Offset> {
+        let available = |key: &TopicPartition| self.partitions.get(key).map(Leases::available).unwrap_or_default();
+        let is_deferred = |(topic, partition): &TopicPartition, offset: Offset| {
+            self.outages.get(topic).is_some_and(|detector| detector.defers((PartitionId::new(*partition), offset), now))
+        };
+        let has_sample = |other: &TopicPartition| {
+            other.0 == key.0 && available(other).into_iter().any(|offset| !is_deferred(other, offset))
         };
 
-        self.partitions.get_mut(key).map(|leases| leases.lease(room, is_skipped, clock)).unwrap_or_default()
+        let mut offer = available(key);
+        offer.retain(|&offset| !is_deferred(key, offset) || !requested.iter().any(has_sample));
+        offer
     }
-}
-
-/// What an attempt to lease does with the retries that an outage detector puts after other jobs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DeferredRetries {
-    Skip,
-    Lease,
 }
 
 /// The result of one attempt to lease.
@@ -231,11 +224,6 @@ impl State {
     }
 
     fn lease(&mut self, node: u64, request: &ops::LeaseRequest) -> Round {
-        let round = self.lease_round(node, request, DeferredRetries::Skip);
-        if round.leased.is_empty() { self.lease_round(node, request, DeferredRetries::Lease) } else { round }
-    }
-
-    fn lease_round(&mut self, node: u64, request: &ops::LeaseRequest, deferred: DeferredRetries) -> Round {
         let bytes = if request.max_bytes == 0 { BYTES_MAX } else { request.max_bytes.min(BYTES_MAX) };
         let mut room = Room { records: request.max_records.min(RECORDS_MAX) as usize, bytes: bytes as usize };
         let mut round = Round::default();
@@ -245,15 +233,20 @@ impl State {
         let first = self.queue_clock(&request.group).random as usize % partitions.len().max(1);
         partitions.rotate_left(first);
 
-        for wire in partitions {
-            let mut leased = ops::LeasedPartition::default();
-            match self.open(node, request, &wire) {
-                Ok(key) => {
-                    self.advance(&request.group, &key).ok();
-                    let clock = self.queue_clock(&request.group);
-                    leased = self.queue(&request.group).lease(&key, deferred, &mut room, &clock);
+        let opened: Vec<_> = partitions.iter().map(|wire| self.open(node, request, wire)).collect();
+        let requested: Vec<_> = opened.iter().flatten().cloned().collect();
+        for key in &requested {
+            self.advance(&request.group, key).ok();
+        }
 
+        for (wire, opened) in partitions.into_iter().zip(opened) {
+            let mut leased = ops::LeasedPartition::default();
+            match opened {
+                Ok(key) => {
+                    let clock = self.queue_clock(&request.group);
+                    let offer = self.queue(&request.group).offer(&key, &requested, clock.now);
                     let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
+                    leased = leases.lease(&offer, &mut room, &clock);
                     round.wake_at = round.wake_at.into_iter().chain(leases.wake_at()).min();
                 }
                 Err(refusal) => leased.error = Some(partition_error(refusal)),
