@@ -9,7 +9,7 @@ import unittest
 from pods import CHART, LATEST_LEVEL, ROOT
 from processes import eventually, output_of
 
-OLD_COMMIT = "3b50ba1"
+OLD_COMMIT = re.findall(r"^\| 0\.3\.0 \| `(\w+)`", (ROOT / "docs/operating/UPGRADING.md").read_text(), re.MULTILINE)[0]
 OLD_CHART = "busbar-0.3.0.tgz"
 OLD_LEVEL = 8
 

@@ -102,7 +102,7 @@ class Chart(unittest.TestCase):
         self.assertIn(f"feature_level_max = {pods.LATEST_LEVEL}\n", node_toml(first_pod(render({})[NODES], {})))
 
     def test_a_new_cluster_is_held_at_the_level_of_its_image(self) -> None:
-        for tag, level in (("v0.3.0-arm64", "8"), ("0.4.0", "11")):
+        for tag, level in (("v0.3.0-arm64", "8"), ("0.4.0", "11"), ("0.5.0", "12")):
             objects = render({"image": {"tag": tag}})
             self.assertIn(f"feature_level_max = {level}\n", node_toml(first_pod(objects[NODES], {})))
             self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": level})

@@ -7,12 +7,20 @@ wanted=${1:-}
 here="$PWD/tests/released"
 new="$CARGO_TARGET_DIR/quick"
 work="$CARGO_TARGET_DIR/released"
+table=docs/operating/UPGRADING.md
+
+# Prints "VERSION COMMIT FEATURE-LEVEL" for each release in the manual's table, oldest first.
+releases() {
+    tr -d '`' <"$table" | sed -n 's/^| \([0-9.]*\) | \([0-9a-f]\{7,\}\) | \([0-9]*\) |$/\1 \2 \3/p' | tac
+}
+
+commit_of() { releases | awk -v version="$1" '$1 == version { print $2 }'; }
 
 # extract_features COMMIT: gives the release's dependencies the features that `busbar-features` names, so that cargo
 # reuses the checkout's `dev` build. A release from before that package takes 0.3.0's, which pins the same openraft.
 extract_features() {
     features_commit=$1
-    git cat-file -e "$1:tests/features" 2>/dev/null || features_commit=3b50ba1
+    git cat-file -e "$1:tests/features" 2>/dev/null || features_commit=$(commit_of 0.3.0)
 
     rm -rf "$work/features"
     mkdir -p "$work/features"
@@ -67,7 +75,6 @@ END
 
 # check VERSION COMMIT FEATURE-LEVEL
 check() {
-    [ "${wanted:-$1}" = "$1" ] || return 0
     old="$work/$1"
     if [ ! -e "$old/complete" ]; then
         echo "== $1: building the release"
@@ -103,13 +110,16 @@ check() {
     echo "compatible with release $1"
 }
 
-if [ -n "$wanted" ] && ! grep -qF "check $wanted " "$0"; then
-    echo "compat: no release '$wanted': the end of $0 lists them" >&2
+selected=$(releases | awk -v version="$wanted" 'version == "" || $1 == version')
+if [ -z "$selected" ]; then
+    echo "compat: no release '$wanted' in the table of $table" >&2
     exit 2
 fi
 mkdir -p "$work"
 "$here/program.sh" "$PWD/client" "$PWD/proto" "$work/program"
-check 0.1.0 31ea918 1
-check 0.2.0 e319f32 4
-check 0.3.0 3b50ba1 8
-check 0.4.0 f0934d8 11
+# The list has its own descriptor, because the checks may read stdin.
+while read -r version commit level <&3; do
+    check "$version" "$commit" "$level"
+done 3<<END
+$selected
+END

@@ -41,11 +41,13 @@ pub enum FeatureLevel {
     V11 = 11,
     /// All formats that release 0.5.0 adds.
     V12 = 12,
+    /// All formats that release 0.6.0 adds.
+    V13 = 13,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V12;
+    pub const LATEST: Self = Self::V13;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -108,6 +110,7 @@ impl TryFrom<u32> for FeatureLevel {
             10 => Ok(Self::V10),
             11 => Ok(Self::V11),
             12 => Ok(Self::V12),
+            13 => Ok(Self::V13),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

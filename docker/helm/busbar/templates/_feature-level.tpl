@@ -1,8 +1,8 @@
-{{- define "busbar.latestLevel" }}12{{ end }}
+{{- define "busbar.latestLevel" }}13{{ end }}
 
 {{/* The highest level that the image supports. A tag that names no earlier release counts as the latest. */}}
 {{- define "busbar.imageLevel" -}}
-{{ get (dict "3" "8" "4" "11") (include "busbar.minorVersion" .) | default (include "busbar.latestLevel" .) }}
+{{ get (dict "3" "8" "4" "11" "5" "12") (include "busbar.minorVersion" .) | default (include "busbar.latestLevel" .) }}
 {{- end }}
 
 {{/* The value of `cluster.feature_level_max`, or empty for no limit. Templates use this, not .Values.featureLevel. */}}
