@@ -11,24 +11,20 @@ use busbar_proto::{GroupName, limits, policy::Canary};
 use futures::future::BoxFuture;
 
 use super::{
-    assigned_partition::RevokeTimeouts,
     assignment_event::AssignmentEvent,
     callback::Callback,
-    canary::Reporter,
-    committer::Committer,
     consumer::GroupConsumer,
     control::{Controls, DeliveryEvent, GroupBreaker},
-    dead_letter::{DeadLetterPolicy, DlqProducers, Expired},
-    dedup::{Dedup, IDS_MAX},
-    dlq_task::DlqTask,
-    failures,
-    inspector::Inspector,
-    member::{Member, Options},
+    dead_letter::{DeadLetterPolicy, DlqProducers, Expired, task::DlqTask},
+    member::{Member, Options, committer::Committer, session::Session, start_offsets},
+    partition::{
+        RevokeTimeouts,
+        dedup::{Dedup, IDS_MAX},
+    },
     queue_worker,
     removed::RemovedRecords,
+    reports::{canary::Reporter, failures, inspector::Inspector},
     rules::Rules,
-    session::Session,
-    start_offsets,
     worker::WorkerBuilder,
 };
 use crate::{

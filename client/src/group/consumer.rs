@@ -18,20 +18,15 @@ use futures::{
 use tokio::time::{Instant, Sleep};
 
 use super::{
-    assigned_partition::{AssignedPartition, Next},
-    batches,
     control::{DeliverySettings, Turn},
     error::GroupError,
     handle::GroupHandle,
-    member::Member,
-    partition_reader::BufferedRecord,
-    probe,
+    member::{Member, session},
+    partition::{AssignedPartition, Next, probe, reader::BufferedRecord, sample::SampleSearch},
     queue_worker::QueueWorker,
     received::Received,
-    running,
-    sample::SampleSearch,
-    session,
     stats::GroupStats,
+    worker::{batches, running},
 };
 use crate::{consumer::Item, context, resilience::breaker::BreakerState};
 

@@ -17,16 +17,18 @@ use busbar_proto::TopicId;
 use tokio::time::Instant;
 
 #[cfg(feature = "testing")]
-use super::test_delivery::TestDelivery;
 use super::{
-    assigned_partition::AssignedPartition,
     control::{DeliveryEvent, DeliverySettings, Settlement, describe},
     error::SettleError,
-    handler::{HandlerError, Job, Remedy},
     member::Member,
+    partition::AssignedPartition,
     queue_worker::Lease,
-    renewal::{LeaseEnd, Renewal},
     stats::Counter,
+    test_delivery::TestDelivery,
+    worker::{
+        handler::{HandlerError, Job, Remedy},
+        renewal::{LeaseEnd, Renewal},
+    },
 };
 use crate::{
     consumer::ConsumedRecord,

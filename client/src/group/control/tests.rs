@@ -19,13 +19,13 @@ use proptest::prelude::*;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::{
+    DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, GroupBreaker, Settlement, TopicControl, Turn,
+};
 use crate::{
-    group::control::{
-        DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, GroupBreaker, Settlement, TopicControl, Turn,
-    },
     group::{
+        partition::solo::{SoloAccess, SoloSlot},
         rules::Rules,
-        solo::{SoloAccess, SoloSlot},
     },
     resilience::{breaker::BreakerState, budget::RetryBudget},
 };

@@ -21,7 +21,7 @@ use super::{
     outage::SharedDetector,
     settings::DeliverySettings,
 };
-use crate::{group::failures::Unreported, resilience::breaker::BreakerState};
+use crate::{group::reports::failures::Unreported, resilience::breaker::BreakerState};
 
 #[derive(Debug)]
 struct Inner {

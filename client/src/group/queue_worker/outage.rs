@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use tokio::time::Instant;
 
-use crate::group::session::OUTAGE_MIN;
+use crate::group::member::session::OUTAGE_MIN;
 
 #[derive(Debug, Default)]
 pub(super) struct Outage {

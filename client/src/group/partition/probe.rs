@@ -7,15 +7,12 @@ use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
 
-use super::{
-    assigned_partition::{AssignedPartition, Next},
-    control::Turn,
-    member::Member,
-};
+use super::{AssignedPartition, Next};
+use crate::group::{control::Turn, member::Member};
 
 /// Asks the partitions of `due`'s topic for a probe until one has something. Returns that partition and its result.
 /// If no partition has anything, the result is the earliest time to ask again.
-pub(super) fn next<'a>(
+pub(in crate::group) fn next<'a>(
     member: &Member,
     partitions: &'a [Arc<AssignedPartition>],
     due: &'a Arc<AssignedPartition>,

@@ -14,15 +14,15 @@ const RELEASED_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Membership {
     /// 0 until the member has joined.
-    pub(super) member_id: u64,
-    pub(super) coordinator: Option<Address>,
-    pub(super) session_timeout: Duration,
+    pub(in crate::group) member_id: u64,
+    pub(in crate::group) coordinator: Option<Address>,
+    pub(in crate::group) session_timeout: Duration,
     /// When the coordinator may consider the member dead, unless it responds to another heartbeat first.
-    pub(super) expires_at: Option<Instant>,
+    pub(in crate::group) expires_at: Option<Instant>,
     /// The most recently released claims.
-    pub(super) released: VecDeque<Claim>,
+    pub(in crate::group) released: VecDeque<Claim>,
     /// How many of `released` were sent on the current stream.
-    pub(super) sent: usize,
+    pub(in crate::group) sent: usize,
 }
 
 impl Membership {

@@ -7,18 +7,18 @@ use crate::cluster::watch::TopicWatch;
 
 /// Shared by a member's partitions, so that the member warns once.
 #[derive(Debug)]
-pub(super) struct KeylessWarning {
+pub(in crate::group) struct KeylessWarning {
     group: String,
     logged: Once,
 }
 
 impl KeylessWarning {
-    pub(super) fn new(group: String) -> Self {
+    pub(in crate::group) fn new(group: String) -> Self {
         Self { group, logged: Once::new() }
     }
 
     /// Notes a record that has an identity and no key.
-    pub(super) fn note(&self, topic: &TopicWatch) {
+    pub(in crate::group) fn note(&self, topic: &TopicWatch) {
         // The count is read for each record, because a topic can grow.
         if self.logged.is_completed() || topic.view().partitions() == 1 {
             return;

@@ -4,37 +4,35 @@ use std::sync::{Arc, atomic::Ordering};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 
-use super::{
-    consumer::GroupConsumer, contained::Contained, error::GroupError, member::Member, received::Received,
-    renewal::Renewal,
-};
+use super::{contained::Contained, renewal::Renewal};
+use crate::group::{consumer::GroupConsumer, error::GroupError, member::Member, received::Received};
 
 /// The running handlers. Dropping this value cancels them, which is not their records' fault and uses up no delivery.
-pub(super) struct Running<F> {
+pub(in crate::group) struct Running<F> {
     member: Arc<Member>,
     handlers: FuturesUnordered<F>,
 }
 
 impl<F: Future<Output = ()>> Running<F> {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { member, handlers: FuturesUnordered::new() }
     }
 
-    pub(super) fn push(&mut self, handler: F) {
+    pub(in crate::group) fn push(&mut self, handler: F) {
         self.handlers.push(handler);
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(in crate::group) fn count(&self) -> usize {
         self.handlers.len()
     }
 
     /// Waits until a handler ends. `None` if there is none. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<()> {
+    pub(in crate::group) async fn next(&mut self) -> Option<()> {
         self.handlers.next().await
     }
 
     /// Waits until all handlers have ended. Cancel safe.
-    pub(super) async fn finish(&mut self) {
+    pub(in crate::group) async fn finish(&mut self) {
         while self.next().await.is_some() {}
     }
 }
@@ -54,7 +52,7 @@ impl<F> Drop for Running<F> {
 /// Runs up to `limit` handlers at once. With key order, the consumer withholds a record until the earlier records of
 /// its key are done, so this loop need not compare keys. Each record's lease is renewed beside its handler, or a slow
 /// handler's record would be delivered a second time.
-pub(super) async fn for_each<F: Future<Output = ()>>(
+pub(in crate::group) async fn for_each<F: Future<Output = ()>>(
     consumer: &mut GroupConsumer,
     limit: usize,
     handle: impl Fn(Received) -> F,

@@ -8,6 +8,13 @@
 //! Invariants: records are delivered only while the partition is active. They can be settled until it is sealed, so the
 //! last commit covers every settlement. Refused commits are retried with backoff.
 
+pub(super) mod dedup;
+pub(super) mod keyless_warning;
+pub(super) mod probe;
+pub(super) mod reader;
+pub(super) mod sample;
+pub(super) mod solo;
+
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::window::{Clock, DeliveryId, Snapshot, Stale, Window};
@@ -15,13 +22,15 @@ use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::{
+    reader::{BufferedRecord, PartitionReader, ReadOptions},
+    solo::SoloAccess,
+};
 use super::{
-    assignment_diff::Claim,
     control::{DeliveryEvent, Settlement, TopicControl, Turn},
     error::SettleError,
-    partition_reader::{BufferedRecord, PartitionReader, ReadOptions},
+    member::assignment_diff::Claim,
     removed::RemovedRecords,
-    solo::SoloAccess,
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},

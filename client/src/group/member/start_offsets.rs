@@ -6,11 +6,12 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{assigned_partition::AssignedPartition, consumer::GroupConsumer, member::Member};
+use super::Member;
 use crate::{
     admin::Admin,
     cluster::{staleness::Staleness, watch::TopicWatch},
     error::ClientError,
+    group::{consumer::GroupConsumer, partition::AssignedPartition},
     resilience::RETRY_BACKOFF,
 };
 
@@ -18,7 +19,7 @@ use crate::{
 ///
 /// # Errors
 /// The member has failed, or a partition has no offset after the request timeout.
-pub(super) async fn wait_until_committed(
+pub(in crate::group) async fn wait_until_committed(
     consumer: &GroupConsumer,
     member: &Member,
     topics: &[Arc<TopicWatch>],

@@ -31,9 +31,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{
+    Member,
     assignment_diff::{Assigned, Claim},
-    error::GroupError,
-    member::Member,
 };
 use crate::{
     cluster::{
@@ -42,6 +41,7 @@ use crate::{
         pool::{self, StreamPermit},
     },
     error::{ClientError, TransportError},
+    group::error::GroupError,
 };
 
 /// The capacity of the stream's request queue, which holds the join, releases and heartbeats.
@@ -50,7 +50,7 @@ const REQUEST_QUEUE_CAPACITY: usize = 64;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the coordinator to confirm a `Leave`.
-pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(in crate::group) const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 /// The stream is abandoned after this many heartbeat intervals without a response.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
@@ -60,7 +60,7 @@ const UNKNOWN_TOPIC_ERRORS_MAX: u32 = 20;
 /// backoff, so nodes that point at each other would otherwise cause a busy loop.
 const HINTED_FAILURES_MAX: u32 = 3;
 /// A shorter time without a coordinator or a leader is not logged.
-pub(super) const OUTAGE_MIN: Duration = Duration::from_secs(5);
+pub(in crate::group) const OUTAGE_MIN: Duration = Duration::from_secs(5);
 
 /// Why a stream ended.
 enum StreamEnd {
@@ -90,14 +90,14 @@ struct Stream {
 }
 
 /// Maintains a member's stream to its coordinator.
-pub(super) struct Session {
+pub(in crate::group) struct Session {
     member: Arc<Member>,
     /// Whether the log has told that the coordinator does not respond.
     has_warned: AtomicBool,
 }
 
 impl Session {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { member, has_warned: AtomicBool::new(false) }
     }
 
@@ -118,7 +118,7 @@ impl Session {
     }
 
     /// Keeps the member in its group until it leaves or fails.
-    pub(super) async fn run(self) {
+    pub(in crate::group) async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
         let mut hint = None;
         let mut unknown_topic_errors = 0;
@@ -242,7 +242,7 @@ impl Session {
         let stuck = |_| StreamEnd::lost("the request queue of a new stream is full".to_owned());
         requests.try_send(request(Action::Join(self.join()))).map_err(stuck)?;
 
-        let stream = super::canary::with_version(&self.member, ReceiverStream::new(queue));
+        let stream = crate::group::reports::canary::with_version(&self.member, ReceiverStream::new(queue));
         let response = pool::groups(channel).member(stream).await;
         let events = response.map_err(|status| self.refused(&status))?.into_inner();
 

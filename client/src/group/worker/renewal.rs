@@ -11,8 +11,12 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{error::SettleError, handler::HandlerError, member::Member, received::Source};
-use crate::{consumer::ConsumedRecord, runtime::env::FAR};
+use super::handler::HandlerError;
+use crate::{
+    consumer::ConsumedRecord,
+    group::{error::SettleError, member::Member, received::Source},
+    runtime::env::FAR,
+};
 
 /// A lease is renewed this often in its time, so that one renewal may be late.
 const RENEWALS_PER_LEASE: u32 = 3;
@@ -32,9 +36,9 @@ pub enum LeaseEnd {
 
 /// The lease of one delivery, apart from the right to settle it.
 pub(crate) struct Renewal {
-    pub(super) record: Arc<ConsumedRecord>,
-    pub(super) member: Arc<Member>,
-    pub(super) source: Source,
+    pub(in crate::group) record: Arc<ConsumedRecord>,
+    pub(in crate::group) member: Arc<Member>,
+    pub(in crate::group) source: Source,
 }
 
 impl Renewal {
@@ -51,7 +55,7 @@ impl Renewal {
     /// Runs `work` to its end, and renews the lease for up to [`Self::default_limit`]. A lease that a policy sets is
     /// not renewed. Renewal continues while the member is cut off, or a member that reconnects would start the record a
     /// second time.
-    pub(super) async fn beside<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(in crate::group) async fn beside<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let has_policy = self.source.settings(&self.member, &self.record).lease_policy.is_some();
         if has_policy {
@@ -72,7 +76,7 @@ impl Renewal {
 
     /// The length of this delivery's lease. A queue's setting may have changed since the worker joined, so only the
     /// broker's grant counts there.
-    pub(super) fn lease(&self) -> Duration {
+    pub(in crate::group) fn lease(&self) -> Duration {
         match &self.source {
             Source::Queue(lease) => lease.granted,
             source => source.settings(&self.member, &self.record).lease,
@@ -128,7 +132,7 @@ impl Renewal {
     }
 
     /// Renews the lease until `limit` has passed or an extension fails.
-    pub(super) async fn renew_for(&self, limit: Duration) -> LeaseEnd {
+    pub(in crate::group) async fn renew_for(&self, limit: Duration) -> LeaseEnd {
         let env = &self.member.cluster.env;
         let end = env.now() + limit.min(FAR);
 

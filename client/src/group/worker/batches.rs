@@ -2,7 +2,9 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use super::{builder::RECORDS_MAX, consumer::GroupConsumer, error::GroupError, member::Member, received::Received};
+use crate::group::{
+    builder::RECORDS_MAX, consumer::GroupConsumer, error::GroupError, member::Member, received::Received,
+};
 
 /// The records so far. If the call is cancelled, they are given back without using up a delivery.
 struct Collected(Vec<Received>);
@@ -14,7 +16,7 @@ impl Drop for Collected {
 }
 
 /// See [`GroupConsumer::next_batch`].
-pub(super) async fn collect(
+pub(in crate::group) async fn collect(
     consumer: &mut GroupConsumer,
     records_max: usize,
     wait: Duration,

@@ -11,31 +11,31 @@ use std::{
 
 use busbar_proto::ops::{ReportFailuresRequest, TopicFailures, traffic_client::TrafficClient};
 
-use super::member::Member;
+use crate::group::member::Member;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The failures in one topic since the last report.
 #[derive(Debug, Default)]
-pub(super) struct Unreported {
+pub(in crate::group) struct Unreported {
     failed: AtomicU32,
     dead_letters: AtomicU32,
 }
 
 impl Unreported {
-    pub(super) fn add_failed(&self, deliveries: usize) {
+    pub(in crate::group) fn add_failed(&self, deliveries: usize) {
         if deliveries > 0 {
             self.failed.fetch_add(deliveries.try_into().unwrap_or(u32::MAX), Relaxed);
         }
     }
 
-    pub(super) fn add_dead_letter(&self) {
+    pub(in crate::group) fn add_dead_letter(&self) {
         self.dead_letters.fetch_add(1, Relaxed);
     }
 }
 
 /// Runs until the member stops. A report that fails is dropped: sent late, it would show as a burst.
-pub(super) async fn report(member: Arc<Member>) {
+pub(in crate::group) async fn report(member: Arc<Member>) {
     loop {
         tokio::time::sleep(member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
 

@@ -14,12 +14,11 @@ use busbar_proto::{Offset, limits, ops, v1};
 use bytes::Bytes;
 use tokio::sync::OwnedMutexGuard;
 
-use super::{
-    assigned_partition::AssignedPartition, committer::entry_of, error::SettleError, member::Member, received::Received,
-};
+use super::{Member, committer::entry_of};
 use crate::{
     cluster::{Call, Repeat, rpc::Rpc as _},
     error::ClientError,
+    group::{error::SettleError, partition::AssignedPartition, received::Received},
 };
 
 /// Partitions in one request.

@@ -14,8 +14,10 @@ use busbar_proto::{
 use tokio::time::Instant;
 use tonic::{Code, Request, Response};
 
-use super::{member::Member, stats::GroupStats};
-use crate::cluster::{Call, Repeat};
+use crate::{
+    cluster::{Call, Repeat},
+    group::{member::Member, stats::GroupStats},
+};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while nothing changes.
@@ -24,7 +26,7 @@ const REPORT: Call =
     Call { what: "report the outcomes of deliveries", repeat: Repeat::Safe, timeout: Duration::from_secs(2) };
 
 /// The request that opens a member's stream.
-pub(super) fn with_version<T>(member: &Member, stream: T) -> Request<T> {
+pub(in crate::group) fn with_version<T>(member: &Member, stream: T) -> Request<T> {
     let mut request = Request::new(stream);
     if let Some(version) = member.options.version.as_ref().and_then(|version| version.parse().ok()) {
         request.metadata_mut().insert(headers::MEMBER_VERSION, version);
@@ -43,7 +45,7 @@ struct Totals {
 
 /// Reports for a member that has a version. The coordinator ignores other versions than the canary's, so this does not
 /// depend on the policies that the client may see.
-pub(super) struct Reporter {
+pub(in crate::group) struct Reporter {
     member: Arc<Member>,
     /// The totals as of the last confirmed report. A report has only the deliveries since then.
     reported: Totals,
@@ -51,12 +53,12 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { reported: Totals::default(), idle_until: member.cluster.env.now(), member }
     }
 
     /// Runs until the member stops.
-    pub(super) async fn run(mut self) {
+    pub(in crate::group) async fn run(mut self) {
         loop {
             tokio::time::sleep(self.member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
             self.report().await;
@@ -64,7 +66,7 @@ impl Reporter {
     }
 
     /// Sends a report if one is due, and adopts the response.
-    pub(super) async fn report(&mut self) {
+    pub(in crate::group) async fn report(&mut self) {
         let member = &self.member;
         let GroupStats { acked, nacked, rejected, expired, .. } = member.counters.read();
         let totals = Totals {

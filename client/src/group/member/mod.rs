@@ -12,6 +12,14 @@
 //! Invariants: no lock of the member but `last_commit` is held while a partition is locked. Only the holder of that
 //! lock takes snapshots and commits, one request at a time, so the committed state never goes back.
 
+pub(super) mod assignment_diff;
+pub(super) mod committer;
+mod membership;
+mod opener;
+pub(super) mod pending_acks;
+pub(super) mod session;
+pub(super) mod start_offsets;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -31,22 +39,24 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    activity::Activity,
-    assigned_partition::{AssignedPartition, PartitionEvents, RevokeTimeouts},
+use self::{
     assignment_diff::{Assigned, Changes, Claim, compare},
+    membership::Membership,
+    opener::PartitionOpener,
+};
+use super::{
     assignment_event::{AssignmentChange, AssignmentEvent},
     callback::{Callback, RemovedHandler, StopCondition},
     control::{Controls, DeliveryEvent, DeliverySettings, EventLog, GroupBreaker, Settlement},
     dead_letter::DlqProducers,
-    dedup::Dedup,
     error::{GroupError, SettleError},
-    keyless_warning::KeylessWarning,
-    membership::Membership,
-    opener::PartitionOpener,
+    partition::{
+        AssignedPartition, PartitionEvents, RevokeTimeouts, dedup::Dedup, keyless_warning::KeylessWarning,
+        solo::SoloSlot,
+    },
     removed::RemovedRecords,
+    reports::activity::Activity,
     rules::Rules,
-    solo::SoloSlot,
     stats::Counters,
 };
 use crate::{

@@ -13,13 +13,14 @@ use busbar_delivery::{
 use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff, policy::PolicyRef};
 use futures::{StreamExt, stream::FuturesUnordered};
 
-use super::{
-    assigned_partition::AssignedPartition, control::DeliveryAction, member::Member, partition_reader::BufferedRecord,
-    solo,
-};
 use crate::{
     data_loss::LossWarning,
     error::{ClientError, DeliveryError, SendError},
+    group::{
+        control::DeliveryAction,
+        member::Member,
+        partition::{AssignedPartition, reader::BufferedRecord, solo},
+    },
     record::Record,
 };
 
@@ -38,17 +39,17 @@ struct Letter<'a> {
 }
 
 /// Publishes a member's dead letters.
-pub(super) struct DlqTask {
+pub(in crate::group) struct DlqTask {
     member: Arc<Member>,
 }
 
 impl DlqTask {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { member }
     }
 
     /// Publishes dead letters until the member stops.
-    pub(super) async fn run(self) {
+    pub(in crate::group) async fn run(self) {
         let mut in_flight = FuturesUnordered::new();
         loop {
             for owned in self.member.partitions() {

@@ -18,14 +18,14 @@ use busbar_proto::{
 };
 use tokio::time::Instant;
 
-use super::{
-    assigned_partition::{AssignedPartition, DueCommit},
-    error::GroupError,
-    member::Member,
-};
+use super::Member;
 use crate::{
     cluster::{address::Address, pool},
     error::TransportError,
+    group::{
+        error::GroupError,
+        partition::{AssignedPartition, DueCommit},
+    },
 };
 
 /// The timeout for a commit, after which it is retried on the current coordinator.
@@ -56,17 +56,17 @@ enum RequestError {
 }
 
 /// Commits a member's progress and releases its revoked partitions.
-pub(super) struct Committer {
+pub(in crate::group) struct Committer {
     member: Arc<Member>,
 }
 
 impl Committer {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { member }
     }
 
     /// Runs until the member stops.
-    pub(super) async fn run(self) {
+    pub(in crate::group) async fn run(self) {
         let mut committed_at = self.member.cluster.env.now();
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         loop {

@@ -16,11 +16,11 @@ use crate::consumer::opening::AssignmentEpoch;
 
 /// A member's ownership of a partition, as the coordinator identifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Claim {
-    pub(super) topic: TopicId,
-    pub(super) partition: PartitionId,
+pub(in crate::group) struct Claim {
+    pub(in crate::group) topic: TopicId,
+    pub(in crate::group) partition: PartitionId,
     /// Changes whenever the partition changes owner.
-    pub(super) number: u64,
+    pub(in crate::group) number: u64,
 }
 
 impl Claim {
@@ -41,10 +41,10 @@ impl Claim {
 
 /// A partition that is assigned to the member.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Assigned {
-    pub(super) claim: Claim,
-    pub(super) topic: String,
-    pub(super) committed: Option<v1::Committed>,
+pub(in crate::group) struct Assigned {
+    pub(in crate::group) claim: Claim,
+    pub(in crate::group) topic: String,
+    pub(in crate::group) committed: Option<v1::Committed>,
 }
 
 impl Assigned {
@@ -60,18 +60,18 @@ impl Assigned {
 
 /// The actions that a new assignment requires.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Changes {
-    pub(super) begin: Vec<Assigned>,
-    pub(super) keep: Vec<AssignmentEpoch>,
-    pub(super) revoke: Vec<AssignmentEpoch>,
-    pub(super) drop: Vec<AssignmentEpoch>,
+pub(in crate::group) struct Changes {
+    pub(in crate::group) begin: Vec<Assigned>,
+    pub(in crate::group) keep: Vec<AssignmentEpoch>,
+    pub(in crate::group) revoke: Vec<AssignmentEpoch>,
+    pub(in crate::group) drop: Vec<AssignmentEpoch>,
 }
 
 /// Compares the owned partitions with the assigned ones.
 ///
 /// The coordinator always sends the whole assignment. An `AssignmentEpoch` is the member's local id for an owned
 /// partition.
-pub(super) fn compare(owned: &[(AssignmentEpoch, Claim)], assigned: Vec<Assigned>) -> Changes {
+pub(in crate::group) fn compare(owned: &[(AssignmentEpoch, Claim)], assigned: Vec<Assigned>) -> Changes {
     let mut changes = Changes::default();
     let mut wanted: BTreeMap<_, _> =
         assigned.into_iter().map(|assigned| (assigned.claim.topic_partition(), assigned)).collect();

@@ -3,21 +3,26 @@
 //! Invariant: a record is settled only after its handler has ended, so no two handlers run for one key. The exception is
 //! a handler that blocks its thread, and so can't be cancelled.
 
+pub(super) mod batches;
+pub(super) mod contained;
+pub(super) mod handler;
+pub(super) mod renewal;
+pub(super) mod runner;
+pub(super) mod running;
+
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::{
-    builder::GroupBuilder,
-    consumer::GroupConsumer,
+use self::{
     contained::Contained,
-    error::GroupError,
-    handle::GroupHandle,
     handler::{FromJob, HandlerError, Job},
-    received::Received,
     runner::{self, Runner},
+};
+use super::{
+    builder::GroupBuilder, consumer::GroupConsumer, error::GroupError, handle::GroupHandle, received::Received,
 };
 use crate::{
     error::{ClientError, ConsumeError},

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(in crate::group) struct Activity {
     /// How many deliveries the application holds, by when it got them. Their leases may have ended.
     held: BTreeMap<Instant, usize>,
     /// Since when records may have waited for the application to ask.
@@ -14,19 +14,19 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn delivered(&mut self, now: Instant) {
+    pub(in crate::group) fn delivered(&mut self, now: Instant) {
         *self.held.entry(now).or_default() += 1;
         self.waiting_since = Some(now);
     }
 
-    pub(super) fn settled(&mut self, delivered_at: Instant) {
+    pub(in crate::group) fn settled(&mut self, delivered_at: Instant) {
         if let Some(count) = self.held.remove(&delivered_at).filter(|count| *count > 1) {
             self.held.insert(delivered_at, count - 1);
         }
     }
 
     /// The application has asked for a record.
-    pub(super) fn polled(&mut self) {
+    pub(in crate::group) fn polled(&mut self) {
         self.waiting_since = None;
     }
 

@@ -7,15 +7,12 @@ use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
 
-use super::{
-    assigned_partition::{AssignedPartition, Next},
-    control::Turn,
-    member::Member,
-};
+use super::{AssignedPartition, Next};
+use crate::group::{control::Turn, member::Member};
 
 /// The search during one round over a member's partitions.
 #[derive(Default)]
-pub(super) struct SampleSearch<'a> {
+pub(in crate::group) struct SampleSearch<'a> {
     /// A topic that has no sample is searched once in a round, instead of once for each partition.
     topics_without_sample: Vec<&'a str>,
 }
@@ -23,7 +20,7 @@ pub(super) struct SampleSearch<'a> {
 impl<'a> SampleSearch<'a> {
     /// Asks the partitions of the current topic for a sample, if the topic needs one. Returns the first partition that
     /// has something for the application, and that partition's result.
-    pub(super) fn next(
+    pub(in crate::group) fn next(
         &mut self,
         member: &Member,
         partitions: &'a [Arc<AssignedPartition>],

@@ -15,7 +15,7 @@ use busbar_proto::{Offset, PartitionId};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 /// A member's solo slot. Nobody waits on the lock: a partition tries again when it is next polled.
-pub(super) type SoloSlot = Arc<RwLock<()>>;
+pub(in crate::group) type SoloSlot = Arc<RwLock<()>>;
 
 #[derive(Debug)]
 enum Hold {
@@ -25,7 +25,7 @@ enum Hold {
 
 /// One partition's use of the slot. Dropping it frees the slot.
 #[derive(Debug)]
-pub(super) struct SoloAccess {
+pub(in crate::group) struct SoloAccess {
     slot: SoloSlot,
     hold: Option<Hold>,
     group: String,
@@ -36,7 +36,7 @@ pub(super) struct SoloAccess {
 }
 
 impl SoloAccess {
-    pub(super) fn new(slot: SoloSlot, group: String, topic: Arc<str>, partition: PartitionId) -> Self {
+    pub(in crate::group) fn new(slot: SoloSlot, group: String, topic: Arc<str>, partition: PartitionId) -> Self {
         Self { slot, hold: None, group, topic, partition, deliveries: 0 }
     }
 
@@ -48,7 +48,7 @@ impl SoloAccess {
     }
 
     /// Takes the slot as the window needs it, if the other partitions allow that. Returns how the slot is held.
-    pub(super) fn acquire<R>(&mut self, window: &Window<R>) -> Option<SlotUse> {
+    pub(in crate::group) fn acquire<R>(&mut self, window: &Window<R>) -> Option<SlotUse> {
         self.release_unused(window);
 
         if self.hold.is_none() {
@@ -76,7 +76,7 @@ impl SoloAccess {
     }
 
     /// Frees the slot of a paused partition, whose waiting suspects would otherwise hold up other topics.
-    pub(super) fn pause<R>(&mut self, window: &Window<R>) {
+    pub(in crate::group) fn pause<R>(&mut self, window: &Window<R>) {
         if self.held() == Some(SlotUse::Shared) && !window.has_suspects_in_flight() {
             self.hold = None;
         }
@@ -88,7 +88,7 @@ impl SoloAccess {
     }
 
     /// Notes a solo delivery, and logs the first of a series.
-    pub(super) fn delivered(&mut self, offset: Offset) {
+    pub(in crate::group) fn delivered(&mut self, offset: Offset) {
         self.deliveries += 1;
         if self.deliveries == 1 {
             let Self { group, topic, partition, .. } = &*self;
@@ -104,6 +104,6 @@ impl SoloAccess {
 }
 
 /// Logs the record that the solo deliveries have found.
-pub(super) fn log_poison(topic: &str, partition: PartitionId, offset: Offset) {
+pub(in crate::group) fn log_poison(topic: &str, partition: PartitionId, offset: Offset) {
     tracing::warn!(%topic, %partition, %offset, "giving up a poison record, whose deliveries ended in crashes");
 }

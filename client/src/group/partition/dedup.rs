@@ -9,10 +9,10 @@ use busbar_proto::batch::{BatchHeader, RecordView};
 use twox_hash::XxHash64;
 
 /// The limit on identities remembered per partition.
-pub(super) const IDS_MAX: usize = 4096;
+pub(in crate::group) const IDS_MAX: usize = 4096;
 const IDS_DEFAULT: usize = 1024;
 
-/// Defines which records are duplicates of each other; see [`GroupBuilder::dedup`](super::GroupBuilder::dedup).
+/// Defines which records are duplicates of each other; see [`GroupBuilder::dedup`](crate::group::GroupBuilder::dedup).
 ///
 /// A record's identity is stored as a 64-bit hash (XXH64 with a fixed seed). A record with a new identity is dropped by
 /// mistake with a probability of `ids / 2^64`. For the default of 1024 that is 6 in 10^17, or one mistake in 28,000
@@ -68,12 +68,12 @@ impl Dedup {
     }
 
     /// The configured number of identities, not yet validated.
-    pub(super) fn ids_max(&self) -> usize {
+    pub(in crate::group) fn ids_max(&self) -> usize {
         self.ids
     }
 
     /// Returns the record's identity, if it has one.
-    pub(super) fn identity(&self, header: &BatchHeader, record: &RecordView) -> Option<u64> {
+    pub(in crate::group) fn identity(&self, header: &BatchHeader, record: &RecordView) -> Option<u64> {
         let value = |name: &str| record.header(name).map(AsRef::as_ref);
         // The first part separates the kinds of identity.
         match &self.by {

@@ -3,6 +3,8 @@
 //! A record becomes a dead letter when it is rejected or has used up its deliveries. So does a whole batch that
 //! cannot be decoded.
 
+pub(super) mod task;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_delivery::{
@@ -13,7 +15,7 @@ use busbar_proto::{Reason, policy::PolicyRef};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
-use super::partition_reader::BufferedRecord;
+use super::partition::reader::BufferedRecord;
 use crate::{
     cluster::Cluster,
     companion_topic,

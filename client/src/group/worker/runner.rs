@@ -8,8 +8,12 @@ use std::{pin::pin, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{consumer::GroupConsumer, error::GroupError, received::Received, running::Running};
-use crate::{error::ConsumeError, runtime::env::FAR};
+use super::running::Running;
+use crate::{
+    error::ConsumeError,
+    group::{consumer::GroupConsumer, error::GroupError, received::Received},
+    runtime::env::FAR,
+};
 
 /// The pause after a partition could not be read.
 const READ_ERROR_PAUSE: Duration = Duration::from_millis(200);
@@ -33,9 +37,9 @@ pub trait Runner: Sync {
     }
 }
 
-/// The loop of [`Worker::run_with`](super::Worker::run_with). Hands records to `runner` until a stop, the consumer's
+/// The loop of [`Worker::run_with`](crate::group::Worker::run_with). Hands records to `runner` until a stop, the consumer's
 /// end or a fatal error. The running handlers then get `drain_timeout` to finish, and are cancelled after that.
-pub(super) async fn work(
+pub(in crate::group) async fn work(
     consumer: &mut GroupConsumer,
     runner: &impl Runner,
     drain_timeout: Duration,

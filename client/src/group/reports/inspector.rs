@@ -14,24 +14,26 @@ use busbar_proto::{
 };
 use tonic::Code;
 
-use super::{assigned_partition::AssignedPartition, member::Member};
-use crate::cluster::address::Address;
+use crate::{
+    cluster::address::Address,
+    group::{member::Member, partition::AssignedPartition},
+};
 
 /// Longer than the coordinator keeps a call without questions.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 
-pub(super) struct Inspector {
+pub(in crate::group) struct Inspector {
     member: Arc<Member>,
 }
 
 impl Inspector {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>) -> Self {
         Self { member }
     }
 
     /// Runs until the member stops.
-    pub(super) async fn run(self) {
+    pub(in crate::group) async fn run(self) {
         loop {
             let session = self.member.coordinator().await;
             tokio::select! {

@@ -17,17 +17,19 @@ use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
 use super::{
-    assigned_partition::{AssignedPartition, PartitionEvents},
+    Member,
     assignment_diff::{Assigned, Claim},
-    member::Member,
-    partition_reader::{BufferedRecord, ReadOptions},
-    solo::SoloAccess,
 };
 use crate::{
     admin::transactions::Transactions,
     cluster::{Call, Repeat, pool, watch::TopicWatch},
     consumer::{Core, OnLoss, StartAt, subscription::Subscription},
     error::ClientError,
+    group::partition::{
+        AssignedPartition, PartitionEvents,
+        reader::{BufferedRecord, ReadOptions},
+        solo::SoloAccess,
+    },
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
@@ -47,12 +49,12 @@ pub(super) struct PartitionOpener {
 }
 
 impl PartitionOpener {
-    pub(super) fn new(member: Arc<Member>, share: u64) -> Self {
+    pub(in crate::group) fn new(member: Arc<Member>, share: u64) -> Self {
         Self { member, share, permits: Semaphore::new(CONCURRENT_OPENS_MAX) }
     }
 
     /// Opens the new partitions, and resizes the credit of the existing ones to the new share.
-    pub(super) async fn run(self, added: Vec<(Arc<AssignedPartition>, Assigned)>) {
+    pub(in crate::group) async fn run(self, added: Vec<(Arc<AssignedPartition>, Assigned)>) {
         for core in self.member.cores.lock().await.values() {
             // A separate statement, or the view would stay locked while each subscription is locked. Subscriptions take
             // the two locks in the opposite order.

@@ -80,13 +80,13 @@ impl<A: FromJob, B: FromJob> FromJob for (A, B) {
 // `HandlerError` does not implement `Error`, because that would conflict with the conversion from all errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerError {
-    pub(super) remedy: Remedy,
-    pub(super) reason: Arc<str>,
+    pub(in crate::group) remedy: Remedy,
+    pub(in crate::group) reason: Arc<str>,
 }
 
 /// What happens to the record. The remedy is an error, so that it can travel as the root cause of another error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Remedy {
+pub(in crate::group) enum Remedy {
     /// `None` stands for the backoff.
     #[error("the handler asks for a retry")]
     Retry(Option<Duration>),

@@ -25,18 +25,17 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    assigned_partition::{AssignedPartition, Next, PartitionEvents},
-    callback::StopCondition,
-    control::{Dispatcher, Gate, Turn},
-    dedup::Dedup,
-    keyless_warning::KeylessWarning,
-    removed::RemovedRecords,
-    solo::SoloAccess,
+    AssignedPartition, Next, PartitionEvents, dedup::Dedup, keyless_warning::KeylessWarning, solo::SoloAccess,
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
     decompression::BatchOpener,
     error::ConsumeError,
+    group::{
+        callback::StopCondition,
+        control::{Dispatcher, Gate, Turn},
+        removed::RemovedRecords,
+    },
     record::BatchRecords,
 };
 
@@ -53,16 +52,16 @@ const DEFERRALS_LOGGED_MIN: u32 = 4;
 
 /// A record in the window, with the credit of the batch that it keeps in memory.
 #[derive(Debug)]
-pub(super) struct BufferedRecord {
-    pub(super) record: Arc<ConsumedRecord>,
+pub(in crate::group) struct BufferedRecord {
+    pub(in crate::group) record: Arc<ConsumedRecord>,
     /// If the value is a whole batch that cannot be decoded: the number of records that its header declares.
-    pub(super) batch_records: Option<u32>,
+    pub(in crate::group) batch_records: Option<u32>,
     credit: Option<Arc<BatchCredit>>,
 }
 
 impl BufferedRecord {
     /// Returns a hash of the record's key.
-    pub(super) fn key(&self) -> Option<u64> {
+    pub(in crate::group) fn key(&self) -> Option<u64> {
         self.record.key().map(|key| hash(key))
     }
 
@@ -112,12 +111,12 @@ impl BatchCursor {
 
 /// How a partition's records are read.
 #[derive(Debug)]
-pub(super) struct ReadOptions {
-    pub(super) dedup: Option<Dedup>,
-    pub(super) keyless_warning: Arc<KeylessWarning>,
-    pub(super) stop: Option<StopCondition>,
+pub(in crate::group) struct ReadOptions {
+    pub(in crate::group) dedup: Option<Dedup>,
+    pub(in crate::group) keyless_warning: Arc<KeylessWarning>,
+    pub(in crate::group) stop: Option<StopCondition>,
     /// The largest batch that fits into a dead letter; 0 if dead letters are off.
-    pub(super) dead_batch_bytes_max: usize,
+    pub(in crate::group) dead_batch_bytes_max: usize,
 }
 
 impl ReadOptions {
@@ -131,9 +130,9 @@ impl ReadOptions {
 /// The state that a partition has once it is open.
 #[derive(Debug)]
 pub(super) struct PartitionReader {
-    pub(super) core: Arc<Core>,
-    pub(super) window: Window<BufferedRecord>,
-    pub(super) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
+    pub(in crate::group) core: Arc<Core>,
+    pub(in crate::group) window: Window<BufferedRecord>,
+    pub(in crate::group) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
     options: ReadOptions,
     solo: SoloAccess,
     batches: VecDeque<FetchedBatch>,
@@ -158,7 +157,7 @@ pub(super) struct PartitionReader {
 
 impl PartitionReader {
     /// The subscription starts at the window's next offset.
-    pub(super) fn new(
+    pub(in crate::group) fn new(
         owned: &AssignedPartition,
         core: Arc<Core>,
         mut window: Window<BufferedRecord>,
@@ -185,7 +184,7 @@ impl PartitionReader {
     }
 
     /// Queues a fetched batch.
-    pub(super) fn put(&mut self, partition: PartitionId, fetched: FetchedBatch) {
+    pub(in crate::group) fn put(&mut self, partition: PartitionId, fetched: FetchedBatch) {
         self.dispatcher.arrived(fetched.from, self.read_up_to, || self.core.cluster.env.now());
         self.batches.push_back(fetched);
 
@@ -200,7 +199,7 @@ impl PartitionReader {
     }
 
     /// The state of a record.
-    pub(super) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
+    pub(in crate::group) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
         let mut inspection = self.dispatcher.inspect(&self.window, offset, clock);
         let is_waiting = matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued);
         if is_waiting && self.solo.waits_for_other(&self.window) {
@@ -236,7 +235,7 @@ impl PartitionReader {
     }
 
     /// Fires the window's timers and returns the number of leases that expired.
-    pub(super) fn tick(&mut self, clock: &Clock) -> u64 {
+    pub(in crate::group) fn tick(&mut self, clock: &Clock) -> u64 {
         let expired = self.dispatcher.tick(&mut self.window, clock);
         expired.iter().for_each(|&offset| self.window.replace(offset, BufferedRecord::detach));
         expired.len() as u64
@@ -246,7 +245,7 @@ impl PartitionReader {
     ///
     /// Records are decoded only on demand: the reader alternates between asking the window for a delivery and reading
     /// one more record, until the window delivers, the window is full, or nothing more has been fetched.
-    pub(super) fn next(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
+    pub(in crate::group) fn next(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
         match self.dispatcher.gate(&mut self.window, turn, clock) {
             Gate::Pass => {}
             Gate::Duplicate(delivery_id, record, event) => return Next::Record(delivery_id, record, vec![event]),
@@ -414,7 +413,7 @@ impl PartitionReader {
     }
 
     /// When the next lease, backoff or delay ends.
-    pub(super) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+    pub(in crate::group) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         self.window.wake_at(clock).into_iter().chain(self.dispatcher.duplicate_lease_end()).min()
     }
 
