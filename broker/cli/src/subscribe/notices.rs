@@ -80,7 +80,7 @@ pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
 pub(super) fn report_retries() {
     let log = tracing_subscriber::fmt().without_time().with_target(false).with_ansi(false).with_writer(std::io::stderr);
     let filter = "busbar_client::consumer::core=warn,busbar_client::group::partition::reader=warn,\
-                  busbar_client::group::isolation=info,busbar_client::group::dead_letter=warn,\
+                  busbar_client::group::partition::solo=info,busbar_client::group::dead_letter=warn,\
                   busbar_client::group::dead_letter::task=off,\
                   busbar_client::data_loss=warn,busbar_client::consumer::filter_check=warn";
     log.with_env_filter(filter).init();
