@@ -401,7 +401,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // A deliberate bug for the simulator's self-test.
             self.checkpoint_now(at)
         } else {
-            checkpoints.read(&at).ok().flatten()?
+            let read = checkpoints.read(&at);
+            read.inspect_err(|error| tracing::warn!(%at, %error, "can't read a checkpoint, so the log is not purged"))
+                .ok()??
         };
         Some(CheckpointBuilder { checkpoints, row, stored: true })
     }

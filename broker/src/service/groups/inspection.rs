@@ -254,9 +254,10 @@ impl InspectionHandler {
 
 fn check(answers: &[InspectionAnswer]) -> Result<(), Refusal> {
     let is_short = |inspection: &RecordInspection| {
-        let texts = [&inspection.last_reason, &inspection.policy, &inspection.push_failure]
-            .into_iter()
-            .chain(&inspection.dead_letter_topic);
+        let texts =
+            [&inspection.last_reason, &inspection.policy, &inspection.push_failure, &inspection.dead_letter_error]
+                .into_iter()
+                .chain(&inspection.dead_letter_topic);
         texts.map(String::len).all(|bytes| bytes <= TEXT_BYTES_MAX)
     };
     if answers.len() <= MEMBER_QUESTIONS_MAX
