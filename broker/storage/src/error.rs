@@ -1,8 +1,8 @@
 //! The engine's errors, one enum per operation.
 //!
 //! A torn tail, corruption and an I/O failure are handled differently. A torn tail is not an error (see
-//! [`crate::RecoveryReport`]). Corruption is never resolved by dropping data. An I/O failure on the write path is fatal
-//! for the process.
+//! [`crate::RecoveryReport`]). Corruption is never resolved by dropping data. A failed write or sync of appended
+//! entries is fatal for the process. A failed read, repair or rewrite is returned to the caller.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,5 +1,8 @@
 //! The JSON documents that both the HTTP API and `busbar -o json` return, and how they are derived from the client's
 //! results. Their keys are stable. Where the wire has 0 or an empty text for "none", they have `null`.
+//!
+//! An operation that takes several calls of the client is here too, so that both run the same steps. So some functions
+//! change the cluster: they delete records, reset offsets or pause groups.
 
 #![expect(missing_docs, reason = "fields are JSON keys, described where the name does not say enough")]
 

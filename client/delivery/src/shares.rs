@@ -1,6 +1,6 @@
-//! Keeps records with priority from starving new records. Redeliveries have priority, and so have *suspects*: records
-//! that may have crashed a worker, and get a *solo delivery*, with no other record beside them. Groups, queues and
-//! `busbar push` share these rules.
+//! Keeps records with priority from starving new records. Redeliveries have priority, and so have solo
+//! deliveries, which run with no other record beside them. A queue and `busbar push` deliver each suspect solo. A
+//! group's suspects first run concurrently, and get solo deliveries after a second crash.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl RedeliveryStreak {
     }
 }
 
-/// Limits the time for which *suspects*, the records that must be handled alone, keep other records waiting.
+/// Limits the time for which the solo deliveries of suspects keep other records waiting.
 ///
 /// ```text
 ///  |turn|------- rest -------|  turn  |--------------- rest ---------------|

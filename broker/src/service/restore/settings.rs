@@ -3,8 +3,9 @@
 //! `theirs` is the catalog (the replicated metadata) of the source cluster. Each command is first applied to `trial`, a
 //! copy of this cluster's catalog.
 //!
-//! Invariants: nothing that this cluster has is replaced, and the caller can still administer it. A user of this cluster
-//! gets no right that was meant for another of the same name.
+//! Invariants: nothing that this cluster has is replaced, and the caller can still administer it. A rule that names a
+//! user of the source is skipped if this cluster has another user of that name. A rule with a pattern is copied, with a
+//! warning for such a user.
 
 use std::collections::BTreeMap;
 

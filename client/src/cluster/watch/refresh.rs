@@ -2,7 +2,8 @@
 //! newer epoch wins.
 //!
 //! A refresh also decides that a topic was deleted. One node that does not know the topic may be lagging, but all nodes
-//! except one cannot be: a quorum of the catalog's three voters commits a topic's creation.
+//! except one cannot be: a majority of the catalog's voters commits a topic's creation, and with two or more voters
+//! that is at least two nodes.
 //!
 //! Rounds are paced, so that a busy producer costs a broker at most a few calls per second.
 

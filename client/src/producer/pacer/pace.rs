@@ -4,7 +4,7 @@
 //! *untimed* record is so small a part of the limit that it is admitted without reading the clock.
 //!
 //! A producer does not know how many others share its limit, so it applies two rules:
-//! - it never exceeds the whole limit;
+//! - it stays within the whole limit, except one on bytes with compression, where only the brokers know the size;
 //! - its unfinished records fit a window, which follows the delay that the brokers report. Records then wait in `send`
 //!   and not in the buffer, where their delivery timeout would run, and batches stay small.
 

@@ -55,7 +55,7 @@ const BATCH: u32 = 4;
 #[derive(Default)]
 struct Buffered {
     chunks: VecDeque<Bytes>,
-    /// Chunks received since the last [`Self::compact`], including those already consumed.
+    /// Chunks received since the last [`Self::compact`]. Consumed chunks count until their request is decoded.
     fresh: usize,
     /// Whether the last chunk before the `fresh` chunks is a copy.
     is_copied: bool,
