@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 use self::{
     contained::Contained,
     handler::{FromJob, HandlerError, Job},
-    runner::{self, Runner},
+    runner::Runner,
 };
 use super::{
     builder::GroupBuilder, consumer::GroupConsumer, error::GroupError, handle::GroupHandle, received::Received,
