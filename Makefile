@@ -19,28 +19,33 @@ KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 WORKSPACE := --workspace --no-default-features
-# These two packages bring 70 dependencies that nothing else needs, so only `test-all` builds them.
+# The packages that are no default members. Only `test-all` builds them.
 EXTRAS := busbar-models busbar-outbox-examples
 # The demo and the tests have one feature set, so that each reuses the other's build. jemalloc is not in it.
-CORE := $(WORKSPACE) $(addprefix --exclude ,$(EXTRAS))
+CORE := --no-default-features
 # The named packages, with the feature set of CORE.
 packages = $(addprefix --package ,$(1) busbar-features) --no-default-features
-# Only a lint compiles the fuzz targets here.
+# The features that no test turns on. `lint-all` adds those that need a C library.
+LINTED_FEATURES := busbar-bench/nats busbar-chaos/nats busbar-fuzz/libfuzzer busbar-sim/planted
 LINTED := $(if $(P),$(call packages,$(P)),$(WORKSPACE))
-LINTED += $(if $(filter busbar-fuzz,$(or $(P),busbar-fuzz)),--features busbar-fuzz/libfuzzer)
+LINTED += $(addprefix --features ,$(filter $(if $(P),$(P)/%,%),$(LINTED_FEATURES)))
 # Outside the scenarios, only the tests of the outbox examples need an outside program.
 CHECK_PROGRAMS := $(if $(filter busbar-outbox-examples,$(P)),postgres)
+# The outside programs of the lints, and of the ignored scenarios that `ci` runs.
+CI_PROGRAMS := $(LINTERS) chromium minio openssl xz
 # Naming an example gives the dependencies the features of the tests.
 BUILD_DEMO := $(CARGO) build --locked $(CORE) --bin busbar --example shop
 BUILD_BENCH := $(RELEASE_ENV); cargo build --release --locked $(PROGRAMS) --bin busbar-bench
 NEXTEST := $(CARGO) nextest run --locked
-# Filtersets of nextest: the tests that `test` leaves to `test-all`, and the tests that need a missing program.
-DEFERRED := ($$(.ci/deps deferred-filter))
+# $(call nextest_on,DIRECTORY): the scenarios take the programs there, and don't each ask cargo whether they are fresh.
+nextest_on = $(ENV); TEST_PROGRAMS="$$CARGO_TARGET_DIR/$(1)" cargo nextest run --locked $(CORE)
+# Filtersets of nextest: the ignored tests that `ci` runs, and the tests that need a missing program.
+SAMPLE := ($$(.ci/deps sample-filter))
 MISSING := ($$(.ci/deps missing-filter))
 
 .DEFAULT_GOAL := help
-.PHONY: help deps tools busbar build programs demo shop unit check test test-all lint doc doc-all fix compat
-.PHONY: test-build test-run test-extras test-deferred
+.PHONY: help deps tools busbar build programs demo shop unit check test ci test-all lint lint-all doc doc-all fix compat
+.PHONY: test-programs test-build test-run test-sample test-extras test-ignored
 .PHONY: docs cross shipped dist installcheck deny
 .PHONY: kafka-conformance kafka-mirroring kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
@@ -86,14 +91,17 @@ unit: ## the quick tests of the libraries and the command, without real nodes
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
 	@.ci/deps with nextest $(CHECK_PROGRAMS)
-	$(NEXTEST) $(if $(P),$(call packages,$(P)) --profile crate,$(CORE) --profile quick) -E "not $(MISSING)" --no-tests=pass
+	$(NEXTEST) $(if $(P),$(call packages,$(P)) --profile crate --run-ignored all,$(CORE) --profile quick) -E "not $(MISSING)" --no-tests=pass
 	@.ci/deps missing $(LINTERS) $(CHECK_PROGRAMS)
 
 test: ## the tests that need only Rust, some with real nodes; reuses the demo's build
 	@.ci/timed "$(MAKE)" test-build test-run
 
-test-all: ## `test`, then lints, documentation, and every other test but the long ones of `soak`
-	@.ci/timed "$(MAKE)" test tools lint doc test-extras programs test-deferred; code=$$?; .ci/deps missing && exit $$code
+ci: ## `test`, lints, documentation, the released data, some simulator seeds, and a few tests with outside programs
+	@.ci/timed "$(MAKE)" test lint doc test-sample; code=$$?; .ci/deps missing $(CI_PROGRAMS) && exit $$code
+
+test-all: ## `test`, lints, documentation, and every other test but the long ones of `soak`
+	@.ci/timed "$(MAKE)" test tools lint doc test-extras programs test-ignored; code=$$?; .ci/deps missing && exit $$code
 
 lint: ## format and lints; never writes to the tree
 	@.ci/deps with $(LINTERS)
@@ -111,6 +119,13 @@ lint: ## format and lints; never writes to the tree
 	$(ENV); ! .ci/deps has shellcheck || shellcheck --external-sources --check-sourced $(SHELL_SOURCES)
 	$(ENV); ! .ci/deps has actionlint || actionlint .github/workflows/*.yml
 
+# The chaos tool links an installed librdkafka. `lint` turns the planted bugs on, so their switches are linted off too.
+lint-all: ## lint with the features that need a C library: jemalloc and librdkafka
+	@.ci/deps kafka
+	$(ENV); use_kafka_libraries; lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && \
+	PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" cargo clippy --locked --workspace --all-features --all-targets -- -D warnings
+	$(CARGO) clippy --locked -p busbar-planted -- -D warnings
+
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
 doc: ## check the published crates' documentation, and the client without its optional features
 	$(CARGO) clippy --locked -p busbar-client -- -D warnings
@@ -127,22 +142,29 @@ docs: ## the manual as a searchable site, in site/book of the target directory (
 	@.ci/deps docs
 	@$(ENV); python3 -B .ci/site/build.py "$$CARGO_TARGET_DIR/site"
 
-test-build:
+test-programs:
 	@.ci/deps with nextest
 	$(BUILD_DEMO)
+
+test-build: test-programs
 	$(NEXTEST) $(CORE) --no-run
 
-# These scenarios run the demo's busbar.
 test-run:
-	$(ENV); TEST_BUSBAR="$$CARGO_TARGET_DIR/debug/busbar" cargo nextest run --locked $(CORE) -E "not $(DEFERRED)"
+	$(call nextest_on,debug)
 	$(CARGO) test --locked $(CORE) --doc
 
-test-extras:
-	$(NEXTEST) $(call packages,$(EXTRAS)) -E "not $(MISSING) - package(busbar-features)"
-
-test-deferred:
+test-sample:
+	@.ci/deps with nextest $(CI_PROGRAMS)
 	.ci/deps-test
-	$(NEXTEST) $(CORE) -E "$(DEFERRED) - $(MISSING)"
+	$(BUILD_DEMO) --bin busbar-sim
+	$(call nextest_on,debug) --run-ignored only -E "$(SAMPLE) - $(MISSING)"
+
+test-extras:
+	$(NEXTEST) $(call packages,$(EXTRAS)) --run-ignored all -E "not $(MISSING) - package(busbar-features)"
+
+test-ignored:
+	.ci/deps-test
+	$(call nextest_on,quick) --run-ignored only -E "not $(MISSING)"
 
 fix: ## format and apply clippy's suggestions
 	@.ci/deps with python node go

@@ -39,7 +39,8 @@ note "Real processes, shared groups" "$bin/busbar-chaos" --raft-groups 2 --minut
 note "Simulated transactions" "$bin/busbar-sim" --transactions --seeds 200
 note "Simulated remote storage" "$bin/busbar-sim" --remote --seeds 200
 note "Real processes, transfers" "$bin/busbar-chaos" --transfers --kills 30
-note "Long tests" sh -c 'cargo nextest run --locked --workspace --no-default-features --profile soak --cargo-quiet 2>&1'
+note "Long tests" env TEST_PROGRAMS="$CARGO_TARGET_DIR/quick" \
+    sh -c 'cargo nextest run --locked --no-default-features --profile soak --run-ignored all --cargo-quiet 2>&1'
 seed=$(date +%s)
 note "Property tests, seed $seed" env PROPTEST_RNG_SEED="$seed" sh -ec '
     PROPTEST_CASES=20000 cargo test --quiet --release --locked -p busbar-client --lib

@@ -1,4 +1,4 @@
-# On a pull request: the whole check of `.ci/run`.
+# On a pull request: the check of `.ci/run`.
 name: ci
 
 on:

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`process`] | a cluster of `busbar serve` processes: start, kill, pause, join |
 //! | [`node`] | one such process, its directory and its ports |
+//! | [`locks`] | for tests that need a fixed port or the whole machine |
 //! | [`scratch`] | temporary directories for the nodes' data |
 //! | [`dev`] | a local cluster of `busbar dev up` |
 //! | [`minio`] | a MinIO server, as the nodes' object store |
@@ -35,10 +36,12 @@ pub mod groups;
 pub mod hostile;
 pub mod http;
 pub mod kafka;
+pub mod locks;
 pub mod minio;
 pub mod node;
 mod ports;
 pub mod process;
+mod programs;
 pub mod relocate;
 pub mod rot;
 pub mod scratch;

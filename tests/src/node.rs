@@ -16,8 +16,11 @@ use tokio::{
     process::{Child, Command},
 };
 
-pub use crate::ports::{free_address, free_addresses, free_base_port, prefer_ports};
 use crate::wait::within;
+pub use crate::{
+    ports::{free_address, free_addresses, free_base_port, prefer_ports},
+    programs::{busbar, example, program},
+};
 
 /// Timeout for a process to print its `ready` line. It allows for a full journal and a busy machine.
 const READY_LIMIT: Duration = Duration::from_secs(60);
@@ -25,26 +28,6 @@ const READY_LIMIT: Duration = Duration::from_secs(60);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// The number of log lines shown when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
-
-/// The `busbar` binary to test: the one that `TEST_BUSBAR` names, or else [`program`].
-///
-/// # Panics
-/// When it was not built.
-pub fn busbar() -> PathBuf {
-    std::env::var_os("TEST_BUSBAR").map_or_else(|| program("busbar"), PathBuf::from)
-}
-
-/// One of Busbar's programs: the one beside this program, or for a test the one of cargo's profile `quick`.
-///
-/// # Panics
-/// When it was not built.
-pub fn program(name: &str) -> PathBuf {
-    let exe = std::env::current_exe().unwrap_or_else(|error| panic!("can't find our own program file: {error}"));
-    let beside = exe.with_file_name(name);
-    let quick = exe.ancestors().skip(2).take(2).map(|dir| dir.join("quick").join(name));
-    let found = [beside].into_iter().chain(quick).find(|path| path.is_file());
-    found.unwrap_or_else(|| panic!("no build of {name} near {}: run `make programs`", exe.display()))
-}
 
 /// The resident memory (`VmRSS`) of a process in bytes.
 ///

@@ -186,6 +186,7 @@ mod tests {
     use crate::{options::Options, run::run};
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "a soak"]
     async fn soak_publishing_goes_on_during_partial_partitions() -> anyhow::Result<()> {
         for fault in ["one-link", "isolate"] {
             let options =

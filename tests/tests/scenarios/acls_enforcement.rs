@@ -32,6 +32,7 @@ fn is_denied(refusal: Option<&Refusal>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_publish_stream_is_denied_by_topic_and_by_producer() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;
     let admin = User::admin(&cluster, &["a", "b", "secret"]).await?;
@@ -80,6 +81,7 @@ async fn a_publish_stream_is_denied_by_topic_and_by_producer() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_that_lags_or_restarts_decides_by_the_latest_rules() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_secure(3, &[]).await?;
     let admin = User::admin(&cluster, &["t"]).await?;
@@ -123,6 +125,7 @@ async fn a_node_that_lags_or_restarts_decides_by_the_latest_rules() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn changes_and_denials_are_audited() -> anyhow::Result<()> {
     for (mode, result) in [("permissive", "would_deny"), ("enforced", "denied")] {
         let cluster = ProcessCluster::start_secure(1, &[("security.mode", mode)]).await?;

@@ -79,6 +79,7 @@ async fn all_found(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn single_nodes_move_and_swap_addresses_under_load() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -107,6 +108,7 @@ async fn single_nodes_move_and_swap_addresses_under_load() -> anyhow::Result<()>
 
 /// It has no topic watch that would tell it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_client_that_only_administers_learns_a_new_address() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let admin = cluster.client().await?.admin();
@@ -138,12 +140,14 @@ async fn all_move_at_once(mut cluster: ProcessCluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn all_initial_nodes_move_at_once() -> anyhow::Result<()> {
     all_move_at_once(ProcessCluster::start(3).await?).await
 }
 
 /// The first node's configuration names no peer, and the others know only the first.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn all_nodes_of_a_grown_cluster_move_at_once() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     cluster.add_node().await?;
@@ -155,6 +159,7 @@ async fn all_nodes_of_a_grown_cluster_move_at_once() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_single_node_moves_and_registers_its_host_name() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     let options = TopicOptions { replicas: 1, ..TopicOptions::default() };
@@ -174,6 +179,7 @@ async fn a_single_node_moves_and_registers_its_host_name() -> anyhow::Result<()>
 
 /// The steps of OPERATIONS.md, in a cluster that has no node to spare.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_dead_node_is_replaced_at_its_address() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
@@ -204,6 +210,7 @@ async fn a_dead_node_is_replaced_at_its_address() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn pub_names_an_advertised_address_at_which_nothing_listens() -> anyhow::Result<()> {
     let wrong = free_address()?;
     let cluster = ProcessCluster::start_custom(1, &[], |node| {

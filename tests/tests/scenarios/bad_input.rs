@@ -141,6 +141,7 @@ fn bad_requests() -> Vec<(&'static str, Change, &'static str, &'static str)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn bad_batches_are_refused_with_a_reason() -> anyhow::Result<()> {
     let mut single = SingleNode::start().await?;
     single.still_serves("the start").await?;
@@ -159,6 +160,7 @@ async fn bad_batches_are_refused_with_a_reason() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn invalid_names_and_numbers_get_helpful_errors() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -236,6 +238,7 @@ fn text(path: &Path) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_does_not_start_on_a_busy_port_or_a_foreign_directory() -> anyhow::Result<()> {
     let mut single = SingleNode::start().await?;
     single.still_serves("the start").await?;
@@ -266,6 +269,7 @@ async fn a_node_does_not_start_on_a_busy_port_or_a_foreign_directory() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_wrong_configuration_is_refused_by_name() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("node.toml");
@@ -288,6 +292,7 @@ async fn a_wrong_configuration_is_refused_by_name() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn garbage_bytes_do_not_disturb_other_clients() -> anyhow::Result<()> {
     let mut single = SingleNode::start().await?;
     single.still_serves("the start").await?;
@@ -323,6 +328,7 @@ async fn garbage_bytes_do_not_disturb_other_clients() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stalled_consumer_does_not_block_others() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;

@@ -16,6 +16,7 @@ fn bench(line: &str) -> Output {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn usage_errors_exit_with_2_and_name_the_option() {
     for (line, option) in [
         ("--size 3", "--size"),
@@ -31,6 +32,7 @@ fn usage_errors_exit_with_2_and_name_the_option() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn an_unreachable_broker_exits_with_1_and_names_the_address() {
     // The port is reserved for this process, and nothing listens on it.
     let address = free_address().expect("a free port");
@@ -44,6 +46,7 @@ fn an_unreachable_broker_exits_with_1_and_names_the_address() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_matrix_continues_after_a_failed_cell_and_exits_with_1() {
     // The port is reserved for this process, and nothing listens on it.
     let address = free_address().expect("a free port");
@@ -63,6 +66,7 @@ fn a_matrix_continues_after_a_failed_cell_and_exits_with_1() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_matrix_reports_a_missing_local_cluster() {
     let dir = tempfile::tempdir().expect("a directory");
     let output = bench(&format!("matrix --dir {0} --out {0}/out", dir.path().display()));
@@ -73,6 +77,7 @@ fn a_matrix_reports_a_missing_local_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_load_on_a_new_topic_runs_while_a_node_is_stopped() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     cluster.stop(3).await?;
@@ -84,6 +89,7 @@ async fn a_load_on_a_new_topic_runs_while_a_node_is_stopped() -> anyhow::Result<
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn the_disk_is_measured_and_left_clean() {
     let dir = tempfile::tempdir().expect("a directory");
     let output = bench(&format!("disk {} --writers 2 --duration 50ms -o json", dir.path().display()));
@@ -96,6 +102,7 @@ fn the_disk_is_measured_and_left_clean() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn help_names_every_exit_code() {
     let output = bench("--help");
     assert_eq!(output.status.code(), Some(0));
@@ -105,6 +112,7 @@ fn help_names_every_exit_code() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn chaos_reports_its_checks_and_pauses_as_json() {
     let port = free_base_port().expect("free ports");
     let output =

@@ -45,6 +45,7 @@ async fn wait_for(busbar: &Busbar, state: &str, held: [u64; 2]) -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_failing_canary_loses_its_share_until_the_rollback_is_lifted() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, &[("groups.shards", "1")]).await?;
     let client = cluster.client().await?;
@@ -158,6 +159,7 @@ async fn next(consumer: &mut GroupConsumer) -> anyhow::Result<Received> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_canary_that_hangs_is_rolled_back_despite_its_lease() -> anyhow::Result<()> {
     let mut rollout = Rollout::start("rollback_after_stall: 2s").await?;
     let mut canary = rollout.canary().build().await?;
@@ -180,6 +182,7 @@ async fn a_canary_that_hangs_is_rolled_back_despite_its_lease() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_crash_rolls_a_canary_back_unless_it_is_alone() -> anyhow::Result<()> {
     let mut rollout = Rollout::start("rollback_above_failure_percent: 5").await?;
     wait_for(&rollout.busbar, "active", [2, 0]).await?;
@@ -206,6 +209,7 @@ async fn a_crash_rolls_a_canary_back_unless_it_is_alone() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stable_member_tries_the_record_that_a_canary_has_rejected() -> anyhow::Result<()> {
     let mut rollout = Rollout::start("rollback_above_failure_percent: 5, rollback_after_stall: 1h").await?;
     let mut canary = rollout.canary().build().await?;

@@ -9,16 +9,19 @@ const KILLS: u64 = 5;
 const FAULTS: &str = "kill-leader,kill,kill-all,pause,cut";
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn five_kills_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
     kills_leave_a_clean_history(KILLS, &["--raft-groups", "2"]).await
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn transfers_are_booked_exactly_once_under_kills() -> anyhow::Result<()> {
     kills_leave_a_clean_history(1, &["--transfers", "--rate", "30"]).await
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn kills_in_a_secure_cluster_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
     kills_leave_a_clean_history(2, &["--secure"]).await
 }
@@ -38,6 +41,7 @@ async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn an_upgrade_from_the_current_binary_is_rejected() -> anyhow::Result<()> {
     let output = Command::new(program("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
     let error = String::from_utf8_lossy(&output.stderr);

@@ -8,6 +8,7 @@ use busbar_tests::{cli::wait_for_output, node::busbar};
 use tokio::process::Command;
 
 #[tokio::test]
+#[ignore = "needs Helm and Python"]
 async fn the_chart_passes_its_lint_and_renders_valid_configurations() -> anyhow::Result<()> {
     let mut command = Command::new("busbar-python");
     command.args(["-B", "kubernetes/test_chart.py"]).current_dir(env!("CARGO_MANIFEST_DIR"));

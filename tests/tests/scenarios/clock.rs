@@ -129,6 +129,7 @@ async fn wait_for_log(cluster: &ProcessCluster, node: u64, text: &str) -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_single_node_survives_a_jump_and_a_start_with_a_wrong_clock() -> anyhow::Result<()> {
     let (clocks, mut cluster) = Clocks::start(1, "600000").await?;
     let client = prepare(&cluster).await?;
@@ -150,6 +151,7 @@ async fn a_single_node_survives_a_jump_and_a_start_with_a_wrong_clock() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_other_nodes_outvote_a_clock_that_stays_wrong() -> anyhow::Result<()> {
     let (clocks, mut cluster) = Clocks::start(3, "500").await?;
     let client = prepare(&cluster).await?;
@@ -169,6 +171,7 @@ async fn the_other_nodes_outvote_a_clock_that_stays_wrong() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn credentials_follow_a_step_of_the_clock_at_once() -> anyhow::Result<()> {
     let key = Key::new("a");
     let keys = tempfile::NamedTempFile::new()?;

@@ -59,6 +59,7 @@ async fn exits_for_lost_data(cluster: &mut ProcessCluster, node: u64) -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_wiped_first_node_stops_and_stays_stopped() -> anyhow::Result<()> {
     let (mut cluster, client) = grown_cluster().await?;
     cluster.kill(1).await?;
@@ -86,6 +87,7 @@ async fn a_wiped_first_node_stops_and_stays_stopped() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_first_node_that_bootstrapped_while_its_peers_were_down_stops_when_they_return() -> anyhow::Result<()> {
     let (mut cluster, client) = grown_cluster().await?;
     // A client tries its servers until its timeout.
@@ -113,6 +115,7 @@ async fn a_first_node_that_bootstrapped_while_its_peers_were_down_stops_when_the
 
 /// At another address, its peers can't tell it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn clients_avoid_a_second_cluster_among_their_servers() -> anyhow::Result<()> {
     let (mut cluster, client) = grown_cluster().await?;
     let id = client.cluster_id().context("no cluster id")?;
@@ -147,6 +150,7 @@ async fn clients_avoid_a_second_cluster_among_their_servers() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn two_wiped_nodes_of_three_do_not_replace_the_cluster() -> anyhow::Result<()> {
     let (mut cluster, _) = with_topic(ProcessCluster::start_with(3, FAST_FAILOVER).await?).await?;
     cluster.kill_together(&[1, 2]).await?;
@@ -172,6 +176,7 @@ async fn two_wiped_nodes_of_three_do_not_replace_the_cluster() -> anyhow::Result
 
 /// The cluster was created anew on purpose, and a forgotten node of the old one comes back.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stray_node_does_not_stop_a_cluster_with_records() -> anyhow::Result<()> {
     let (mut cluster, _) = grown_cluster().await?;
     cluster.kill_all().await?;

@@ -286,6 +286,7 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn cleanup_both_applies_compaction_and_retention() -> anyhow::Result<()> {
     let settings = [SETTINGS, &[("retention.check_interval_ms", "200")]].concat();
     let cluster = ProcessCluster::start_with(1, &settings).await?;
@@ -320,6 +321,7 @@ async fn cleanup_both_applies_compaction_and_retention() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn compaction_keeps_the_newest_value_of_every_key() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -386,6 +388,7 @@ async fn compaction_keeps_the_newest_value_of_every_key() -> anyhow::Result<()> 
 
 /// The node's stale replica has the records but not their tombstones, which the other replicas have already removed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stale_replica_does_not_resurrect_deleted_keys() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(4, SETTINGS).await?;
     let client = cluster.client().await?;

@@ -139,6 +139,7 @@ async fn a_group_reaches_the_end(client: &Client, want: &[Row]) -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn one_record_of_each_key_remains_on_every_replica() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -194,6 +195,7 @@ async fn confluent_kafka(cluster: &ProcessCluster, action: &str) -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn a_kafka_client_writes_and_reads_a_compacted_topic_in_every_codec() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, SETTINGS).await?;
     let client = cluster.client().await?;

@@ -28,51 +28,61 @@ async fn run(file: &str, limit: Duration) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs Node.js"]
 async fn the_modules_keep_their_rules() -> anyhow::Result<()> {
     run("modules.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node.js and Python"]
 async fn every_page_does_its_job() -> anyhow::Result<()> {
     run("pages.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_topic_gets_remote_storage() -> anyhow::Result<()> {
     run("remote.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn operators_find_transactions_settings_and_rules() -> anyhow::Result<()> {
     run("operations.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn everyday_tasks_work_also_on_a_phone() -> anyhow::Result<()> {
     run("everyday.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn killed_nodes_show() -> anyhow::Result<()> {
     run("failures.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_paused_sidecar_shows() -> anyhow::Result<()> {
     run("push.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_secure_cluster_asks_for_a_token() -> anyhow::Result<()> {
     run("sign-in.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_proxy_may_add_a_prefix_or_a_name() -> anyhow::Result<()> {
     run("proxy.test.js", LIMIT).await
 }
 
 #[tokio::test]
+#[ignore = "a soak"]
 async fn soak_pages_stay_small_with_ten_thousand_partitions() -> anyhow::Result<()> {
     run("large.test.js", 3 * LIMIT).await
 }

@@ -67,6 +67,7 @@ async fn check_intact(cluster: &ProcessCluster, client: &Client, mut published: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_damaged_node_is_repaired_from_other_replicas() -> anyhow::Result<()> {
     let (mut cluster, client, published) = filled(&[]).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
@@ -82,6 +83,7 @@ async fn a_damaged_node_is_repaired_from_other_replicas() -> anyhow::Result<()> 
 
 /// Whole ranges of the journal are wiped. The node starts, detects what it has lost, and fetches it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_with_wiped_journal_ranges_rejoins() -> anyhow::Result<()> {
     let (mut cluster, client, published) = filled(&[]).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
@@ -95,6 +97,7 @@ async fn a_node_with_wiped_journal_ranges_rejoins() -> anyhow::Result<()> {
 
 /// One closed segment is deleted and another is truncated. Both are rebuilt from other replicas.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn lost_segments_are_rebuilt() -> anyhow::Result<()> {
     let (mut cluster, client, published) = filled(&[]).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
@@ -124,6 +127,7 @@ fn scrub_count(node: &ServerNode) -> usize {
 /// `busbar log verify` lists the damage in a stopped node's directory, and `dump` shows the intact entries. The running
 /// node finds the damage by scrubbing, without any reader, and repairs it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     let (mut cluster, _client, _) = filled(&[("scrub.every_ms", "1s"), ("scrub.bytes_per_second", "1GiB")]).await?;
     let node = cluster.ids()[0];
@@ -168,6 +172,7 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
 
 /// Every node has different records damaged, so each record still has an intact copy.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn different_damage_on_every_node_is_repaired() -> anyhow::Result<()> {
     let (mut cluster, client, published) = filled(&[]).await?;
     cluster.kill_all().await?;
@@ -183,6 +188,7 @@ async fn different_damage_on_every_node_is_repaired() -> anyhow::Result<()> {
 /// A record without an intact copy fails to read, and the log names it. The records before and after it are served, and
 /// publishing continues.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_record_without_an_intact_copy_is_reported_and_never_skipped() -> anyhow::Result<()> {
     const LOST: u64 = 5;
     let (mut cluster, client, _) = filled(&[]).await?;

@@ -10,6 +10,7 @@ use serde_json::Value;
 const LIMIT: Duration = Duration::from_secs(400);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_demo_shows_a_limit_a_shadow_a_breaker_and_a_rollback() -> anyhow::Result<()> {
     let port = free_base_port()?.to_string();
     let mut demo = command(&["demo", "policies", "--base-port", &port, "-o", "json"]);

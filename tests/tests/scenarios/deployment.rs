@@ -43,6 +43,7 @@ fn the_unit_starts_at_boot_and_keeps_restarting() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs systemd"]
 fn systemd_verifies_and_enables_the_unit() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let units = root.path().join("etc/systemd/system");

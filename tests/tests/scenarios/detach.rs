@@ -23,6 +23,7 @@ fn processes(dir: &str) -> anyhow::Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_detached_cluster_holds_no_pipe_and_runs_until_down() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     // The substitution ends only when no process has its pipe open, as stdout or as descriptor 7.
@@ -51,6 +52,7 @@ async fn a_detached_cluster_holds_no_pipe_and_runs_until_down() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_cluster_that_cannot_start_leaves_nothing_running() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     let fails_with = async |flags: &[&str], cause: &str| {
@@ -71,6 +73,7 @@ async fn a_cluster_that_cannot_start_leaves_nothing_running() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     let mut owner = Command::new("cat").stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -96,6 +99,7 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_killed_demo_leaves_no_process_and_no_file() -> anyhow::Result<()> {
     let temporary = tempfile::tempdir()?;
     let port = free_base_port()?.to_string();

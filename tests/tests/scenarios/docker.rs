@@ -13,6 +13,7 @@ use busbar_tests::{
     cli::Busbar,
     http::get,
     kafka::KafkaClient,
+    locks,
     node::{busbar, program},
     process::partition_state,
     verify::verify,
@@ -274,7 +275,9 @@ async fn serve_a_laptop() -> anyhow::Result<()> {
 
 /// One test, because both parts publish port 7400.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Docker"]
 async fn the_image_serves_a_laptop_and_a_container_cut_off_the_network_comes_back() -> anyhow::Result<()> {
+    let _ports = locks::fixed_port(7400)?;
     docker(&["info"]).await.context("no Docker engine responds")?;
     let containers = Containers::build_image().await?;
     serve_a_laptop().await?;

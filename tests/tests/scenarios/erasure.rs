@@ -56,6 +56,7 @@ async fn first_record(client: &Client, topic: &str) -> anyhow::Result<(u64, Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn expired_superseded_and_deleted_records_leave_every_disk() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -95,6 +96,7 @@ async fn expired_superseded_and_deleted_records_leave_every_disk() -> anyhow::Re
 
 /// Each update is erased in a run of its own, which closes a segment.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_segments_of_a_compacted_partition_stay_few() -> anyhow::Result<()> {
     let settings = [
         ("log.journal_file_bytes", "16MiB"),
@@ -132,6 +134,7 @@ async fn the_segments_of_a_compacted_partition_stay_few() -> anyhow::Result<()> 
 
 /// New records keep arriving, so the log is never empty and its files always hold records that have not expired.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn an_expired_record_leaves_a_file_that_holds_newer_ones() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

@@ -68,6 +68,7 @@ fn wanted(of: u64) -> BTreeSet<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_filter_selects_across_a_killed_leader() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
@@ -105,6 +106,7 @@ async fn a_filter_selects_across_a_killed_leader() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn batches_without_a_match_are_not_sent() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
@@ -159,6 +161,7 @@ async fn batches_without_a_match_are_not_sent() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_filtered_group_commits_past_skipped_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -203,6 +206,7 @@ async fn a_filtered_group_commits_past_skipped_records() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn followers_serve_the_same_records_as_the_leader() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;

@@ -7,6 +7,7 @@ use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, Compression, DeliveryError, Producer, Reason, Record, StartAt, TopicOptions};
 use busbar_tests::{
     cli::Busbar,
+    locks,
     process::ProcessCluster,
     verify::{Outcome, Published, RecordId, verify_from},
     wait::eventually,
@@ -56,7 +57,9 @@ async fn fill(client: &Client) -> anyhow::Result<(Vec<Published>, DeliveryError)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyhow::Result<()> {
+    let _machine = locks::whole_machine()?;
     let reserve = reserve()?.to_string();
     let settings = [("log.reserve_disk_bytes", reserve.as_str()), ("log.segment_bytes", "4MiB")];
     let mut cluster = ProcessCluster::start_with(3, &settings).await?;
@@ -95,6 +98,7 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
 
 /// Otherwise publishes to its partitions would block, although the other replicas have free space.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_with_a_full_disk_gives_up_leadership() -> anyhow::Result<()> {
     const PARTITIONS: u32 = 6;
     let mut cluster = ProcessCluster::start(3).await?;

@@ -156,6 +156,7 @@ fn check(log: &Shared, what: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(FAST_FAILOVER).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
@@ -183,6 +184,7 @@ async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Result<()> {
     const ROUNDS: u64 = 3;
     let (cluster, client) = three_nodes(&[]).await?;
@@ -222,6 +224,7 @@ async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> anyhow::Result<()> {
     let (cluster, client) = three_nodes(&[]).await?;
     publish(&client, 600).await?;
@@ -259,6 +262,7 @@ async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_metric_and_why_show_that_records_are_tried_alone_after_two_crashes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;

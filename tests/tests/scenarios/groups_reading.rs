@@ -58,6 +58,7 @@ fn golden(name: &str) -> anyhow::Result<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn every_codec_is_read_and_an_undecodable_batch_is_never_passed() -> anyhow::Result<()> {
     let node = Node::start(&[], TopicOptions::default()).await?;
     for name in ["gzip", "snappy-raw", "snappy-xerial", "zstd-level-22"] {
@@ -89,6 +90,7 @@ async fn every_codec_is_read_and_an_undecodable_batch_is_never_passed() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() -> anyhow::Result<()> {
     let node = Node::start(&[], TopicOptions::default()).await?;
     let delay = |number: u64| match number % 4 {
@@ -118,6 +120,7 @@ async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn describe_and_sub_tell_which_unread_records_retention_removed() -> anyhow::Result<()> {
     let settings = [("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
     let node =
@@ -147,6 +150,7 @@ async fn describe_and_sub_tell_which_unread_records_retention_removed() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_running_command_keeps_its_record_through_a_rebalance_up_to_the_limit() -> anyhow::Result<()> {
     let node = Node::start(&[], TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
     node.publish([Record::new("slow").partition(1)].into_iter()).await?;

@@ -42,6 +42,7 @@ fn number_in(value: &[u8]) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, &[("limits.replicas_max", "20")]).await?;
     let create = "create orders --replicas 1 --retention 7d --retention-bytes 10GiB --max-batch-bytes 2MiB";
@@ -77,6 +78,7 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -136,6 +138,7 @@ impl Entropy for OddNumbers {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn requests_and_replies_use_new_partitions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
@@ -205,6 +208,7 @@ async fn run_relay(dir: &Path) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_relay_that_is_killed_around_each_growth_stores_each_row_once() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(RELAY_DIR) {
         return run_relay(dir.as_ref()).await;

@@ -20,6 +20,7 @@ async fn status_has(busbar: &Busbar, texts: &[&str]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_dead_nodes_replicas_wait_for_a_new_node_and_the_status_says_why() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with_room(3, &[("cluster.heal_after_ms", "3000")]).await?;
     let busbar = Busbar::new(cluster.servers());
@@ -36,6 +37,7 @@ async fn a_dead_nodes_replicas_wait_for_a_new_node_and_the_status_says_why() -> 
 
 /// `level-11.sh` says what this fixture holds.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
 async fn level_11_opens_whole() -> anyhow::Result<()> {
     let dir = unpack("level-11.tar.xz").await?;
     let _node = start_single_node_with(dir.path(), 27631, r#"transactions = { id_retention_ms = "36500d" }"#).await?;

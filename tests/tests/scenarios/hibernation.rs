@@ -77,6 +77,7 @@ async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_record_wakes_only_its_partition_without_a_retry() -> anyhow::Result<()> {
     let (cluster, client) = hibernated_cluster().await?;
     let before = leaders(&topic::partitions(&client, TOPIC).await?);
@@ -91,6 +92,7 @@ async fn a_record_wakes_only_its_partition_without_a_retry() -> anyhow::Result<(
 
 /// The leader's lease (eight times `raft.election_max_ms`) has expired by then, so it must contact its quorum again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_partition_wakes_without_a_retry_after_its_lease_expired() -> anyhow::Result<()> {
     let (cluster, client) = hibernated_cluster().await?;
     tokio::time::sleep(LEADER_LEASE + Duration::from_secs(2)).await;
@@ -99,6 +101,7 @@ async fn a_partition_wakes_without_a_retry_after_its_lease_expired() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn sleeping_partitions_of_a_killed_node_get_leaders_and_the_others_keep_theirs() -> anyhow::Result<()> {
     let (mut cluster, client) = hibernated_cluster().await?;
     let before = leaders(&topic::partitions(&client, TOPIC).await?);
@@ -124,6 +127,7 @@ async fn sleeping_partitions_of_a_killed_node_get_leaders_and_the_others_keep_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_fast_restart_leaves_no_partition_leaderless() -> anyhow::Result<()> {
     let (mut cluster, client) = hibernated_cluster().await?;
     for node in cluster.ids() {
@@ -137,6 +141,7 @@ async fn a_fast_restart_leaves_no_partition_leaderless() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_paused_leader_of_sleeping_partitions_is_replaced_and_steps_down() -> anyhow::Result<()> {
     let (cluster, client) = hibernated_cluster().await?;
     let frozen = leaders(&topic::partitions(&client, TOPIC).await?)[&0].0;
@@ -149,6 +154,7 @@ async fn a_paused_leader_of_sleeping_partitions_is_replaced_and_steps_down() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_single_replica_wakes_without_a_retry() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "300ms")]).await?;
     let client = cluster.client().await?;
@@ -165,6 +171,7 @@ async fn a_single_replica_wakes_without_a_retry() -> anyhow::Result<()> {
 
 /// More than 1,200 replicas are awake on the node, which is also more than it initializes at one time.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn partitions_hibernate_early_when_many_are_awake() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "1h")]).await?;
     let client = cluster.client().await?;

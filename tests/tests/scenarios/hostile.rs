@@ -38,6 +38,7 @@ fn lines(log: &str, word: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn stalled_subscribers_stay_within_the_memory_limit() -> anyhow::Result<()> {
     const SUBSCRIBERS: usize = 200;
     let (cluster, client, address) = single_node(&[("limits.untaken_bytes", "32MiB")]).await?;
@@ -67,6 +68,7 @@ async fn stalled_subscribers_stay_within_the_memory_limit() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn unfinished_requests_stay_within_the_memory_limit() -> anyhow::Result<()> {
     let (cluster, client, address) = single_node(&[("limits.unfinished_bytes", "16MiB")]).await?;
     let producer = client.producer(TOPIC).build().await?;
@@ -83,6 +85,7 @@ async fn unfinished_requests_stay_within_the_memory_limit() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_partial_preface_times_out() -> anyhow::Result<()> {
     let (cluster, _client, address) = single_node(&[]).await?;
     let peer_address = cluster.node(1)?.peer_address.clone();
@@ -98,6 +101,7 @@ async fn a_partial_preface_times_out() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_connection_flood_neither_blocks_clients_nor_floods_the_log() -> anyhow::Result<()> {
     let (cluster, client, address) = single_node(&[("limits.connections_max", "64")]).await?;
     let producer = client.producer(TOPIC).build().await?;
@@ -122,6 +126,7 @@ async fn a_connection_flood_neither_blocks_clients_nor_floods_the_log() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn peer_rpcs_reject_nodes_of_other_clusters() -> anyhow::Result<()> {
     let (cluster, client, _) = single_node(&[]).await?;
     let address = format!("http://{}", cluster.node(1)?.peer_address);

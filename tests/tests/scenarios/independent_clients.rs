@@ -58,6 +58,7 @@ async fn curl(url: &str, flags: &[&str], credentials: &Credentials) -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn openssl_verifies_the_certificates_strictly_and_connects_to_every_port() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let node = cluster.node(1)?;
@@ -104,6 +105,7 @@ async fn openssl_verifies_the_certificates_strictly_and_connects_to_every_port()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     let script = include_str!("certificates.sh");
@@ -144,6 +146,7 @@ async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let node = cluster.node(1)?;
@@ -189,6 +192,7 @@ async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn grpcio_gets_the_standard_status_codes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;
     let address = cluster.servers();
@@ -226,6 +230,7 @@ async fn grpcurl(cluster: &ProcessCluster, flags: &[&str], method: &str, request
 
 /// The steps of docs/reference/PROTOCOL.md.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs grpcurl"]
 async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;
     let client = cluster.client().await?;
@@ -255,6 +260,7 @@ async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_health_service_follows_readiness_and_needs_no_credentials() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_secure(3, FAST_FAILOVER).await?;
     let channel = cluster.certificates()?.anonymous().channel(&cluster.node(1)?.address).await?;
@@ -335,6 +341,7 @@ impl Provider {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn jwts_of_pyjwt_are_checked_against_a_file_whose_keys_rotate() -> anyhow::Result<()> {
     let provider = Provider::new(&["rsa", "ec"]).await?;
     let cluster = provider.start_node(("jwt.jwks_file", &provider.file())).await?;
@@ -360,6 +367,7 @@ async fn jwts_of_pyjwt_are_checked_against_a_file_whose_keys_rotate() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn jwts_of_pyjwt_are_checked_against_a_url_whose_keys_rotate() -> anyhow::Result<()> {
     let provider = Provider::new(&["rsa", "ec"]).await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;

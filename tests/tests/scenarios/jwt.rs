@@ -83,6 +83,7 @@ async fn start(nodes: u64, certificates: &Certificates, keys: &[(&str, &str)]) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let key = Arc::new(Key::new("a"));
@@ -185,6 +186,7 @@ impl Provider {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let provider = Arc::new(Provider::default());
@@ -231,6 +233,7 @@ async fn accept_connect(proxy: &TcpListener, status: &str) -> anyhow::Result<(Bu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn keys_load_through_a_forward_proxy_and_a_metric_shows_its_refusal() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let key = Key::new("a");
@@ -283,6 +286,7 @@ async fn keys_load_through_a_forward_proxy_and_a_metric_shows_its_refusal() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn each_provider_has_its_own_keys_principals_and_bearer_token() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let provider = Arc::new(Provider::default());

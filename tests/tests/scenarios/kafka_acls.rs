@@ -74,6 +74,7 @@ async fn create(cluster: &ProcessCluster, creations: &[AclCreation]) -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let key = Key::new("a");
@@ -129,6 +130,7 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn an_open_node_can_apply_them_and_the_command_removes_them() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;
     let admin = cluster.client().await?.admin();

@@ -27,6 +27,7 @@ async fn script(name: &str, arguments: &[&str], credentials: &Credentials) -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Apache Kafka's tools, kcat and Python"]
 async fn kcat_python_and_the_java_console_tools_work_also_with_transactions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(3, &[]).await?;
     let bootstrap = cluster.kafka_servers();
@@ -43,6 +44,7 @@ async fn kcat_python_and_the_java_console_tools_work_also_with_transactions() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Apache Kafka's tools and Python"]
 async fn librdkafka_and_java_log_in_over_tls_and_get_only_their_rights() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
     let admin = cluster.client().await?;

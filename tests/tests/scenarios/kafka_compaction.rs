@@ -67,6 +67,7 @@ async fn every_replica_has(cluster: &ProcessCluster, client: &Client, offsets: &
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_last_tombstone_stays_and_followers_read_past_the_gaps() -> anyhow::Result<()> {
     let (cluster, client) = start(3, "1s").await?;
     let value = |key: &'static str| Record::new("v").key(key);
@@ -80,6 +81,7 @@ async fn the_last_tombstone_stays_and_followers_read_past_the_gaps() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_maximum_lag_compacts_a_quiet_topic_before_the_next_erasure() -> anyhow::Result<()> {
     let (cluster, client) = start(1, "1day").await?;
     configure(&cluster, &[("cleanup.policy", "compact"), ("max.compaction.lag.ms", "100")]).await?;

@@ -45,6 +45,7 @@ async fn finish(cluster: ProcessCluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_largest_length_at_any_position_of_any_request_does_no_harm() -> anyhow::Result<()> {
     let cluster = capped_node().await?;
     let mut frames = vec![i32::MAX.to_be_bytes().to_vec(), i32::MIN.to_be_bytes().to_vec()];
@@ -73,6 +74,7 @@ async fn the_largest_length_at_any_position_of_any_request_does_no_harm() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn many_small_elements_are_refused_or_get_a_bounded_response() -> anyhow::Result<()> {
     let cluster = capped_node().await?;
     let address = cluster.node(1)?.kafka_address()?;
@@ -103,6 +105,7 @@ async fn many_small_elements_are_refused_or_get_a_bounded_response() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_long_name_is_not_copied_for_each_of_many_partitions() -> anyhow::Result<()> {
     let cluster = capped_node().await?;
     let partitions = (0..MANY as i32).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
@@ -114,6 +117,7 @@ async fn a_long_name_is_not_copied_for_each_of_many_partitions() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn only_a_small_request_is_read_before_the_login() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
     let address = cluster.node(1)?.kafka_address()?;

@@ -80,6 +80,7 @@ async fn is_served(kafka: &mut KafkaClient) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn real_clients_log_in_with_every_mechanism() -> anyhow::Result<()> {
     let Setup { cluster, token, jwt, expired_jwt } = Setup::new().await?;
     let certificates = cluster.certificates()?;
@@ -117,6 +118,7 @@ async fn real_clients_log_in_with_every_mechanism() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::Result<()> {
     let setup = Setup::new().await?;
     let plain = format!("\0shop\0{}", setup.token);
@@ -179,6 +181,7 @@ async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow::Result<()> {
     /// `hashlib.pbkdf2_hmac("sha256", b"pencil", b"salt", 5000)` in Python.
     const SALTED: [u128; 2] = [0x5a2d10359b30bea9901ad2ee87938f32, 0x82494b58768e4b9de4faa7adcf571676];
@@ -225,6 +228,7 @@ async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> anyhow::Result<()> {
     for (enforces, result) in [("false", "would_deny"), ("true", "denied")] {
         let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", enforces)]).await?;
@@ -245,6 +249,7 @@ async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn an_open_node_with_acls_ends_the_login_of_a_deleted_user() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;
     let client = cluster.client().await?;
@@ -258,6 +263,7 @@ async fn an_open_node_with_acls_ends_the_login_of_a_deleted_user() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn an_open_node_without_users_checks_no_password() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[]).await?;
     eventually(Duration::from_secs(60), "a login needs no catch-up", || async {

@@ -40,6 +40,7 @@ fn longest_value(batch_bytes: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> anyhow::Result<()> {
     let (cluster, client, address) = single_node(&[], single()).await?;
     let longest = longest_value(BATCH_LIMIT as usize);
@@ -69,6 +70,7 @@ async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_large_batch_fits_into_the_smallest_budget() -> anyhow::Result<()> {
     let largest: u32 = 17 << 20;
     let options = TopicOptions { max_batch_bytes: Some(largest), ..single() };
@@ -86,6 +88,7 @@ async fn a_large_batch_fits_into_the_smallest_budget() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn one_byte_of_credit_allows_exactly_one_batch() -> anyhow::Result<()> {
     let (cluster, client, address) = single_node(&[], single()).await?;
     let topic_id = wire::topic_id(&client, TOPIC).await?;
@@ -117,6 +120,7 @@ async fn one_byte_of_credit_allows_exactly_one_batch() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn one_client_may_have_more_streams_than_fit_on_a_connection() -> anyhow::Result<()> {
     let (cluster, client, _) = single_node(&[("limits.streams_per_connection_max", "80")], single()).await?;
     let mut producers = Vec::new();
@@ -154,6 +158,7 @@ async fn idle_connections(address: &str, wanted: usize) -> anyhow::Result<Vec<Tc
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn five_thousand_idle_connections_use_little_memory_and_disturb_no_client() -> anyhow::Result<()> {
     let (cluster, client, address) = single_node(&[], single()).await?;
     let producer = client.producer(TOPIC).build().await?;
@@ -178,6 +183,7 @@ async fn five_thousand_idle_connections_use_little_memory_and_disturb_no_client(
 
 /// nextest runs each test in its own process, and the nodes inherit that process's limit.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = Some(1_024);
@@ -211,11 +217,13 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn three_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
     topic_creations_stop_at_the_replica_limit(3_000).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
     topic_creations_stop_at_the_replica_limit(100_000).await
 }

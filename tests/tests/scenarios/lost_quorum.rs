@@ -42,6 +42,7 @@ fn partition<'a>(report: &'a Value, topic: &str) -> anyhow::Result<&'a Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     busbar(&cluster, "topic create t --partitions 2 --replicas 1").await?;
@@ -63,6 +64,7 @@ async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("groups.shards", "1")]].concat()).await?;
     for line in ["topic create t", "topic create elsewhere --replicas 1", "pub t a b", "pub elsewhere x"] {

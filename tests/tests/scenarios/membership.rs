@@ -46,6 +46,7 @@ fn reason(outcome: Result<(), busbar_client::ClientError>) -> Option<Reason> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -106,6 +107,7 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
 /// It has forgotten its votes and acknowledgements. As the same voter it could help elect a leader that lacks entries
 /// it had acknowledged.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
@@ -134,6 +136,7 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_single_node_cluster_grows_and_the_initial_node_leaves() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;

@@ -34,6 +34,7 @@ async fn add_listener(cluster: &mut ProcessCluster, id: u64, address: &str) -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_client_waits_for_the_nodes_that_lack_its_listener() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let inside = cluster.client().await?;
@@ -61,6 +62,7 @@ async fn a_client_waits_for_the_nodes_that_lack_its_listener() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_listener_has_its_own_certificate_which_is_checked_and_reloaded() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     let public = Ca::new("public")?;

@@ -106,6 +106,7 @@ async fn check_recovery(disk: &SmallDisk, client: &Client) -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a mount namespace"]
 async fn a_node_starts_on_a_full_disk_and_retention_frees_it() -> anyhow::Result<()> {
     let disk = SmallDisk::mount().await?;
     let mut cluster = disk.start_node().await?;
@@ -121,6 +122,7 @@ async fn a_node_starts_on_a_full_disk_and_retention_frees_it() -> anyhow::Result
 
 /// Earlier releases keep no reserve. After a kill the state store's logs have space to spare; after a stop nothing has.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a mount namespace"]
 async fn a_node_without_a_reserve_serves_reads_and_recovers_when_space_returns() -> anyhow::Result<()> {
     let disk = SmallDisk::mount().await?;
     let mut cluster = disk.start_node().await?;

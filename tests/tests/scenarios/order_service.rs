@@ -72,6 +72,7 @@ fn check_charges(output: &str, orders: u64) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn deployments_make_no_dead_letter_and_repeat_no_order() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let servers = cluster.servers();

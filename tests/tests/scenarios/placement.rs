@@ -83,6 +83,7 @@ async fn on_first_three_nodes(client: &Client) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() -> anyhow::Result<()> {
     let mut cluster =
         ProcessCluster::start_with_room(3, &[FAST_FAILOVER, &[("moves.in_flight_max", "2")]].concat()).await?;
@@ -134,6 +135,7 @@ async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn moves_drains_and_rebalances_are_cancelled_under_load() -> anyhow::Result<()> {
     // At this rate no copy completes during the test.
     let mut cluster =
@@ -176,6 +178,7 @@ async fn moves_drains_and_rebalances_are_cancelled_under_load() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn group_shards_gain_replicas_and_copies_keep_to_their_rate() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with_room(
         1,
@@ -235,6 +238,7 @@ async fn assert_in_three_racks(client: &Client, racks: [&str; 4]) -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn replicas_are_spread_over_racks_from_the_start_and_after_a_change() -> anyhow::Result<()> {
     let dir = scratch::dir_with_room()?;
     let new_node = |id| anyhow::Ok(ServerNode::new(id, dir.path().join(format!("node-{id}")), free_addresses()?)?);

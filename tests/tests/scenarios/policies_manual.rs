@@ -11,6 +11,7 @@ use crate::manual;
 const MANUAL: &str = "../docs/guides/POLICIES.md";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
     let page = fs::read_to_string(MANUAL).context(MANUAL)?;
     let cluster = ProcessCluster::start(3).await?;

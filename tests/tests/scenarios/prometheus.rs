@@ -113,6 +113,7 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
 async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyhow::Result<()> {
     // A certificate gives its alert a series. Permissive nodes still accept plaintext.
     let pki = Pki::new()?;

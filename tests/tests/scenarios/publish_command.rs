@@ -50,6 +50,7 @@ fn numbered_lines(last: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn an_outage_is_reported_and_loses_lines_only_with_a_timeout() -> anyhow::Result<()> {
     let (mut cluster, busbar) = start(&["kept", "timed", "stopped"]).await?;
     let mut kept = streaming(&cluster, &busbar, "kept", &[]).await?;
@@ -87,6 +88,7 @@ async fn an_outage_is_reported_and_loses_lines_only_with_a_timeout() -> anyhow::
 
 /// The outage outlasts the client's default delivery timeout of 30 s.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_a_long_outage_loses_no_line() -> anyhow::Result<()> {
     let (mut cluster, busbar) = start(&["t"]).await?;
     let mut publish = streaming(&cluster, &busbar, "t", &[]).await?;
@@ -101,6 +103,7 @@ async fn soak_a_long_outage_loses_no_line() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_deleted_topic_ends_an_idle_run() -> anyhow::Result<()> {
     let (cluster, busbar) = start(&["deleted", "replaced"]).await?;
     for topic in ["deleted", "replaced"] {
@@ -121,6 +124,7 @@ async fn a_deleted_topic_ends_an_idle_run() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_signal_fails_a_run_that_it_cuts_short_and_the_run_can_be_resumed() -> anyhow::Result<()> {
     let (cluster, busbar) = start(&["file", "idle", "partial"]).await?;
     let idle = streaming(&cluster, &busbar, "idle", &[]).await?;
@@ -158,6 +162,7 @@ async fn a_signal_fails_a_run_that_it_cuts_short_and_the_run_can_be_resumed() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn json_input_loads_what_sub_printed() -> anyhow::Result<()> {
     let (cluster, busbar) = start(&["source", "copy", "cut"]).await?;
     let headers = json!([
@@ -193,6 +198,7 @@ async fn json_input_loads_what_sub_printed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn each_input_format_gives_its_records() -> anyhow::Result<()> {
     let (cluster, busbar) = start(&["t"]).await?;
     let mut want = Vec::new();

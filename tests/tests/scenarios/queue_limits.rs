@@ -28,6 +28,7 @@ async fn work(queue: &Queue) -> anyhow::Result<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn workers_wait_for_a_rate_limit_before_their_leases_begin() -> anyhow::Result<()> {
     const WORKERS: usize = 30;
     let cluster = ProcessCluster::start_with(1, &[]).await?;
@@ -50,6 +51,7 @@ async fn workers_wait_for_a_rate_limit_before_their_leases_begin() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_job_that_is_handed_back_uses_no_rate_limit() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[]).await?;
     let client = cluster.client().await?;
@@ -87,6 +89,7 @@ async fn a_job_that_is_handed_back_uses_no_rate_limit() -> anyhow::Result<()> {
 
 /// `level-10.sh` says what this fixture holds.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
 async fn level_10_opens_whole_and_its_queue_goes_on_without_a_worker() -> anyhow::Result<()> {
     let dir = unpack("level-10.tar.xz").await?;
     let _node = start_single_node_with(dir.path(), 27620, "").await?;

@@ -65,6 +65,7 @@ fn ensure_within_limit(records: u64, start: Instant) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
@@ -102,6 +103,7 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
@@ -144,6 +146,7 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_broker_says_which_batches_it_has_delayed() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (orders, leaders) = create(&cluster, "orders", 1).await?;
@@ -166,6 +169,7 @@ async fn the_broker_says_which_batches_it_has_delayed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
@@ -190,6 +194,7 @@ async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;

@@ -30,6 +30,7 @@ async fn kafka_retention(kafka: &mut KafkaClient) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_node_that_lags_shows_a_finished_change_in_each_protocol() -> anyhow::Result<()> {
     let (cluster, admin) = start().await?;
     let leader = admin.describe_cluster().await?.catalog_leader;
@@ -78,6 +79,7 @@ async fn a_node_that_lags_shows_a_finished_change_in_each_protocol() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn without_a_quorum_a_read_is_served_and_marked() -> anyhow::Result<()> {
     let (mut cluster, _) = start().await?;
     let address = cluster.node(1)?.address.clone();

@@ -28,12 +28,14 @@ async fn run_recipes(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn shell_recipes_work() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     run_recipes(dir.path(), |recipe| !needs_python(recipe)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn python_recipes_work() -> anyhow::Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
     let python = env::split_paths(&path).map(|dir| dir.join("busbar-python")).find(|file| file.exists());

@@ -87,6 +87,7 @@ async fn wait_for_segments_below(cluster: &ProcessCluster, node: u64, limit: u64
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_quiet_partition_does_not_keep_the_space_that_retention_frees() -> anyhow::Result<()> {
     const ROUNDS: u64 = 400;
     let settings =
@@ -154,11 +155,13 @@ async fn deleted_records_leave_every_disk(durability: Durability) -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn deleted_records_leave_every_disk_beside_a_quiet_partition() -> anyhow::Result<()> {
     deleted_records_leave_every_disk(Durability::Fsync).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn deleted_records_leave_every_disk_without_fsync() -> anyhow::Result<()> {
     deleted_records_leave_every_disk(Durability::Replicated).await
 }
@@ -198,6 +201,7 @@ async fn wait_for_log_line(cluster: &ProcessCluster, nodes: &[u64], text: &str) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_a_checkpoint_larger_than_a_message_reaches_a_replica() -> anyhow::Result<()> {
     // At least 17 bytes for each producer and partition make more than 16 MiB.
     const PRODUCERS: i64 = 4_000;

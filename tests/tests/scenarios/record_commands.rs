@@ -27,6 +27,7 @@ async fn run(busbar: &Busbar, line: &str) -> anyhow::Result<CommandOutput> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn last_and_key_find_records_across_gaps_and_added_partitions() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     assert_eq!(run(&busbar, "sub t --last 3").await?.stdout, "");
@@ -67,6 +68,7 @@ async fn last_and_key_find_records_across_gaps_and_added_partitions() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn raw_prints_the_exact_bytes_and_escaped_output_says_so() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let value = b"\xff\0\r\nx";
@@ -85,6 +87,7 @@ async fn raw_prints_the_exact_bytes_and_escaped_output_says_so() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn likely_mistakes_get_a_warning() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     run(&busbar, "pub t -H ce_type=paid x").await?;
@@ -130,6 +133,7 @@ async fn likely_mistakes_get_a_warning() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_queue_starts_at_a_time_unless_a_setting_overrides_it() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let client = cluster.client().await?;
@@ -153,6 +157,7 @@ async fn a_queue_starts_at_a_time_unless_a_setting_overrides_it() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn several_topics_are_created_read_and_deleted() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     run(&busbar, "topic create a b --replicas 1").await?;
@@ -177,6 +182,7 @@ async fn several_topics_are_created_read_and_deleted() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn batches_pauses_and_mistaken_arguments_are_shown() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     run(&busbar, "pub t x").await?;

@@ -3,8 +3,7 @@
 
 use std::{
     fmt::Write as _,
-    fs,
-    net::TcpListener,
+    fs::{self, File},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -19,6 +18,7 @@ use busbar_proto::batch::{self, RecordView};
 use busbar_tests::{
     cli::{self, Busbar},
     kafka::KafkaClient,
+    locks,
     node::ServerNode,
     process::{ProcessCluster, partition_state},
     topic,
@@ -35,14 +35,14 @@ pub(super) const LIMIT: Duration = Duration::from_secs(120);
 const SERVERS: &str = "127.0.0.1:27601,127.0.0.1:27602,127.0.0.1:27603";
 const INITIAL_NODES: &str =
     "1=127.0.0.1:27601/127.0.0.1:27701,2=127.0.0.1:27602/127.0.0.1:27702,3=127.0.0.1:27603/127.0.0.1:27703";
-/// A test binds this while it uses those addresses.
-const GUARD: &str = "127.0.0.1:27600";
+const FIRST_PORT: u16 = 27601;
 const READ_COMMITTED: i8 = 1;
 /// The topics of format 1, and how many records each serves.
 const TOPICS: [(&str, u32); 5] =
     [("orders", 3000), ("bulk", 6000), ("small", 12000), ("prices", 200), ("orders.dlq", 1)];
 
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn format_1_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let nodes = ThreeNodes::start("format-1.tar.xz").await?;
     // Only the commands have deadlines. Parsing and hashing 100 MB can take minutes on a busy machine.
@@ -56,6 +56,7 @@ async fn format_1_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
 /// with shared Raft groups, a compacted one, Kafka's batches in every codec, groups of both protocols, a user, ACL
 /// rules, and a policy in its second version.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn format_2_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let nodes = ThreeNodes::start("format-2-cluster.tar.xz").await?;
     let found = eventually(LIMIT, "the cluster serves its data", format_2_contents).await?;
@@ -67,6 +68,7 @@ async fn format_2_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Re
 /// Release 0.3.0 wrote this, and one of its nodes was killed. It has committed and aborted transactions of both
 /// protocols, records that are only in the bucket, and a queue with finished, delayed and dead records.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let nodes = ThreeNodes::start("level-8-cluster.tar.xz").await?;
     let mut found = eventually(LIMIT, "the cluster serves its data", level_8_contents).await?;
@@ -83,6 +85,7 @@ async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Res
 
 /// `level-11-cluster.sh` says what this fixture holds.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_11_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     // The status shows pins and past moves only while healing is on.
     let nodes = ThreeNodes::start_with("level-11-cluster.tar.xz", r#"cluster.heal_after_ms = "1h""#).await?;
@@ -96,9 +99,10 @@ async fn level_11_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Re
 
 /// This fixture has segments and a section index. `format-2.sh` says what else it holds.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let dir = unpack("format-2.tar.xz").await?;
-    let node = start_single_node(dir.path(), 27611).await?;
+    let single = start_single_node(dir.path(), 27611).await?;
     let client = Client::connect("127.0.0.1:27611").await?;
     let relay = client.producer("events").name("relay").build().await?;
     for (partition, start, end) in [(0, 4_950, 5_000), (1, 0, 100), (2, 0, 100), (3, 0, 100), (4, 0, 0)] {
@@ -115,12 +119,13 @@ async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyh
         }
     }
     ensure!(partition_state(&client, "events", 0).await?.log_start > 4_000, "deleted records have returned");
-    ensure!(!node.log().contains("section index is damaged"), "{}", node.log_tail());
+    ensure!(!single.node.log().contains("section index is damaged"), "{}", single.node.log_tail());
     Ok(())
 }
 
 /// `level-5.sh` says what this fixture holds.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_5_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let dir = unpack("level-5.tar.xz").await?;
     let _node = start_single_node(dir.path(), 27612).await?;
@@ -146,6 +151,7 @@ async fn level_5_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
 
 /// `level-6.sh` says what this fixture holds.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<()> {
     let dir = unpack("level-6.tar.xz").await?;
     let topics = ["own", "shared", "table"];
@@ -178,6 +184,7 @@ async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<
 
 /// `level-7.sh` says what this fixture holds.
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()> {
     let dir = unpack("level-7.tar.xz").await?;
     let _node = start_single_node(dir.path(), 27614).await?;
@@ -202,6 +209,7 @@ async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()>
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn the_released_program_passes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let mut program = Command::new(env!("CARGO_BIN_EXE_released-program"));
@@ -224,11 +232,12 @@ pub(super) async fn unpack(archive: &str) -> anyhow::Result<TempDir> {
 }
 
 /// Starts the node of a one-node fixture. Its peer port is 100 above `port`, and its Kafka port 200.
-async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<ServerNode> {
+async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<SingleNode> {
     start_single_node_with(dir, port, "").await
 }
 
-pub(super) async fn start_single_node_with(dir: &Path, port: u16, more_settings: &str) -> anyhow::Result<ServerNode> {
+pub(super) async fn start_single_node_with(dir: &Path, port: u16, more_settings: &str) -> anyhow::Result<SingleNode> {
+    let ports = locks::fixed_port(port)?;
     let [address, peer_address, kafka] = [0, 100, 200].map(|above| format!("127.0.0.1:{}", port + above));
     let configuration = format!(
         r#"
@@ -245,14 +254,20 @@ pub(super) async fn start_single_node_with(dir: &Path, port: u16, more_settings:
     node.configure(&configuration)?;
     node.spawn()?;
     node.ready().await?;
-    Ok(node)
+    Ok(SingleNode { node, _ports: ports })
+}
+
+/// The running node of a one-node fixture.
+pub(super) struct SingleNode {
+    node: ServerNode,
+    _ports: File,
 }
 
 /// The running nodes of a three-node fixture.
 struct ThreeNodes {
     nodes: Vec<ServerNode>,
     dir: TempDir,
-    _guard: TcpListener,
+    _ports: File,
 }
 
 impl ThreeNodes {
@@ -262,15 +277,15 @@ impl ThreeNodes {
 
     async fn start_with(archive: &str, settings: &str) -> anyhow::Result<Self> {
         let dir = unpack(archive).await?;
-        let guard = eventually(2 * LIMIT, "the ports are free", || async { Ok(TcpListener::bind(GUARD)?) }).await?;
+        let ports = locks::fixed_port(FIRST_PORT)?;
         let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id, settings)).collect::<anyhow::Result<Vec<_>>>()?;
         for node in &mut nodes {
             node.ready().await?;
         }
-        Ok(Self { nodes, dir, _guard: guard })
+        Ok(Self { nodes, dir, _ports: ports })
     }
 
-    /// Frees the nodes' ports before the guard.
+    /// Frees the nodes' ports before their lock.
     async fn kill(mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             node.signal(Signal::KILL)?;

@@ -11,6 +11,7 @@ use crate::released::{LIMIT, start_single_node_with, unpack};
 
 /// `level-8.sh` says what this fixture holds.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
 async fn level_8_opens_whole_and_its_bucket_restores() -> anyhow::Result<()> {
     let dir = unpack("level-8.tar.xz").await?;
     let url = format!("file://{}", dir.path().join("bucket").display());
@@ -57,6 +58,7 @@ async fn upload_one_more(busbar: &Busbar, topic: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs xz"]
 async fn level_9_opens_whole_and_its_bucket_restores() -> anyhow::Result<()> {
     let dir = unpack("level-9.tar.xz").await?;
     let url = format!("file://{}", dir.path().join("bucket").display());

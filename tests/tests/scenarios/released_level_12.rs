@@ -18,6 +18,7 @@ const PORT: u16 = 10632;
 const PREFIXES: [&str; 2] = ["checkpoint", "journal"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
 async fn level_12_opens_whole() -> anyhow::Result<()> {
     let dir = unpack("level-12.tar.xz").await?;
     let bucket = dir.path().join("bucket");
@@ -51,6 +52,7 @@ async fn level_12_opens_whole() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
 async fn the_bucket_of_level_12_restores() -> anyhow::Result<()> {
     let dir = unpack("level-12.tar.xz").await?;
     let bucket = url(&dir.path().join("bucket"));

@@ -106,6 +106,7 @@ async fn logged(cluster: &ProcessCluster, id: u64, text: &str, times: usize) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() -> anyhow::Result<()> {
     let (mut cluster, client) = start(FAST_FAILOVER).await?;
     let copy = back_up(&mut cluster, 3).await?;
@@ -148,6 +149,7 @@ async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() 
 
 /// The counters are those of the present, as if the snapshot were a moment old. So only the leader can tell.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_leader_detects_a_restored_follower_and_brings_it_back_while_the_third_node_is_down() -> anyhow::Result<()> {
     let (mut cluster, client) = start(FAST_FAILOVER).await?;
     cluster.stop(2).await?;
@@ -174,6 +176,7 @@ async fn a_leader_detects_a_restored_follower_and_brings_it_back_while_the_third
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_cluster_that_is_restored_from_backups_of_different_times_continues_from_the_newest() -> anyhow::Result<()> {
     let (mut cluster, client) = start(FAST_FAILOVER).await?;
     let mut copies = Vec::new();
@@ -277,6 +280,7 @@ async fn dumped_offsets(dir: &Path, arguments: &[&str]) -> anyhow::Result<Vec<u6
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     let client = fork(&mut cluster, Lost::Records).await?;
@@ -313,6 +317,7 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn two_histories_in_a_shared_group_are_named_and_exported_by_partition() -> anyhow::Result<()> {
     let (mut cluster, client) = start_in_one_group(&[], 3).await?;
     client.producer(TOPIC).build().await?.send(Record::new("beside").partition(0)).await?.await?;
@@ -337,6 +342,7 @@ async fn two_histories_in_a_shared_group_are_named_and_exported_by_partition() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::Records).await?;
@@ -350,6 +356,7 @@ async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::LastRecord).await?;
@@ -362,6 +369,7 @@ async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data() -> anyhow::Result<()> {
     let (mut cluster, _) = start(&[]).await?;
     let client = fork(&mut cluster, Lost::TopicAndRecords).await?;

@@ -206,6 +206,7 @@ async fn a_shadow_follower_with_lost_copies_ignores_the_copies_of_an_earlier_sou
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn an_event_stream_resumes_after_the_last_record_that_both_clusters_have() -> anyhow::Result<()> {
     const RECORDS: &str = "/v1/topics/t/records?until=end";
 

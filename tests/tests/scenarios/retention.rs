@@ -101,6 +101,7 @@ async fn wait_for_freed_space(cluster: &ProcessCluster, id: u64) -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn retention_applies_to_every_replica_and_survives_a_restart() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -131,6 +132,7 @@ async fn retention_applies_to_every_replica_and_survives_a_restart() -> anyhow::
 
 /// A follower is connected but never responds. By itself, openraft would keep the whole log for it forever.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, SETTINGS].concat()).await?;
     let client = cluster.client().await?;
@@ -154,6 +156,7 @@ async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
 /// The log start has advanced, and its checkpoint is deleted with the state directory. The replica fetches a checkpoint
 /// from another replica and counts towards the quorum again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_lost_state_directory_is_rebuilt() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, SETTINGS].concat()).await?;
     let client = cluster.client().await?;
@@ -179,6 +182,7 @@ async fn a_lost_state_directory_is_rebuilt() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_producer_is_known_after_its_records_are_gone() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -214,6 +218,7 @@ async fn a_producer_is_known_after_its_records_are_gone() -> anyhow::Result<()> 
 
 /// A topic with unlimited retention and a small batch limit is altered while in use, without a restart.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_topic_is_altered_while_in_use() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -246,6 +251,7 @@ async fn a_topic_is_altered_while_in_use() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn retention_by_age_deletes_only_old_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

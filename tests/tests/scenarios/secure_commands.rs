@@ -27,6 +27,7 @@ fn fails(ran: &CommandOutput, code: i32, words: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn cert_keeps_keys_private_and_replaces_nothing_without_force() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let dir = certificates.file("");
@@ -75,6 +76,7 @@ async fn as_admin(dir: &str, arguments: &[&str]) -> anyhow::Result<CommandOutput
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Result<()> {
     let cluster = DevCluster::new()?;
     let dir = cluster.dir.as_str();
@@ -117,6 +119,7 @@ async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn credentials_come_from_flags_variables_and_the_context_of_the_cluster() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;
     let home = tempfile::tempdir()?;

@@ -53,6 +53,7 @@ fn logged(cluster: &ProcessCluster, words: &[&str]) -> anyhow::Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let certificates = Certificates::new().await?;
@@ -89,6 +90,7 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
 
 /// The client port would refuse a node, which has no client's credentials.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn every_node_of_a_secure_cluster_administers_groups_that_another_leads() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[("groups.shards", "1")]).await?;
     let admin = cluster.client().await?;

@@ -22,6 +22,7 @@ async fn logged(node: &ServerNode, text: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stop_waits_until_a_wiped_node_is_replaced() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let mut nodes = Vec::new();

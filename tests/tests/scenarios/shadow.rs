@@ -58,6 +58,7 @@ async fn numbers(client: &Client, name: &str) -> anyhow::Result<[Vec<u32>; 3]> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_follower_that_is_killed_copies_the_same_sample_as_one_that_is_not() -> anyhow::Result<()> {
     let (cluster, client, busbar) = start(3).await?;
     let mut before = 0;
@@ -80,6 +81,7 @@ async fn a_follower_that_is_killed_copies_the_same_sample_as_one_that_is_not() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_second_follower_takes_over_from_where_the_first_has_started() -> anyhow::Result<()> {
     let (cluster, client, busbar) = start(1).await?;
     publish(&client, 0..3).await?;

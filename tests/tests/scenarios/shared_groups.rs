@@ -94,6 +94,7 @@ async fn offline(cluster: &ProcessCluster, line: &str) -> anyhow::Result<Command
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn records_stay_in_order_and_single_across_a_kill_and_a_lost_state_directory() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
@@ -123,6 +124,7 @@ async fn records_stay_in_order_and_single_across_a_kill_and_a_lost_state_directo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn offsets_times_and_filters_select_within_one_partition() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
@@ -150,6 +152,7 @@ async fn offsets_times_and_filters_select_within_one_partition() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn retention_by_size_takes_from_the_large_partition_and_keeps_its_neighbours() -> anyhow::Result<()> {
     const VALUE_BYTES: usize = 16 << 10;
     const RECORDS: u64 = 512;
@@ -177,6 +180,7 @@ async fn retention_by_size_takes_from_the_large_partition_and_keeps_its_neighbou
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn retention_by_age_empties_each_partition_at_its_own_end() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, RETENTION).await?;
     let client = create(&cluster, TopicOptions { retention_ms: Some(100), ..TopicOptions::default() }).await?;
@@ -199,6 +203,7 @@ async fn retention_by_age_empties_each_partition_at_its_own_end() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_named_producer_resumes_in_each_partition_and_fences_its_predecessor() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
@@ -249,6 +254,7 @@ async fn kafka_offset(kafka: &mut KafkaClient, partition_index: i32, timestamp: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn kafka_clients_produce_fetch_list_and_delete_by_partition() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_kafka(1, &[]).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
@@ -288,6 +294,7 @@ async fn kafka_clients_produce_fetch_list_and_delete_by_partition() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_stopped_node_is_exported_and_recovered_by_partition() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
@@ -321,6 +328,7 @@ async fn a_stopped_node_is_exported_and_recovered_by_partition() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn damage_is_named_by_partition_and_offset() -> anyhow::Result<()> {
     const LOST: u64 = 7;
     let mut cluster = ProcessCluster::start(1).await?;

@@ -68,6 +68,7 @@ async fn fill(client: &Client, partitions: u32) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_shared_topic_is_described_grown_moved_and_drained() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -109,6 +110,7 @@ async fn a_shared_topic_is_described_grown_moved_and_drained() -> anyhow::Result
 
 /// With one replica of each group, the coordinator knows most offsets only from the other nodes' reports.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn metrics_and_lag_count_each_partition() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.shards", "1")]).await?;
     let client = cluster.client().await?;
@@ -148,6 +150,7 @@ async fn reassign(kafka: &mut KafkaClient, wanted: &[(i32, Option<i32>)]) -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_kafka(3, &[]).await?;
     create(&cluster, "--partitions 4 --raft-groups 2 --replicas 1").await?;
@@ -187,6 +190,7 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn partitions_share_groups_from_feature_level_4() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "3")]).await?;
     let client = cluster.client().await?;

@@ -1,6 +1,6 @@
 //! The simulator: seeds are clean and repeat exactly. `make soak` runs many more, and the planted bugs.
 
-use busbar_tests::node::program;
+use busbar_tests::{locks, node::program};
 use serde_json::Value;
 
 const LASTING_FAULTS: [&str; 6] = ["cut", "one-way-cut", "flapping-link", "slow-node", "isolate", "kill"];
@@ -22,6 +22,7 @@ fn traces(arguments: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_seed_repeats_exactly() {
     let first = simulate("--seed 5 --seconds 20 --json");
     assert_eq!(simulate("--seed 5 --seconds 20 --json"), first);
@@ -29,11 +30,13 @@ fn a_seed_repeats_exactly() {
 }
 
 #[test]
+#[ignore = "a soak"]
 fn soak_a_simulated_hour_repeats_exactly() {
     assert_eq!(simulate("--seed 5 --hours 1 --json"), simulate("--seed 5 --hours 1 --json"));
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_seed_runs_the_same_in_a_campaign_as_alone() {
     let alone = [5, 6].map(|seed| traces(&format!("--seed {seed} --seconds 20"))).concat();
     assert_eq!(alone.len(), 2);
@@ -41,11 +44,15 @@ fn a_seed_runs_the_same_in_a_campaign_as_alone() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn twenty_seeds_lose_duplicate_and_reorder_nothing() {
+    // The seeds run on every core.
+    let _machine = locks::whole_machine().expect("the machine can be locked");
     assert_eq!(traces("--seeds 20 --from 2000 --seconds 20").len(), 20);
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
     for (seed, fault) in (1..).zip(LASTING_FAULTS) {
         let timeline = simulate(&format!("--seed {seed} --nodes 3 --seconds 0 --pause-ms 600 --availability {fault}"));
@@ -54,11 +61,13 @@ fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn what_has_a_quorum_serves_under_overlapping_faults_and_commands() {
     assert_eq!(traces("--seeds 3 --seconds 0 --pause-ms 1500 --availability overlap").len(), 3);
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn round_trips_and_syncs_stay_within_their_budgets() {
     let figures = simulate("--speed latency");
     assert!(figures.contains("lone-record"), "{figures}");
@@ -68,6 +77,7 @@ fn round_trips_and_syncs_stay_within_their_budgets() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn rates_recover_after_each_fault_and_beside_idle_clients() {
     let figures = simulate("--speed recovery");
     for check in ["member-killed", "worker-frozen", "rolling-restart", "idle-crowd"] {
@@ -76,6 +86,7 @@ fn rates_recover_after_each_fault_and_beside_idle_clients() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn idle_groups_add_no_traffic() {
     let [few, many] = [1, 4].map(|groups| {
         let table = simulate(&format!("--scale 3 --groups-per-node {groups}"));
@@ -87,16 +98,19 @@ fn idle_groups_add_no_traffic() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn more_initial_nodes_than_voters_form_a_cluster() {
     assert!(simulate("--scale 6 --groups-per-node 1").contains("| records | 6 |"));
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn seeds_found_one_cluster_and_nodes_stop_in_turn() {
     assert_eq!(traces("--seeds 4 --seconds 5 --pause-ms 1500 --kubernetes").len(), 4);
 }
 
 #[test]
+#[ignore = "a soak"]
 fn soak_availability_under_many_seeds() {
     for fault in LASTING_FAULTS.into_iter().chain(["overlap"]) {
         assert_eq!(traces(&format!("--seeds 30 --seconds 10 --kafka true --availability {fault}")).len(), 30);
@@ -104,6 +118,7 @@ fn soak_availability_under_many_seeds() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn replicas_are_placed_beside_slow_and_full_disks() {
     let timeline = simulate("--seed 2 --seconds 0 --pause-ms 300 --placement");
     assert!(timeline.contains("placed: a move, a creation and a drain have ended"), "{timeline}");
@@ -111,17 +126,20 @@ fn replicas_are_placed_beside_slow_and_full_disks() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn healing_survives_the_loss_of_four_of_seven_nodes() {
     let timeline = simulate("--seed 2 --nodes 7 --seconds 5 --pause-ms 1500 --healing");
     assert!(timeline.contains("three nodes have every record"), "{timeline}");
 }
 
 #[test]
+#[ignore = "a soak"]
 fn soak_healing_under_many_seeds() {
     assert_eq!(traces("--seeds 100 --seconds 10 --healing").len(), 100);
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
     for (seeds, shared, least) in [([1, 2, 3], false, 9), ([4, 5, 7], true, 27)] {
         let run = |seed| simulate(&format!("--seed {seed} --seconds 20 --compaction --shared={shared}"));
@@ -134,6 +152,7 @@ fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn transactions_of_every_protocol_are_atomic_and_repeat_exactly() {
     let run = || simulate("--seed 4 --seconds 20 --pause-ms 300 --transactions --kafka true --compaction --json");
     let output = run();
@@ -147,6 +166,7 @@ fn transactions_of_every_protocol_are_atomic_and_repeat_exactly() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_queue_finishes_every_job_and_repeats_exactly() {
     let run =
         |seed| simulate(&format!("--seed {seed} --seconds 20 --pause-ms 1500 --transactions=false --queues --json"));
@@ -159,6 +179,7 @@ fn a_queue_finishes_every_job_and_repeats_exactly() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
     let run = |seed| simulate(&format!("--seed {seed} --seconds 20 --remote --json"));
     let outputs = [3, 7, 30].map(run);
@@ -170,6 +191,7 @@ fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
 fn no_mishap_with_the_bucket_costs_a_record_or_skips_work() {
     // Two seeds for each kind of drill.
     let traces_of_drills = traces("--drill --seeds 14");
@@ -178,18 +200,21 @@ fn no_mishap_with_the_bucket_costs_a_record_or_skips_work() {
 }
 
 #[test]
+#[ignore = "a soak"]
 fn soak_drills_under_many_seeds() {
     assert_eq!(traces("--drill --seeds 300").len(), 300);
 }
 
 /// It has lost its checkpoints, and local retention has purged the others' logs beyond its own.
 #[test]
+#[ignore = "needs an optimised build"]
 fn a_replica_that_acknowledges_from_memory_starts_where_a_quorum_has_purged() {
     let output = simulate("--seed 316 --seconds 20 --replicated true --remote");
     assert!(output.contains("lost state store"), "{output}");
 }
 
 #[test]
+#[ignore = "a soak"]
 fn soak_compaction_under_many_seeds() {
     assert_eq!(traces("--seeds 200 --compaction").len(), 200);
 }

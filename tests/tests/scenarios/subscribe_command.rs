@@ -48,6 +48,7 @@ fn in_a_second() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn until_stops_at_the_end_an_offset_or_a_time() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     for (flags, want) in [
@@ -82,6 +83,7 @@ async fn until_stops_at_the_end_an_offset_or_a_time() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     // One failed delivery would make a record a dead letter, and the next run would miss it.
@@ -101,6 +103,7 @@ async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_command_is_killed_when_its_lease_is_lost() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     busbar.text(&["group", "set", "g", "--lease", "1s", "--set", "share.renew.acknowledge.enable=false"]).await?;
@@ -115,6 +118,7 @@ async fn a_command_is_killed_when_its_lease_is_lost() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

@@ -56,6 +56,7 @@ async fn ride_out_a_wrong_certificate(cluster: &mut ProcessCluster, pki: &Pki, c
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     let mut cluster = ProcessCluster::start(3).await?;
@@ -86,6 +87,7 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn only_a_certificate_of_the_peer_ca_makes_a_node() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     // These clients have a valid chain to the peer CA.
@@ -109,6 +111,7 @@ async fn only_a_certificate_of_the_peer_ca_makes_a_node() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn an_enforced_node_and_an_open_one_never_connect() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     let enforced = pki.sections("enforced");

@@ -38,6 +38,7 @@ async fn fill(cluster: &ProcessCluster, partitions: u32) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn usage_wakes_no_partition_and_says_what_a_dead_node_hides() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("raft.hibernate_after_ms", "1s")]).await?;
     run(&cluster, "topic create t --partitions 3 --raft-groups 3").await?.success()?;
@@ -72,6 +73,7 @@ async fn usage_wakes_no_partition_and_says_what_a_dead_node_hides() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_trim_deletes_only_what_is_before_its_position() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let create = || json_of(&cluster, "topic create t --replicas 1 --partitions 2 --raft-groups 1");
@@ -105,6 +107,7 @@ async fn a_trim_deletes_only_what_is_before_its_position() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn likely_mistakes_name_their_remedy() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     run(&cluster, "topic create t --replicas 1").await?.success()?;
@@ -129,6 +132,7 @@ async fn likely_mistakes_name_their_remedy() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_trim_frees_less_than_a_segment_on_every_replica() -> anyhow::Result<()> {
     const VALUE_BYTES: usize = 500_000;
 

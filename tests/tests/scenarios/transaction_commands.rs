@@ -62,6 +62,7 @@ async fn values(busbar: &Busbar, api: &Curl) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let busbar = Busbar::new(cluster.servers());
@@ -102,6 +103,7 @@ async fn an_open_transaction_holds_readers_back_and_is_named_until_it_is_aborted
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, SETTINGS).await?;
     let client = cluster.client().await?;
@@ -161,6 +163,7 @@ async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
     let page = fs::read_to_string("../docs/guides/TRANSACTIONS.md")?;
     let cluster = ProcessCluster::start(3).await?;

@@ -41,6 +41,7 @@ async fn wait_until_missed(address: &str, dead: &[u64]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn five_nodes_survive_the_loss_of_two_and_keep_the_nodes_that_they_need() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     cluster.add_node().await?;
@@ -84,6 +85,7 @@ async fn five_nodes_survive_the_loss_of_two_and_keep_the_nodes_that_they_need() 
 
 /// Node 3 misses the deletion of a user, and most nodes fail. Nodes 4 and 5 have the quorum of the partition.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_partition_serves_without_the_catalog_and_no_restart_brings_back_a_token() -> anyhow::Result<()> {
     const RECORDS: &str = "/v1/topics/t/records";
     let mut cluster = ProcessCluster::start_secure(5, &[FAST_FAILOVER, KAFKA, &[HTTP_PORT]].concat()).await?;

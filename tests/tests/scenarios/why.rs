@@ -40,6 +40,7 @@ async fn expect(busbar: &Busbar, group: &str, offset: u64, want: Value) -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_one() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
@@ -93,6 +94,7 @@ async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn why_says_what_does_not_exist_and_what_it_does_not_know() -> anyhow::Result<()> {
     let settings = [("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
     let cluster = ProcessCluster::start_with(1, &settings).await?;

@@ -4,9 +4,19 @@ use std::{collections::BTreeSet, process::Command};
 
 use serde_json::Value;
 
-/// The demo and `make test` must not get the dependencies of the Makefile's `EXTRAS`. Cargo resolves the features of a
-/// procedural macro's dependencies separately.
-const EXCLUDED: [&str; 3] = ["busbar-models", "busbar-outbox-examples", "busbar-macros"];
+/// The packages that are no default members, because the demo and `make test` must not get their dependencies.
+const EXTRAS: [&str; 2] = ["busbar-models", "busbar-outbox-examples"];
+/// Cargo resolves the features of a procedural macro's dependencies separately.
+const MACROS: &str = "busbar-macros";
+
+fn metadata() -> Value {
+    let output = Command::new(env!("CARGO")).args(["metadata", "--no-deps", "--format-version", "1"]).output().unwrap();
+    serde_json::from_slice(&output.stdout).expect("cargo prints the metadata")
+}
+
+fn is_default_member(package: &Value, metadata: &Value) -> bool {
+    metadata["workspace_default_members"].as_array().expect("a list").contains(&package["id"])
+}
 
 /// A package's outside dependencies as `name`, and their features as `name/feature`.
 fn requested(package: &Value) -> BTreeSet<String> {
@@ -22,11 +32,19 @@ fn requested(package: &Value) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_selection_of_crates_has_one_feature_set() {
-    let output = Command::new(env!("CARGO")).args(["metadata", "--no-deps", "--format-version", "1"]).output().unwrap();
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo prints the metadata");
+fn plain_cargo_test_leaves_out_only_the_extras() {
+    let metadata = metadata();
     let packages = metadata["packages"].as_array().expect("a list").iter();
-    let core = packages.filter(|package| !EXCLUDED.iter().any(|name| package["name"] == *name));
+    let left_out = packages.filter(|package| !is_default_member(package, &metadata));
+    let names: BTreeSet<_> = left_out.filter_map(|package| package["name"].as_str()).collect();
+    assert_eq!(names, BTreeSet::from(EXTRAS), "add a new package to `default-members` in Cargo.toml");
+}
+
+#[test]
+fn every_selection_of_crates_has_one_feature_set() {
+    let metadata = metadata();
+    let packages = metadata["packages"].as_array().expect("a list").iter();
+    let core = packages.filter(|package| is_default_member(package, &metadata) && package["name"] != MACROS);
     let (own, others): (Vec<_>, Vec<_>) = core.partition(|package| package["name"] == "busbar-features");
     let named = requested(own[0]);
     let needed = others.into_iter().flat_map(requested).collect();

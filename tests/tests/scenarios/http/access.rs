@@ -32,6 +32,7 @@ async fn idle_stream(node: &Curl) -> anyhow::Result<EventStream> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT]).await?;
     let (admin, _) = prepare(&cluster, 1).await?;
@@ -86,6 +87,7 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let (admin, nodes) = prepare(&cluster, 1).await?;
@@ -105,6 +107,7 @@ async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let (admin, _) = prepare(&cluster, 1).await?;
@@ -128,6 +131,7 @@ async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn tokens_that_overlap_share_one_identity_until_a_plain_rotation() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let (admin, nodes) = prepare(&cluster, 1).await?;
@@ -165,6 +169,7 @@ async fn tokens_that_overlap_share_one_identity_until_a_plain_rotation() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_stream_ends_when_its_jwt_expires() -> anyhow::Result<()> {
     let certificates = Certificates::new().await?;
     let key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
@@ -191,6 +196,7 @@ async fn a_stream_ends_when_its_jwt_expires() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn another_sites_page_changes_nothing_and_policies_apply() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("listen.http_hosts", "console.example")]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;

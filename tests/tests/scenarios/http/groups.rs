@@ -29,6 +29,7 @@ async fn pull(node: &Curl, max: usize, lease_ms: u64) -> anyhow::Result<Vec<Valu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_record_is_delivered_until_it_is_settled_through_any_node() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;
@@ -63,6 +64,7 @@ async fn a_record_is_delivered_until_it_is_settled_through_any_node() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
@@ -92,6 +94,7 @@ async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_crash_of_the_node_with_the_leases_loses_no_record_and_repeats_no_acknowledged_one() -> anyhow::Result<()> {
     // The test waits for the session of the killed node. The other sessions must outlast a stall.
     let settings = [HTTP_PORT, ("groups.session_timeout_ms", "5000")];

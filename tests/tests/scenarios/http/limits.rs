@@ -20,6 +20,7 @@ async fn first_byte(response: &mut TcpStream) -> anyhow::Result<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn stalled_readers_of_large_records_delay_only_other_large_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;
@@ -52,6 +53,7 @@ async fn stalled_readers_of_large_records_delay_only_other_large_records() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn rate_limits_delay_posts_with_and_without_a_key_and_reads() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;

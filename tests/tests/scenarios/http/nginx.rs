@@ -74,6 +74,7 @@ impl Nginx {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl and nginx"]
 async fn names_headers_and_streams_arrive_unchanged() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.shards", "1")]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
@@ -119,6 +120,7 @@ async fn names_headers_and_streams_arrive_unchanged() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl and nginx"]
 async fn a_read_that_is_cut_fails_and_has_no_end_line() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;

@@ -6,6 +6,7 @@ use busbar_tests::{http::HTTP_PORT, process::ProcessCluster, wait::within};
 use super::{LIMIT, RECORDS, prepare};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_a_publish_gets_a_response_whatever_timeout_a_policy_sets() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(2, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;

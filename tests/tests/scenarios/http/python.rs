@@ -28,16 +28,19 @@ async fn run(script: &str, arguments: &[&str], minutes: u32) -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl and Python"]
 async fn the_cloudevents_sdk_reads_what_it_published() -> anyhow::Result<()> {
     run("cloud_events.py", &[RECORDS], 2).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl and Python"]
 async fn schemathesis_finds_no_server_error_and_no_departure() -> anyhow::Result<()> {
     run("fuzz_openapi.py", &["--phases=examples,fuzzing", "--max-examples=10", "--seed=1"], 8).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_schemathesis_with_all_phases() -> anyhow::Result<()> {
     run("fuzz_openapi.py", &["--max-examples=100"], 20).await
 }

@@ -31,6 +31,7 @@ async fn pull(node: &Curl, value: &str) -> anyhow::Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.shards", "1")]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
@@ -84,6 +85,7 @@ async fn any_node_settles_the_records_of_a_queue_and_shows_their_counts() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_pull_names_its_version_in_a_queue_and_in_a_group() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.shards", "1")]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;

@@ -19,6 +19,7 @@ async fn read(node: &Curl, query: &str) -> anyhow::Result<Vec<Value>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn records_keep_their_bytes_and_are_read_by_offset_time_and_filter() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 2).await?;
@@ -56,6 +57,7 @@ async fn records_keep_their_bytes_and_are_read_by_offset_time_and_filter() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn null_headers_stay_null_and_hide_earlier_ones_from_filters_however_many() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
@@ -73,6 +75,7 @@ async fn null_headers_stay_null_and_hide_earlier_ones_from_filters_however_many(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn concurrent_posts_get_the_offsets_of_their_own_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (_client, nodes) = prepare(&cluster, 1).await?;
@@ -94,6 +97,7 @@ async fn concurrent_posts_get_the_offsets_of_their_own_records() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn errors_are_problems_that_say_what_was_stored() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 1).await?;
@@ -130,6 +134,7 @@ async fn errors_are_problems_that_say_what_was_stored() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn an_idempotency_key_stores_once_on_any_node_and_across_a_crash() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT]].concat()).await?;
     let (client, nodes) = prepare(&cluster, 4).await?;
@@ -159,6 +164,7 @@ async fn an_idempotency_key_stores_once_on_any_node_and_across_a_crash() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_stream_resumes_exactly_on_another_node_and_follows_the_topic() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 20).await?;
@@ -186,6 +192,7 @@ async fn a_stream_resumes_exactly_on_another_node_and_follows_the_topic() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn requests_at_their_limit_leave_room_for_probes() -> anyhow::Result<()> {
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     limit.current = limit.maximum;

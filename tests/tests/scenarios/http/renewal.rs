@@ -18,6 +18,7 @@ async fn pull(worker: &Curl, group: &str, value: &str) -> anyhow::Result<String>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn leases_outlive_a_token_and_a_certificate() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT, ("groups.session_timeout_ms", "60000")]).await?;
     let (admin, nodes) = prepare(&cluster, 1).await?;

@@ -419,6 +419,7 @@ impl Reader<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn every_revocation_ends_every_way_to_read() -> anyhow::Result<()> {
     let fixture = Fixture::start().await?;
     for revocation in REVOCATIONS {

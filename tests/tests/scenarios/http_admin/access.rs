@@ -94,6 +94,7 @@ async fn allow(admin: &Api, principal: &str, rights: &str) -> anyhow::Result<Vec
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
@@ -141,6 +142,7 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;

@@ -11,6 +11,7 @@ use busbar_tests::{
 use super::{Api, LIMIT};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_long_delay_a_replay_and_a_reset_warn() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let api = Api::new(&cluster, 1, cluster.admin())?;

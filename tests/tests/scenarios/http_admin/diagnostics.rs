@@ -32,6 +32,7 @@ async fn publish_and_join(kafka: &mut KafkaClient) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn clients_of_each_protocol_show_their_host_name_and_version() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[HTTP_PORT, ("groups.shards", "1")]).await?;
     let api = Api::new(&cluster, 1, cluster.admin())?;
@@ -83,6 +84,7 @@ async fn clients_of_each_protocol_show_their_host_name_and_version() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_node_shows_its_settings_and_logs_more_for_a_time_without_secrets() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let node = cluster.node(1)?;

@@ -115,6 +115,7 @@ async fn ensure_partitions_agree(cluster: &ProcessCluster, api: &Api) -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn figures_agree_with_a_stuck_record_an_open_transaction_a_queue_and_a_node_down() -> anyhow::Result<()> {
     let settings = [FAST_FAILOVER, &[HTTP_PORT, ("groups.shards", "1")]].concat();
     let mut cluster = ProcessCluster::start_with(3, &settings).await?;

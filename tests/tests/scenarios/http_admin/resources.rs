@@ -13,6 +13,7 @@ async fn start() -> anyhow::Result<(ProcessCluster, Api)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Result<()> {
     let (cluster, api) = start().await?;
     for name in ["b", "a", "c"] {
@@ -64,6 +65,7 @@ async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn selected_dead_letters_are_replayed_once_and_a_group_is_reset() -> anyhow::Result<()> {
     let (cluster, api) = start().await?;
     let client = cluster.client().await?;
@@ -107,6 +109,7 @@ async fn selected_dead_letters_are_replayed_once_and_a_group_is_reset() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_policy_is_validated_applied_explained_and_rolled_back() -> anyhow::Result<()> {
     let (cluster, api) = start().await?;
     create_topic(&cluster.client().await?, "orders", 1).await?;
@@ -137,6 +140,7 @@ async fn a_policy_is_validated_applied_explained_and_rolled_back() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn topic_configs_are_the_same_through_the_api_and_the_command() -> anyhow::Result<()> {
     let (cluster, api) = start().await?;
     let busbar = Busbar::new(cluster.servers());

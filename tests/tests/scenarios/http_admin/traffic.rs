@@ -35,6 +35,7 @@ fn ensure_positive(item: &Value, fields: &[&str]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn the_flow_has_rates_lag_failures_and_policies_from_all_nodes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let api = Api::new(&cluster, 1, cluster.admin())?;
@@ -86,6 +87,7 @@ async fn the_flow_has_rates_lag_failures_and_policies_from_all_nodes() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[HTTP_PORT]).await?;
     let api = Api::new(&cluster, 1, cluster.admin())?;
@@ -124,6 +126,7 @@ async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn the_cluster_has_history_and_shows_a_frozen_and_a_killed_node() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT]].concat()).await?;
     let api = Api::new(&cluster, 1, cluster.admin())?;
@@ -167,6 +170,7 @@ async fn the_cluster_has_history_and_shows_a_frozen_and_a_killed_node() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs script"]
 async fn top_refreshes_in_a_terminal_and_restores_it() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;

@@ -74,6 +74,7 @@ impl Caller {
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn each_api_needs_its_rights_and_shows_only_what_the_caller_may_see() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[busbar_tests::process::KAFKA, super::SETTINGS].concat()).await?;
     create_topic(&cluster, "orders", 4).await?;

@@ -49,6 +49,7 @@ async fn becomes(group: &Group, expected: &[&str]) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_removed() -> anyhow::Result<()> {
     let (cluster, _) = start(1).await?;
     let group = Group::new(&cluster, "g");
@@ -71,6 +72,7 @@ async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_r
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn a_groups_configs_apply_to_its_running_members() -> anyhow::Result<()> {
     let (cluster, _) = start(1).await?;
     let [group, other] = ["g", "other"].map(|name| Group::new(&cluster, name));
@@ -99,6 +101,7 @@ async fn a_groups_configs_apply_to_its_running_members() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn a_group_grows_beyond_512_members_and_its_coordinator_assigns() -> anyhow::Result<()> {
     let (cluster, _) = start(1).await?;
     let group = Group::new(&cluster, "g");

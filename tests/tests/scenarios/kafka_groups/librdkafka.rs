@@ -65,6 +65,7 @@ async fn members_outlive_their_coordinator(settings: &[&str]) -> anyhow::Result<
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn cooperative_members_outlive_their_coordinator() -> anyhow::Result<()> {
     members_outlive_their_coordinator(&[
         "partition.assignment.strategy=cooperative-sticky",
@@ -74,11 +75,13 @@ async fn cooperative_members_outlive_their_coordinator() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn members_of_the_consumer_protocol_outlive_their_coordinator() -> anyhow::Result<()> {
     members_outlive_their_coordinator(&["group.protocol=consumer"]).await
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn a_rolling_restart_changes_the_protocol_and_back() -> anyhow::Result<()> {
     let cooperative: &[&str] = &["partition.assignment.strategy=cooperative-sticky", "heartbeat.interval.ms=200"];
     let eager: &[&str] = &["heartbeat.interval.ms=200"];

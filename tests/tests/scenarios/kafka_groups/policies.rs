@@ -51,6 +51,7 @@ async fn names(busbar: &Busbar, command: &[&str], want: &[&str]) -> anyhow::Resu
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn a_kafka_group_has_a_canary_an_owner_and_sections_that_do_not_reach_it() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
     let group = Group::new(&cluster, "g");

@@ -31,6 +31,7 @@ async fn start_at_earliest(group: &Group) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn librdkafka_accepts_releases_and_rejects_records() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
     let group = Group::new(&cluster, "resize");
@@ -63,6 +64,7 @@ async fn librdkafka_accepts_releases_and_rejects_records() -> anyhow::Result<()>
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn a_member_holds_records_until_its_session_ends() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
     fill(&cluster, &client, 0).await?;

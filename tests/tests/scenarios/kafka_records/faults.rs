@@ -17,6 +17,7 @@ async fn inject(cluster: &ProcessCluster, selector: &str, fault: &str) -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn aborts_and_lost_responses_keep_records_and_their_order() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
     let first = wire::batch_from(7, 0, &["a"]);
@@ -46,6 +47,7 @@ async fn aborts_and_lost_responses_keep_records_and_their_order() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_delay_holds_responses_and_reads_until_it_or_its_policy_ends() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
     let client = cluster.client().await?;

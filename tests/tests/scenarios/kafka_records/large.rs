@@ -7,6 +7,7 @@ use super::*;
 const BYTES: usize = 17 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_large_batch_is_replicated_and_read_over_both_protocols() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_kafka(2, &[]).await?;
     let client = cluster.client().await?;
@@ -37,6 +38,7 @@ async fn a_large_batch_is_replicated_and_read_over_both_protocols() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn large_batches_take_turns_in_a_fetch_budget_and_small_ones_pass() -> anyhow::Result<()> {
     let options = TopicOptions { max_batch_bytes: Some(18 << 20), ..partitions(3) };
     let (cluster, mut kafka) = single_node(&[], options).await?;

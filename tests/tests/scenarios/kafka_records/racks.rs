@@ -49,6 +49,7 @@ async fn start() -> anyhow::Result<(ProcessCluster, u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn a_follower_serves_its_rack_and_never_resets_a_consumer() -> anyhow::Result<()> {
     let (mut cluster, id, follower) = start().await?;
     let mut leading = connect_to(&cluster, id).await?;

@@ -38,6 +38,7 @@ fn understated() -> anyhow::Result<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn timestamps_are_found_bounded_replaced_and_expired() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[("retention.check_interval_ms", "100")], partitions(1)).await?;
     set(&cluster, "retention.ms", "86400000").await?;

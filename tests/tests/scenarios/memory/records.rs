@@ -48,6 +48,7 @@ fn with_value(bytes: usize) -> anyhow::Result<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn the_largest_records_are_published_and_read() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
     let headers = with_empty_headers(HEADERS)?;
@@ -89,6 +90,7 @@ async fn the_largest_records_are_published_and_read() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn streamed_records_arrive_whole_and_in_order_in_each_framing() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
     for batch in [with_value(1)?, with_empty_headers(120_000)?, with_value(2)?, with_value(1_500_000)?] {

@@ -25,6 +25,7 @@ fn filled(start: &str, item: &str, end: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn http_bodies() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
     let event = "application/cloudevents+json";
@@ -65,6 +66,7 @@ async fn failure(address: &str, rpc: &str, message: Bytes) -> anyhow::Result<Sta
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn grpc_messages() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
     for (rpc, list_field) in [("Broker/Metadata", 1_u8), ("Groups/Commit", 3), ("Groups/ResetGroup", 2)] {
@@ -81,6 +83,7 @@ async fn grpc_messages() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
 async fn kafka_requests() -> anyhow::Result<()> {
     let node = CappedNode::start().await?;
     let names = || (0..ELEMENTS).map(|number| number.to_string());

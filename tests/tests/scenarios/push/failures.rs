@@ -9,6 +9,7 @@ use busbar_tests::{http, wait::eventually};
 use super::{LIMIT, QUICK, Setup, shows};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_shown() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     setup.apply(&QUICK.replace("max_deliveries: 2", "max_deliveries: 1")).await?;
@@ -42,6 +43,7 @@ async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_show
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
 async fn soak_a_service_that_is_stopped_for_a_minute_gets_every_record() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let mut service = setup.serve().await?;
@@ -61,6 +63,7 @@ async fn soak_a_service_that_is_stopped_for_a_minute_gets_every_record() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_poison_record_makes_one_dead_letter_even_if_its_key_fills_the_window() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     setup.apply(QUICK).await?;
@@ -77,6 +80,7 @@ async fn a_poison_record_makes_one_dead_letter_even_if_its_key_fills_the_window(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_health_check_decides_about_a_record_with_only_its_own_key_behind_it() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     setup.apply(QUICK).await?;
@@ -97,6 +101,7 @@ async fn a_health_check_decides_about_a_record_with_only_its_own_key_behind_it()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_record_that_crashes_the_service_makes_a_dead_letter_and_a_refusal_in_an_outage_none() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     setup.apply(QUICK).await?;
@@ -125,6 +130,7 @@ async fn a_record_that_crashes_the_service_makes_a_dead_letter_and_a_refusal_in_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_sidecar_leaves_its_partitions_to_another_member_until_its_service_is_back() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let _sidecar = setup.push(&[]).await?;
@@ -144,6 +150,7 @@ async fn a_sidecar_leaves_its_partitions_to_another_member_until_its_service_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_canary_may_ask_for_a_pause_and_is_rolled_back_when_it_fails() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let canary = "group: billing, version: v2, percent: 100, rollback_above_failure_percent: 5";

@@ -28,6 +28,7 @@ fn number(request: &Value, name: &str) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     let mut setup = Setup::on(ProcessCluster::start_with(3, &[SETTINGS, FAST_FAILOVER].concat()).await?, 3).await?;
     // With one delivery, a kill that counted against a record would make a dead letter.

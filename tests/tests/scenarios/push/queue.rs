@@ -9,6 +9,7 @@ use busbar_tests::wait::eventually;
 use super::{LIMIT, Setup, shows};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn in_a_queue_an_outage_makes_no_dead_letter_and_a_refusal_makes_one() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     setup.apply("redelivery: {max_deliveries: 1, backoff: 5ms}").await?;
@@ -32,6 +33,7 @@ async fn in_a_queue_an_outage_makes_no_dead_letter_and_a_refusal_makes_one() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn probes_find_the_job_behind_a_bad_batch_and_only_requests_are_attempts() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let bad = (0..45).map(|_| Record::new("bad").header("status", "500"));

@@ -11,6 +11,7 @@ use super::{LIMIT, QUICK, Setup, shows};
 const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js and Python"]
 async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_consumer() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let certificates = Certificates::new().await?;
@@ -75,6 +76,7 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let _service = setup.serve().await?;
@@ -112,6 +114,7 @@ async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn only_committed_records_are_posted() -> anyhow::Result<()> {
     let setup = Setup::start().await?;
     let _service = setup.serve().await?;
@@ -130,6 +133,7 @@ async fn only_committed_records_are_posted() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
 async fn a_restored_record_keeps_its_event_id_and_a_new_record_gets_another() -> anyhow::Result<()> {
     let bucket = tempfile::tempdir()?;
     std::fs::write(bucket.path().join(".busbar-bucket"), "")?;

@@ -1,16 +1,16 @@
 //! The example that `make shop` runs.
 
-use anyhow::Context as _;
 use busbar_tests::{
     cli,
-    node::{busbar, free_base_port},
+    node::{busbar, example, free_base_port},
 };
 use std::process::Stdio;
 use tokio::process::Command;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js and Python"]
 async fn one_policy_acts_on_services_in_three_languages() -> anyhow::Result<()> {
-    let stock = std::env::current_exe()?.ancestors().nth(2).context("no target directory")?.join("examples/shop");
+    let stock = example("shop");
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../broker/cli/examples/shop/run.sh"));
     command.arg(busbar()).arg(stock).env("BASE_PORT", free_base_port()?.to_string());
     command.envs([("PYTHON", "busbar-python"), ("NODE", "busbar-node")]);

@@ -66,6 +66,7 @@ async fn check_lists(bucket: &dyn Bucket) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs an optimised build"]
 async fn a_directory_keeps_the_contract() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     mark_directory(dir.path())?;
@@ -116,6 +117,7 @@ async fn check_log(minio: &Minio) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs MinIO"]
 async fn minio_keeps_the_contract_and_wrong_settings_are_named() -> anyhow::Result<()> {
     let mut minio = Minio::start_tls().await?;
     let right = minio.buckets();

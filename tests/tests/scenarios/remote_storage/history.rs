@@ -208,6 +208,7 @@ async fn fingerprint(minio: &Minio, url: &str) -> anyhow::Result<BTreeMap<String
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO and Python"]
 async fn it_outlives_kills_an_outage_and_the_loss_of_all_disks() -> anyhow::Result<()> {
     let mut minio = Minio::start().await?;
     let source = format!("{BUCKET_URL}/source");

@@ -223,6 +223,7 @@ async fn restore_elsewhere(minio: &Minio) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO"]
 async fn no_mishap_of_an_operator_costs_a_record() -> anyhow::Result<()> {
     let mut site = Site::start().await?;
     for topic in [OFFLOADED, KEPT] {

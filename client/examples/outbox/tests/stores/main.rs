@@ -84,6 +84,7 @@ async fn relay_all(client: &Client, name: &str, postgres: &Postgres) {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn postgres_rows_keep_their_order_when_a_vacuum_puts_new_rows_first() {
     let postgres = with_schema().await;
     insert(&postgres, 1, 200).await;
@@ -99,6 +100,7 @@ async fn postgres_rows_keep_their_order_when_a_vacuum_puts_new_rows_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
 async fn a_relay_outlasts_restarts_of_postgres() {
     let mut postgres = with_schema().await;
     let (cluster, client) = Cluster::with_topic(1).await;
@@ -123,6 +125,7 @@ async fn a_relay_outlasts_restarts_of_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
 async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
     let postgres = with_schema().await;
     postgres.back_up().await;
@@ -141,6 +144,7 @@ async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlier_ones() {
     let postgres = with_schema().await;
     postgres.back_up().await;
@@ -165,6 +169,7 @@ async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlie
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn the_postgres_store_deletes_no_other_row_with_a_relayed_number() {
     let postgres = with_schema().await;
     let mut store = PostgresOutbox(connect(&postgres));
