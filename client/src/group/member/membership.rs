@@ -12,7 +12,7 @@ const RELEASED_MAX: usize = 1024;
 
 /// The member's registration with the coordinator.
 #[derive(Debug, Default)]
-pub(super) struct Membership {
+pub(in crate::group) struct Membership {
     /// 0 until the member has joined.
     pub(in crate::group) member_id: u64,
     pub(in crate::group) coordinator: Option<Address>,
