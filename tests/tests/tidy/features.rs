@@ -10,7 +10,10 @@ const EXTRAS: [&str; 2] = ["busbar-models", "busbar-outbox-examples"];
 const MACROS: &str = "busbar-macros";
 
 fn metadata() -> Value {
-    let output = Command::new(env!("CARGO")).args(["metadata", "--no-deps", "--format-version", "1"]).output().unwrap();
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--no-deps", "--format-version", "1"])
+        .output()
+        .expect("cargo runs");
     serde_json::from_slice(&output.stdout).expect("cargo prints the metadata")
 }
 
