@@ -1,7 +1,4 @@
 //! The dead-letter topic of a group or a queue.
-//!
-//! A dead letter is a record that the group has given up, stored with metadata about the failure. The *origin* is the
-//! topic that the record came from.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Limits the memory of decompressed batches. A consumer's flow control (its *credit*) counts only the stored size of a
-//! batch, and 2 KB can decompress to 64 MiB.
+//! Limits the memory of decompressed batches. A consumer's credit counts only the stored size of a batch, and 2 KB can
+//! decompress to 64 MiB.
 //!
 //! A batch counts until the last slice of its records is dropped. So a budget suits only a program that drops records
 //! without waiting for later ones, and it applies only within its scope.

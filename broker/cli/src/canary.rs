@@ -1,7 +1,4 @@
 //! A consumer group's canary, for `group describe` and `policy status`.
-//!
-//! A canary is the group's members of one application version, to which a policy gives a limited share of the
-//! partitions.
 
 use busbar_client::Admin;
 use busbar_proto::{Reason, ops};

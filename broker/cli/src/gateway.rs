@@ -1,7 +1,7 @@
 //! Runs the HTTP gateway in a node, by implementing the gateway's traits with the node's types.
 //!
 //! The gateway serves the HTTP API with ordinary Busbar clients that act as the HTTP caller. These clients reach the
-//! brokers through *tunnels*: connections that the node provides, and that carry the caller's identity.
+//! brokers through tunnels that the node provides.
 
 use std::sync::{Arc, OnceLock};
 

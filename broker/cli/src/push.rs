@@ -1,6 +1,4 @@
 //! `busbar push`: the flags of the sidecar in `busbar-push`.
-//!
-//! The sidecar is a member of a consumer group that posts each record to an HTTP service.
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 

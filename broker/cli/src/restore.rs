@@ -1,8 +1,5 @@
 //! `busbar restore`: starts a restore from a bucket, prints its report, and waits for it. The nodes do
 //! the work, so interrupting the wait cancels nothing.
-//!
-//! In the bucket, the *catalog* is the source cluster's metadata, and a *manifest* lists the objects with a Raft
-//! group's records. A *shard* is a Raft group that stores consumer groups' offsets.
 
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 

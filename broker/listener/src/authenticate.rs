@@ -1,6 +1,6 @@
 //! Authenticates a request from its head, for gRPC and for the HTTP port. Its body is not read.
 //!
-//! The HTTP gateway serves its callers by making gRPC calls for them, over connections called *tunnels*.
+//! The HTTP gateway serves its callers by making gRPC calls for them, over tunnels.
 
 use std::sync::Arc;
 

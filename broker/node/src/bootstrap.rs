@@ -1,7 +1,5 @@
 //! Cluster bootstrap. Any initial node may write the catalog's first entry, because all of them write the same one. A
 //! node that joined, or that already knows its cluster id, never bootstraps.
-//!
-//! The catalog is the Raft group that holds the cluster's metadata.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,7 +1,6 @@
 //! This node's id and cluster: read from the data directory, taken from the configuration, or obtained by joining.
 //!
-//! A *founder* is one of the first nodes of a new cluster. A *ticket* is a random number that names an empty data
-//! directory. The *feature level* decides which stored formats and messages the cluster may use.
+//! A *founder* is one of the first nodes of a new cluster.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

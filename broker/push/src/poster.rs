@@ -1,9 +1,8 @@
-//! The record handler of `busbar push`: posts a record to the HTTP service, and *settles* the record, which means to
-//! acknowledge, retry or dead-letter it.
+//! The record handler of `busbar push`: posts a record to the HTTP service, and then acknowledges, retries or
+//! dead-letters the record.
 //!
 //! The [`Judge`] decides whether the record or the service is to blame for a failure. The [`Limiter`] decides how many
-//! requests may be in flight. A *lease* is the time for which this member holds a record. A *probe* is a delivery with
-//! which an open circuit breaker tests the service.
+//! requests may be in flight.
 //!
 //! Invariants: a delivery is one request, so every retry passes the group's backoff, budget and breaker. A record is
 //! acknowledged only after a 2xx. While a record is posted alone, no other is taken or in flight.

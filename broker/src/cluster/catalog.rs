@@ -1,7 +1,4 @@
 //! This node's replica of the catalog: local reads, and commands that are forwarded to the catalog's leader.
-//!
-//! The catalog is the Raft group that holds the cluster's metadata. The feature level is the version of commands and
-//! formats that all nodes have agreed to use.
 
 use std::{
     sync::{

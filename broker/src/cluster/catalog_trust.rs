@@ -1,5 +1,5 @@
-//! Whether this node may act on its catalog (the replicated cluster metadata) after a start. The stored catalog may
-//! have tokens that were long revoked, or a retention that was raised since.
+//! Whether this node may act on its catalog after a start. The stored catalog may have tokens that were long revoked,
+//! or a retention that was raised since.
 //!
 //! Normally the catalog's leader brings the local copy up to date. Without a quorum, a peer that has kept running
 //! vouches for a version instead: the peer reports the version of the catalog that it uses. Invariant: a restarted node

@@ -1,8 +1,5 @@
 //! The replicas on this node, other than the catalog's: partition sets and consumer group shards. Moves, leadership
 //! transfers, reconciliation and checkpoints treat both as a Raft group with an entry in the catalog.
-//!
-//! A partition set is one or more partitions that share a Raft group. A shard is a Raft group that holds the state of
-//! some consumer groups.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,7 @@
 //! The topic changes that a consumer group shard must apply to match the catalog.
 //!
-//! A shard is a Raft group that holds consumer groups. Its state machine can't read the catalog (the cluster's
-//! metadata), so the shard keeps a copy of the names and partition counts of the topics that it uses.
+//! A shard's state machine can't read the catalog, so the shard keeps a copy of the names and partition counts of the
+//! topics that it uses.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,4 @@
 //! Finds the shard of a group, a queue or a transactional id, and gets a call to its leader through elections.
-//!
-//! A shard is a Raft group that holds the state of some consumer groups, queues and transactions.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

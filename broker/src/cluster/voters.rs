@@ -1,5 +1,5 @@
-//! Chooses the voters of the catalog, the Raft group with the cluster's metadata. This file has no effects;
-//! `controller::cluster::catalog_voters` changes the membership.
+//! Chooses the voters of the catalog. This file has no effects; `controller::cluster::catalog_voters` changes the
+//! membership.
 //!
 //! Invariants: a quorum of the chosen voters is up. A voter that is down leaves only for a node that is up, or if there
 //! are too many, so a partition of the network does not shrink the voters to one side.

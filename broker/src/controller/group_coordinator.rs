@@ -2,10 +2,6 @@
 //! shard, assigns in large groups, deletes idle groups, and wakes member streams when an assignment changes.
 //!
 //! Each step reads the applied state and proposes a correction, so a new leader simply continues.
-//!
-//! A shard is a Raft group that holds the state of some consumer groups and queues. A canary is the members of a group
-//! that run a new version of the application, and get a limited share of the work. A canary rollback takes that share
-//! away.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,6 @@
 //! The rules for the canary of a consumer group or a queue: its policy, its pauses and its rollback. Pure.
 //!
-//! A *canary* is a new version of the consuming application that gets a share of the records; other versions are
-//! *stable*. A *rollback* here ends the canary's share, because the canary fails, stalls or crashes.
+//! A canary is rolled back if it fails, stalls or crashes.
 //!
 //! A canary makes no dead letters. When it has given records up it is *paused*: its share is 0 for a while, so that the
 //! stable members deliver those records.

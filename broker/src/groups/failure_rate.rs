@@ -1,8 +1,5 @@
 //! The failure rate of a canary's recent deliveries. It is kept in the memory of the shard's leader, so a new leader
 //! starts a new sample. Pure.
-//!
-//! A *canary* is a new version of the consuming application that gets a share of the records; other versions are
-//! *stable*.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,5 @@
 //! What a node remembers of leading a shard, so that it can serve the clients that were just sent to it.
 //!
-//! A *shard* is the Raft group whose leader coordinates some consumer groups and transactions.
-//!
 //! kafkajs looks its coordinator up before each request of a transaction, and fails if it has moved in between.
 
 use std::{

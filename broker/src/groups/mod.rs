@@ -1,9 +1,6 @@
 //! Consumer groups on this node: one [`Shard`] for each shard replica, and the member [`sessions`] of the shards that
 //! this node leads.
 //!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator.
-//!
 //! ```text
 //!   member stream ─▶ Join, Released, Leave ─┐
 //!   commit ─────────────────────────────────┼─▶ Raft group ─▶ GroupShard (pure) ─▶ assignments pushed to members

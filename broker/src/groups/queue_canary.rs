@@ -1,9 +1,5 @@
 //! What a shard's leader knows about the versions of a queue's workers. Only the partitions' leaders see the requests,
 //! and an HTTP worker never joins, so this knowledge comes from the leaders' reports. Pure.
-//!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *canary* is a new version of the consuming application that gets a share of the records; other
-//! versions are *stable*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

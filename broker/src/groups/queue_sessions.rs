@@ -1,8 +1,5 @@
 //! What a shard's leader keeps in memory about the workers of its queues. A new leader gives each worker a full
 //! timeout. Pure.
-//!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. An *isolation* here is the delivery of one record alone, because the record may have crashed a worker.
 
 use std::{
     collections::BTreeMap,

@@ -1,11 +1,9 @@
 //! Verifies and exports what a cluster has in its bucket, without a node. It only reads.
 //!
-//! The bucket is the object store. Each Raft group has manifests there, and a manifest is the root of a tree of index
-//! and data objects. If two histories of a cluster have written to one bucket, the losing history is set aside as
-//! diverged.
+//! If two histories of a cluster have written to one bucket, the losing history is set aside as diverged.
 //!
-//! The cluster may be running. Its sweep (garbage collection) deletes a manifest before the manifest's objects, so a
-//! missing object is damage only while its manifest exists. Otherwise the scan goes on in the newest manifest.
+//! The cluster may be running. Its sweep deletes a manifest before the manifest's objects, so a missing object is
+//! damage only while its manifest exists. Otherwise the scan goes on in the newest manifest.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -9,10 +9,6 @@
 //! The partitions of a shared group are compacted together, so that a segment is rewritten once for all of them.
 //! Replicas compact independently, but must agree on which tombstones may be removed (`horizons`).
 //!
-//! A *shared group* is a Raft group with several partitions. A `Slot` names a partition within its Raft group, and is
-//! `None` if the group has only one. A *tombstone horizon* is the offset below which all replicas have compacted, so
-//! that tombstones there may be removed.
-//!
 //! Invariants: only sealed segments are scanned, so only committed and durable entries. A replica reports only after a
 //! complete scan. A segment with a damaged entry is left unchanged, and then the replica reports nothing.
 

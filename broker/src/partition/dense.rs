@@ -2,9 +2,6 @@
 //! as one of release 0.1.0. That subscriber gets plain batches without gaps, and learns of gaps as it does of removed
 //! batches. Large batches are split in the same way for a subscriber that can't read those, such as one of release
 //! 0.2.0.
-//!
-//! A *thinned* batch has lost some records to compaction. A *dense* batch has a record at each of its offsets. A *run*
-//! is consecutive batches in one buffer.
 
 use busbar_machine::partition::records::{DenseBatch, OpenBatch, is_thinned};
 use busbar_proto::{

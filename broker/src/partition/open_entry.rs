@@ -1,8 +1,5 @@
 //! The entry that a sequencer is assembling: for each partition, the batches that it has accepted and the publishes that
 //! wait for them. Offsets and duplicates are decided by the pure [`Sequencer`] of each partition.
-//!
-//! A *section* is one partition's part of a Raft entry. A `Slot` names a partition within its Raft group, and is `None`
-//! if the group has only one.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -2,9 +2,6 @@
 //!
 //! A purge removes whole entries, and reclaiming removes whole sections. But a log start can lie between two batches of
 //! an entry, or inside a batch.
-//!
-//! A *section* is one partition's part of a Raft entry. A *rejected* entry is one that Raft has committed and the state
-//! machine has refused, so its records don't count.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

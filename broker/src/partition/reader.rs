@@ -6,7 +6,7 @@
 //!   |── plain, committed, aborted, markers ──|── an open transaction, and all after it ──|
 //! ```
 //! Transactions are filtered here for all protocols, so no client needs to know of them. Records below the replica's
-//! local start come from the *bucket*, the object store, which has no aborted records.
+//! local start come from the bucket, which has no aborted records.
 
 use std::sync::Arc;
 

@@ -1,7 +1,5 @@
 //! One partition on this node: its offset bounds, publishes, readers and searches. The partition may share its Raft
 //! group, and so its [`PartitionSet`], with others.
-//!
-//! The *bucket* is the object store that holds uploaded records.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 

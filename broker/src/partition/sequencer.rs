@@ -4,8 +4,7 @@
 //! proposes at once and adds no latency. With many, publishes accumulate into larger entries (see [`InflightLimiter`]).
 //! In a shared group, an entry has the publishes of all partitions.
 //!
-//! A *shared group* is a Raft group with several partitions. The leader assigns offsets before earlier entries have
-//! committed, so its state is *speculative*.
+//! The leader assigns offsets before earlier entries have committed, so its state is *speculative*.
 //!
 //! Invariants:
 //! * Each publish gets exactly one response, in the order of the entries.

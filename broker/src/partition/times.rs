@@ -5,7 +5,7 @@
 //! search goes on if it has no match. A batch that can't be opened counts as one record, at its base offset and with
 //! its maximum timestamp.
 //!
-//! The *bucket*, the object store with the records below the local start, is searched only if such a record may match.
+//! The bucket is searched only if a record below the local start may match.
 
 use busbar_machine::{
     partition::{BatchSummary, EntryHead, records::OpenBatch},

@@ -1,6 +1,4 @@
 //! Explains why a reader of committed records gets an offset or not.
-//!
-//! The *bucket* is the object store with the oldest records. A read returns *runs*, buffers of consecutive batches.
 
 use busbar_machine::transaction::Outcome;
 use busbar_proto::{Offset, Refusal};

@@ -1,9 +1,8 @@
 //! What a queue has not finished in one partition: its jobs, the records that are still in the log, and the commits
 //! that let the next leader go on. The backlog knows nothing about workers. Pure.
 //!
-//! A *job* is a record that the queue has read and not finished. An *inherited* job comes from an earlier leader's
-//! commit, and lacks its record until the log is read again. A record with a future delivery time waits in the log, in
-//! a *delayed range* of offsets. The *window* is the user's optional limit on jobs.
+//! A record with a future delivery time waits in the log, in a delayed range of offsets. The *window* is the user's
+//! optional limit on jobs.
 //!
 //! Invariant: no record is finished in silence. One that expires or that retention removes is counted in `totals`.
 

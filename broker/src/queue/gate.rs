@@ -1,10 +1,7 @@
 //! Which kind of job a partition may lease now, under its breaker, its retry budget, its canary's share and injected
 //! faults. Pure.
 //!
-//! A *job* is a record that the queue has read and not finished. A *suspect* is a job that may have crashed a worker,
-//! and is delivered alone. A *canary* is a new version of the consuming application that gets a share of the records;
-//! other versions are *stable*. A canary that is *rolled back* gets no records. An open circuit breaker allows one
-//! trial delivery, the *probe*.
+//! A canary that is rolled back gets no records.
 //!
 //! Invariant: in a topic with a stable worker, a canary gets only new records, and its failures don't count.
 

@@ -1,7 +1,4 @@
 //! The state of one record in a queue, for `busbar why`. Pure.
-//!
-//! A *job* is a record that the queue has read and not finished. The partition's *gate* holds all jobs back while a
-//! circuit breaker is open or an injected fault lasts.
 
 use std::time::Duration;
 

@@ -1,10 +1,7 @@
 //! Reads records into a partition's jobs. Pure: it says where to read, and is given what was read.
 //!
-//! A *job* is a record that the queue has read and not finished. An *inherited* job comes from an earlier leader's
-//! commit, and lacks its record until the log is read again.
-//!
-//! A record that is not due stays in the log, in a [delayed range](busbar_delivery::delayed_ranges). A *rescan* reads
-//! the ranges that are due.
+//! A record that is not due stays in the log, in a [delayed range](busbar_delivery::delayed_ranges). A rescan reads the
+//! ranges that are due.
 //!
 //! Invariants:
 //! - the committed offset never passes a delayed range;

@@ -1,5 +1,5 @@
 //! The queues that this node serves as the leader of their partitions. The handlers are in `service::queues`, and
-//! decisions 0054 and 0059 have the reasons. A *job* is a record that a queue has read and not finished.
+//! decisions 0054 and 0059 have the reasons.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,16 +1,15 @@
 //! The leases of one partition of a queue, and their settlements. Pure.
 //!
-//! A *job* is a record that the queue has read and not finished. A *settlement* is a worker's ack, nack, release,
-//! rejection or extension of a lease. A *canary* is a new version of the consuming application that gets a share of the
-//! records; other versions are *stable*.
+//! A *lease* gives a job to a worker for a limited time. A *settlement* is a worker's ack, nack, release, rejection or
+//! extension of a lease.
 //!
-//! A delivery is *lost* if it ends without a settlement: the lease expired, or the session closed. Any of the
-//! worker's records may be the cause, but most crashes have no cause in a record. So a record that was lost twice is
-//! *risky*: it runs beside other records, but beside few risky ones. After one more loss, or before its last delivery,
-//! the record is a *suspect*, and is delivered alone.
+//! A delivery is *lost* if it ends without a settlement: the lease expired, or the session closed. Any of the worker's
+//! records may be the cause, but most crashes have no cause in a record. So a record that was lost twice is *risky*: it
+//! runs beside other records, but beside few risky ones. After one more loss, or before its last delivery, the record
+//! is a suspect, and is delivered alone.
 //!
-//! The *backlog* holds the jobs. The *gate* applies policies: the circuit breaker with its *probe* (a trial delivery),
-//! the retry budget, the canary's share and injected faults. A delivery *counts* if it uses up one of a job's attempts.
+//! The backlog holds the jobs. The gate applies policies: the circuit breaker with its probe, the retry budget, the
+//! canary's share and injected faults.
 //!
 //! Invariant: a lost delivery makes a dead letter only if the record was delivered alone.
 

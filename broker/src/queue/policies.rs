@@ -1,9 +1,6 @@
 //! Applies the current policies and settings to the leases and delays that are running, and watches a canary's leases.
 //! Pure.
 //!
-//! A *canary* is a new version of the consuming application that gets a share of the records; other versions are
-//! *stable*. To *roll back* a canary is to end its share.
-//!
 //! Invariant: a lease keeps its end, unless its worker belongs to a canary that has stalled and is rolled back.
 
 use std::{sync::Arc, time::Duration};

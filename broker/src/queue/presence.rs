@@ -1,8 +1,5 @@
 //! Which versions of a queue's workers read each topic. A worker is *present* in a topic while it waits for a record or
 //! holds one, and for a short time afterwards. Pure.
-//!
-//! A *canary* is a new version of the consuming application that gets a share of the records; other versions are
-//! *stable*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,6 @@
 //! Turns a partition's jobs into commits, and says how many jobs the committed state has room for. Pure.
 //!
-//! A *job* is a record that the queue has read and not finished. A commit has an offset, and a *state* that describes
-//! the records beyond the offset for the next leader. A *feature level* says which formats all nodes can read.
+//! A commit has an offset, and a *state* that describes the records beyond the offset for the next leader.
 //!
 //! From feature level 10, a commit usually appends its changes to the last one. Below that level it rewrites a state of
 //! at most 64 KiB, which older nodes can read.

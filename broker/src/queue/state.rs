@@ -1,10 +1,8 @@
 //! One queue on this node: its open partitions, and the requests that wait for records. Records go to those requests in
 //! the order of their arrival, so a record wakes one of them.
 //!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *claim* is the fencing token under which a partition's leader commits to the shard. Request handlers,
-//! the partitions' tasks and the committer share this state under one lock; `service/queues/mod.rs` draws their
-//! sequence.
+//! Request handlers, the partitions' tasks and the committer share this state under one lock; `service/queues/mod.rs`
+//! draws their sequence.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,11 +1,10 @@
 //! What each worker of a queue holds on this node. Pure.
 //!
-//! A record that may have crashed a worker is delivered *alone*: to a worker that holds no other record, and gets none
-//! until it is settled. A worker that always holds some would never qualify, so one at a time is *drained*: it gets
-//! nothing new until it has settled all, or the suspects' turn is over.
+//! A suspect is delivered *alone*: to a worker that holds no other record, and gets none until it is settled. A worker
+//! that always holds some would never qualify, so one at a time is drained until it has settled all, or the suspects'
+//! turn is over.
 //!
-//! Such a record is a *suspect*, and its delivery an *isolation*, which is unrelated to the isolation level of
-//! transactions. A *risky* job has had two deliveries that no worker settled.
+//! Such a delivery is an *isolation*, which is unrelated to the isolation level of transactions.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! The next manifest of a Raft group, and the uploads that change it.
 //!
-//! A manifest lists the group's uploaded records as a tree of *parts*, whose top parts are the *roots*. A *footer*
-//! lists the blocks of one object, and an *index* lists other parts. A part is *clipped* if the manifest uses only its
-//! beginning, and *foreign* if it is still in the source of a restore. *Staged* roots are an unfinished replacement.
+//! The top parts of a manifest's tree are its *roots*. A part is *clipped* if the manifest uses only its beginning, and
+//! *foreign* if it is still in the source of a restore. *Staged* roots are an unfinished replacement.
 //!
 //! Roots are joined like the digits of a counter: sixteen of one rank become one of the next. Small objects are merged
 //! into one, and others get an index. So a manifest grows with the logarithm of the history, and a quiet partition does

@@ -1,8 +1,6 @@
 //! Finds the objects that a manifest needs and the bucket has lost, without a reader.
 //!
-//! A manifest lists a Raft group's uploaded records as a tree of *parts*. A *footer* lists the blocks of one object,
-//! and an *index* lists other parts. An *extent* is one partition's offsets in a part. Source 0 is the group's own
-//! directory.
+//! Source 0 is the Raft group's own directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

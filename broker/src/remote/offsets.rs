@@ -1,7 +1,7 @@
 //! Reads the groups' saved offsets, and fits them to the restored records.
 //!
-//! A *pin* names two backups of a shard of consumer groups: the newest, and the newest that the restored records cover.
-//! A *delivery state* tells which records above the committed offset are done, delayed or leased to a worker.
+//! A shard's pin names two of its backups: the newest, and the newest that the restored records cover. A *delivery
+//! state* tells which records above the committed offset are done, delayed or leased to a worker.
 //!
 //! Invariant: no offset and no delivery state covers an offset beyond the restored end, where new records will be.
 

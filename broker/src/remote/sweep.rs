@@ -1,10 +1,9 @@
 //! Deletes the objects and manifests of a Raft group that nobody can need again.
 //!
-//! A manifest lists the group's uploaded objects. Every manifest after a committed manifest lists only that manifest's
-//! objects, and newer objects. So whatever is older than a committed manifest and not in it is garbage: replaced,
-//! expired, or left by a writer that failed. That holds on any node and at any later time, so a sweep needs no fencing.
-//! But a copy of the cluster may still need such objects, so the caller must just have checked that no copy writes
-//! here.
+//! Every manifest after a committed manifest lists only that manifest's objects, and newer objects. So whatever is
+//! older than a committed manifest and not in it is garbage: replaced, expired, or left by a writer that failed. That
+//! holds on any node and at any later time, so a sweep needs no fencing. But a copy of the cluster may still need such
+//! objects, so the caller must just have checked that no copy writes here.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,7 @@
 //! Reads what one manifest describes. Every byte is verified against the checksum in its parent. All reads are cancel
 //! safe.
 //!
-//! A manifest lists a Raft group's uploaded records as a tree of *parts*. A *block* has batches of one partition, a
-//! *footer* lists the blocks of one object, and an *index* lists footers and other indexes. An *extent* is one
-//! partition's offsets in a part. A *place* is a range of bytes in an object, in this directory (source 0) or in the
-//! source of a restore.
+//! A *place* is a range of bytes in an object, in this directory (source 0) or in the source of a restore.
 
 use std::{ops::Range, sync::Arc};
 

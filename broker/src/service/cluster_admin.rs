@@ -1,7 +1,6 @@
 //! Cluster administration: move partitions, drain nodes and remove nodes.
 //!
-//! Several partitions of a topic can share one Raft group, and then move together. The catalog is the cluster's
-//! replicated metadata.
+//! Several partitions of a topic can share one Raft group, and then move together.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Adds an empty node to the cluster, at its request.
 //!
-//! A founder is one of the nodes that formed the cluster, and is a voter of the catalog (the cluster's replicated
-//! metadata) even before it registers there. A ticket identifies the data directory that asks, so a repeated request
-//! gets the same node id.
+//! A founder is a voter of the catalog even before it registers there. The request has the ticket of its data
+//! directory, so a repeated request gets the same node id.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,8 +1,7 @@
 //! Rebalances, cancelled moves and ended drains, and the description of where replicas are.
 //!
-//! Healing is the automatic move of replicas off dead nodes and full disks. Healing does not balance a pinned Raft
-//! group. The first node in a list of replicas is the preferred leader. A set is the partitions that share one Raft
-//! group, and so move together. Its target is the nodes that hold it once its current move, if any, is done.
+//! Healing does not balance a pinned Raft group. The first node in a list of replicas is the preferred leader. A set's
+//! partitions move together.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 

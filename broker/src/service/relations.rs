@@ -1,8 +1,6 @@
 //! Records a topic's companions for clients and queues, and reports a restored topic's ancestors.
 //!
-//! A companion is a topic that must be backed up and restored with its owner, such as a dead-letter topic, or the
-//! journal that records which dead letters were replayed. A restore gives a topic a new id, and the topics that it was
-//! restored from are its ancestors.
+//! Dead-letter topics and replay journals are examples of companions.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! Topic administration: create, list, alter, grow and delete.
 //!
-//! Each change is a command to the catalog, the cluster's replicated metadata. Several partitions of a topic may share
-//! one Raft group.
+//! Each change is a command to the catalog. Several partitions of a topic may share one Raft group.
 
 use std::{sync::Arc, time::Duration};
 

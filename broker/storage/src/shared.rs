@@ -3,8 +3,7 @@
 //! Invariants: a stopped engine stays stopped and reports the first reason. The fatal hook is called at most once. This
 //! module never reads or writes a file.
 //!
-//! The *ring* is the set of journal files, which are reused in turn. *Maintenance* is the thread that moves entries
-//! from there into segments, and runs the queued jobs.
+//! *Maintenance* is the thread that moves entries from the ring into segments, and runs the queued jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;

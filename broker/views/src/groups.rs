@@ -1,7 +1,4 @@
 //! Consumer groups: their members, lag and canary.
-//!
-//! A *shard* is the Raft group that stores a consumer group's state. A *native* group uses Busbar's protocol and not
-//! Kafka's. A *queue* is a group whose workers share each partition and lease single records.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

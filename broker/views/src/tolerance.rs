@@ -1,6 +1,6 @@
 //! How many more nodes a cluster can lose.
 //!
-//! The number is computed for the catalog, which is the Raft group with the cluster's metadata, and for the partitions.
+//! The number is computed for the catalog and for the partitions.
 //!
 //! `busbar cluster status` shows the result. A *stalled* node may respond, but its syncs hang. A *full* node has less
 //! free space than its disk's reserve. The disk of an *unreported* node is in an unknown state.

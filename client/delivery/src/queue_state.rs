@@ -1,7 +1,7 @@
 //! What a queue stores for a partition beside its committed offset: version 5 of [`State`], from feature level 10.
 //!
-//! A queue's partition leader leases records to workers. A *job* is a record that the leader has read and that is not
-//! done. The state lets the next leader continue each job's lease, backoff and count of attempts.
+//! A queue's partition leader leases records to workers. The state lets the next leader continue each job's lease,
+//! backoff and count of attempts.
 //!
 //! ```text
 //!  version 5:  u8 = 5 | frame+

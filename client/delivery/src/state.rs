@@ -22,7 +22,7 @@
 //! acknowledged records. `delayed` has the ranges in which delayed records wait; `done` includes these records.
 //! Only a queue has `leases`, which are running, and `given_up`, which wait for their dead letters.
 //!
-//! An offset that is in `history` twice starts a *run* of postponed records. The first entry has the run's length in
+//! An offset that is in `history` twice starts a run of postponed records. The first entry has the run's length in
 //! place of `first_ms`, and the second is the history of all unfinished records in the run. None of them is in flight.
 //! A member that does not know runs keeps only the second entry, so it delivers the other records early.
 //!

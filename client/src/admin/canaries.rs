@@ -1,7 +1,4 @@
 //! Calls about a consumer group's canary, which only the group's coordinator knows.
-//!
-//! A *canary* is a new version of the group's members, to which a policy gives a share of the work. A *rollback* takes
-//! that share away when the new version fails too often.
 
 use busbar_proto::{
     Reason, Refusal,

@@ -1,7 +1,4 @@
 //! Administration of policies, and the view of the policies that a client runs.
-//!
-//! A policy is a versioned document, stored in the cluster, that sets timeouts, retries, limits or routing for clients.
-//! The *revision* numbers the states of the whole set of policies.
 
 use std::{sync::Arc, time::Duration};
 

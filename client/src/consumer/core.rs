@@ -1,7 +1,6 @@
 //! The state that a consumer and its tasks share: the subscriptions, the streams and the inbox.
 //!
-//! A *subscription* reads one partition. *Credit* is the number of bytes that a broker may still send for a
-//! subscription. The *inbox* holds the batches that the application has not read yet.
+//! A *subscription* reads one partition.
 //!
 //! ```text
 //!  stream      --> handle_response --> subscription (lock) --> inbox --> next()

@@ -3,8 +3,7 @@
 //! A batch's size is known only when it arrives. Without room it is dropped, and its subscription halts until room is
 //! reserved for it. It then counts until its last slice is dropped.
 //!
-//! The HTTP gateway sets a budget, because it runs consumers for many callers in one process. A partition's *credit* is
-//! the number of bytes that the broker may send ahead.
+//! The HTTP gateway sets a budget, because it runs consumers for many callers in one process.
 //!
 //! Invariant: a subscription waits without the batch, and neither its stream nor other partitions wait with it.
 

@@ -1,7 +1,6 @@
 //! One partition of a consumer: its position, its stream and its credit. Pure: the caller supplies time and randomness.
 //!
-//! *Credit* is the number of bytes that the broker may still send. The *inbox* holds the batches that the application
-//! has not read yet. The *window* limits the sum of both.
+//! The *window* limits the sum of the credit and the partition's bytes in the inbox.
 //!
 //! ```text
 //!             subscribe              opened                batches

@@ -1,7 +1,7 @@
 //! A delivered record, with the methods that settle it.
 //!
-//! A *member* is one consumer in a group. A member that owns a partition tracks the leases locally, in the partition's
-//! *window*. In a *queue*, no member owns a partition, and the partition's leader tracks the leases.
+//! A member that owns a partition tracks the leases locally, in the partition's window. In a queue, no member owns a
+//! partition, and the partition's leader tracks the leases.
 //!
 //! Invariant: each delivery is settled once. A record that is dropped unsettled is nacked.
 

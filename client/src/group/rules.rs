@@ -1,8 +1,7 @@
 //! The delivery rules in which `busbar push` differs from an application's own consumer.
 //!
 //! Push forwards each record to an HTTP service. So no record can crash the member, and push itself decides whether a
-//! failure is the record's fault: only if the service accepts other records meanwhile. A failure that *counts* uses up
-//! one of the deliveries after which a record becomes a dead letter.
+//! failure is the record's fault: only if the service accepts other records meanwhile.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rules {

@@ -1,9 +1,6 @@
 //! Collects a partition's records into batches: one open batch that grows, behind full ones that wait for capacity in
 //! the window. Pure: the caller supplies the time.
 //!
-//! The *window* holds the partition's batches in flight. A *send slot* is the permission to send a batch that is not
-//! full. A *digest* summarizes a batch's headers or keys, so that brokers need not open the batch.
-//!
 //! ```text
 //!  push --> [ open ] --full--> [ full ][ full ] --take--> window
 //!              `-- take: with a slot, after linger or a flush ------^

@@ -8,8 +8,8 @@
 //!  [ of stuck partitions ........ <= parked max ]
 //!  [ of all others ....................... whatever is free   ]
 //! ```
-//! A policy's *split* sends some records to other topics. Those topics have pools of their own that share the buffer
-//! and the stuck total with the producer's.
+//! The targets of a policy's split have pools of their own that share the buffer and the stuck total with the
+//! producer's.
 //!
 //! Invariants: a reservation for a stuck partition never takes the stuck total above the maximum, unless it is the only
 //! one; bytes that a partition held when it became stuck may exceed it; callers that wait for one partition proceed in

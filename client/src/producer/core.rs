@@ -1,9 +1,8 @@
-//! The state that a producer's handles and tasks share for one topic, and the dispatch of batches from its partitions
-//! to its streams.
+//! A producer's *core* (the state that its handles and tasks share for one topic), and the dispatch of batches from its
+//! partitions to its streams.
 //!
-//! Each partition's queue has a *batcher*, which collects records, and a *window*, which holds the batches in flight. A
-//! batch that is not full needs a *send slot* of its node. A partition is *stuck* while it makes no progress. A
-//! policy's *split* diverts records to another topic and a *shadow* copies them; each such topic has its own core.
+//! Each partition's queue has a batcher and a window. A batch that is not full needs a send slot of its node. Each
+//! target of a policy's split or shadow has its own core.
 //!
 //! ```text
 //!  send()      --> Enqueue         --> queue (lock) --dispatch--> stream --> node

@@ -1,8 +1,6 @@
 //! Accepts a record: waits for buffer space, chooses the partition and appends the record to its batcher.
 //!
-//! A partition is *stuck* while it makes no progress. All stuck partitions together may hold only a *share* of the
-//! buffer, so that they can't block the healthy ones. A policy's *split* diverts records to another topic, and a
-//! *shadow* copies them.
+//! All stuck partitions together may hold only a *share* of the buffer, so that they can't block the healthy ones.
 //!
 //! ```text
 //!  send() --> waiters for its partition? --no--> buffer space --> partition accepts it? --yes--> batcher

@@ -1,7 +1,7 @@
 //! Builds the outcome of a batch that has failed: whether it may be stored, its report, and a message that says what
 //! held its partition up and which policies acted.
 //!
-//! A batch waits unsent in the *batcher*, and is then *sealed* with sequence numbers and sent from the *window*. In the
+//! A batch waits unsent in the batcher, and is then *sealed* with sequence numbers and sent from the window. In the
 //! partition's queue, `last` is the latest refusal, `parked` is the circuit breaker or retry budget that blocks
 //! sending, and `held_by` lists the policies that have delayed the partition.
 

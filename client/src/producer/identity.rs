@@ -5,9 +5,8 @@
 //! A named producer claims its name once, when it is built, which fences the previous instance. It requests further
 //! epochs only as that instance: once another instance has the name, the request is refused and the producer stops.
 //!
-//! A partition's *window* holds the numbered batches that have no outcome yet. A batch that is given up can leave a gap
-//! in the sequence numbers, behind which the broker accepts nothing. A new *identity*, a producer id and epoch, lets
-//! the partition start again at sequence 0.
+//! A batch that is given up can leave a gap in the sequence numbers, behind which the broker accepts nothing. A new
+//! *identity*, a producer id and epoch, lets the partition start again at sequence 0.
 
 use std::sync::{
     Arc, OnceLock,

@@ -1,9 +1,8 @@
 //! The maintenance task of a producer's [`Core`]. It sweeps all partitions on timers, on changes of metadata and
 //! policies, and on changes of broker health, which other producers of the client may cause.
 //!
-//! A *core* is the producer's state for one topic. A batch that is not full needs a *send slot*, of which the
-//! *scheduler* has a limited number for each node. Partitions of one Raft group get their slots together, so that their
-//! batches can share a log entry.
+//! A batch that is not full needs a send slot, of which the scheduler has a limited number for each node. Partitions of
+//! one Raft group get their slots together, so that their batches can share a log entry.
 
 use std::sync::Arc;
 

@@ -1,9 +1,6 @@
 //! One partition of a producer: its batcher, its window and its leader. Everything here runs under the partition's lock
 //! and is short: nothing waits, no waker is called, and finished batches are returned to the caller.
 //!
-//! The *batcher* collects records into batches. The *window* numbers the batches and holds them until they have an
-//! outcome. An *identity* is a producer id and epoch.
-//!
 //! A batch that is given up can leave a gap in the sequence numbers. The window then needs a new identity, under which
 //! the remaining batches are numbered from 0. A batch is *uncertain* if an attempt without a definite response may have
 //! stored it; under a new number, the broker would not recognize such a batch as a duplicate.

@@ -1,8 +1,5 @@
 //! Handles publish responses and lost streams. Each response updates its batch, the topic's leader metadata, and the
 //! node's circuit breaker and retry budget. The batch's window decides what happens to the batch.
-//!
-//! A *send slot* is a partition's permission to have a partial batch in flight to a node. The *pacer* slows `send` down
-//! under a rate limit.
 
 use std::sync::Arc;
 

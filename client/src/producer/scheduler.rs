@@ -1,7 +1,6 @@
 //! Keeps the [`SendSlots`] of every node and the partitions' slot states in step. `SendSlots` decides the order.
 //!
-//! A *send slot* is the permission to have one batch that is not full in flight to a node. A partition without a slot
-//! keeps filling its batch.
+//! A partition without a slot keeps filling its batch.
 //!
 //! Invariants: a partition waits for at most one node and records that in its `slot`. After a leader change it keeps
 //! waiting there, and sends to the new leader once it gets the slot. The slots are locked after a partition's queue,

@@ -1,7 +1,7 @@
 //! A sealed batch: the bytes to send. They are identical in every attempt until the producer's identity changes.
 //!
-//! The *identity* is the producer id and epoch. After a failed batch has left a gap in the sequence numbers, the
-//! partition takes a new identity, and *reseals* its remaining batches with numbers from 0.
+//! After a failed batch has left a gap in the sequence numbers, the partition takes a new identity, and *reseals* its
+//! remaining batches with numbers from 0.
 
 use std::sync::Arc;
 

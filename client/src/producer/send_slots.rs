@@ -1,4 +1,5 @@
-//! Limits the partial batches in flight to one node. Pure: the caller supplies the time.
+//! Limits the partial batches in flight to one node. Pure: the caller supplies the time. A *send slot* is the
+//! permission to have one batch that is not full in flight to the node.
 //!
 //! A batch costs three Raft cores the same whatever its size, and it can grow only in the producer. With a batch in
 //! flight for each of a thousand partitions, most of the buffer would sit in the brokers' queues as small batches. So

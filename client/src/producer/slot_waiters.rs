@@ -1,7 +1,6 @@
 //! The partitions that wait for one node's send slots, in the order in which they get one.
 //!
-//! A *send slot* is the permission to have one batch that is not full in flight to the node. Several partitions can
-//! share one Raft group.
+//! Several partitions can share one Raft group.
 //!
 //! Batches that reach a Raft group together share a log entry, which costs the brokers far more than a batch. So the
 //! groups take turns, and a turn serves all partitions of the group that were waiting when it began.

@@ -3,9 +3,8 @@
 //! Records in any other response would be leased in vain. So the pull first asks one partition leader at a time, with
 //! calls that return at once. Only if no leader has records does the pull send a long poll to every leader.
 //!
-//! A leader *opens* a partition for the queue at the first request that names the partition, which fixes the start
-//! offset. So a topic's first pull opens all partitions beforehand if one call would not reach them all, or if the
-//! start depends on the time.
+//! Opening a partition fixes its start offset. So a topic's first pull opens all partitions beforehand if one call
+//! would not reach them all, or if the start depends on the time.
 //!
 //! Invariant: no call is cancelled, because its response may be on the way with leases. A call that outlives its pull
 //! ends in the background, and releases the records that it has leased.

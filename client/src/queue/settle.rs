@@ -1,6 +1,5 @@
-//! Sends *settlements*, such as acks and nacks of a queue's leased records, to their partitions' leaders. A lease's
-//! receipt has the topic's id but not its name. So if the topic's metadata is not cached, any node is asked, and its
-//! refusal names the leader.
+//! Sends the settlements of a queue's leased records to their partitions' leaders. A lease's receipt has the topic's id
+//! but not its name. So if the topic's metadata is not cached, any node is asked, and its refusal names the leader.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,6 +1,6 @@
 //! A batch between the network and the application: fetched and verified, but not yet decoded into records.
 //!
-//! A broker sends only as many bytes as the consumer has granted it as *credit*.
+//! A broker sends only as many bytes as the consumer has granted it as credit.
 
 use busbar_proto::{Offset, PartitionId, batch::BatchHeader, limits};
 use bytes::Bytes;

@@ -1,9 +1,6 @@
 //! Finds out what has become of one record. A query asks the partition's leader whether the record exists, asks each
 //! consumer group for the record's state, and then searches the dead letters of the groups that have finished the
 //! record.
-//!
-//! The *owner* is the group member that is assigned the record's partition. A *queue* is a group without owners, whose
-//! records the partition's leader leases to workers.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 

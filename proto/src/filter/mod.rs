@@ -17,9 +17,8 @@
 //! -`. If a record repeats a header, the last one counts. Values are compared bytewise. Texts are in single or double
 //! quotes, and a backslash escapes the next character.
 //!
-//! A *digest* is the producer's summary of the header values in a batch. With the digest, a broker skips a batch for a
-//! subscriber without decompressing it. The client filters the records of the remaining batches, so a false "may match"
-//! costs only bandwidth.
+//! With the header digest, a broker skips a batch for a subscriber without decompressing it. The client filters the
+//! records of the remaining batches, so a false "may match" costs only bandwidth.
 //!
 //! Invariants: if [`Filter::matches`] is true for a record, [`Filter::may_match`] is true for every digest that
 //! includes the record. Parsing is bounded in length and depth.

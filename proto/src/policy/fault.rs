@@ -1,4 +1,5 @@
-//! The section for fault injection. Pure: the caller supplies the brokers' time, and a new random number for each draw.
+//! The section for fault injection. A *fault* is a delay, abort or duplicate that a policy injects for a limited time.
+//! Pure: the caller supplies the brokers' time, and a new random number for each draw.
 
 use std::time::Duration;
 

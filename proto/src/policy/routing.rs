@@ -1,4 +1,5 @@
-//! The sections for splits and shadows.
+//! The sections for splits and shadows. A *split* diverts a share of a topic's records to a *target* topic, and a
+//! *shadow* copies records to one.
 
 use serde::{Deserialize, Serialize};
 

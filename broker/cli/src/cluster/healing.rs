@@ -1,7 +1,4 @@
 //! Healing in `busbar cluster status`, and `busbar cluster unpin`.
-//!
-//! Healing is the cluster moving replicas by itself: off dead nodes and full disks, and to balance the nodes. A Raft
-//! group that an operator has placed by hand is *pinned*, and is not moved for balance.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,7 +1,4 @@
 //! `busbar cluster drain | undrain | remove`.
-//!
-//! A drain moves all replicas off a node, so that the node can be removed. The catalog is the Raft group with the
-//! cluster's metadata, and shards are the Raft groups with the consumer groups' offsets.
 
 use busbar_client::{Admin, ClientError, Reason};
 use serde::Serialize;

@@ -1,6 +1,4 @@
 //! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
-//!
-//! The catalog is the Raft group with the cluster's metadata.
 
 use std::collections::BTreeMap;
 

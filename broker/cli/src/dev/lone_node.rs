@@ -1,7 +1,4 @@
 //! Lets a local cluster of one node create topics without `--replicas 1`.
-//!
-//! A *feature level* is the version of the replicated state that a cluster may use. The level rises once all nodes
-//! support a higher one.
 
 use std::time::Duration;
 

@@ -1,7 +1,4 @@
 //! `busbar group list | describe | set | reset | skip | lift-rollback | delete`.
-//!
-//! A *queue* is a group whose workers share each partition and lease single records. A *shard* is the Raft group that
-//! stores a group's state. A *canary* is the members of one version, to which a policy gives a limited share.
 
 mod offsets;
 mod pause;

@@ -1,6 +1,4 @@
 //! The text of `busbar group describe` for a queue.
-//!
-//! A queue is a group whose workers share each partition and lease single records.
 
 use busbar_views::{
     groups::Group,

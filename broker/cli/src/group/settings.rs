@@ -1,6 +1,4 @@
 //! `busbar group set`: the settings of a queue.
-//!
-//! A queue is a group whose workers share each partition and lease single records.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,7 +1,6 @@
 //! `busbar log verify | dump | export`: reads the data directory of a stopped node. `remote` reads a bucket.
 //!
-//! A node has one log for each Raft group. In a *shared* group, several partitions use one log, and an entry is divided
-//! into *sections* by partition.
+//! A node has one log for each Raft group. The partitions of a shared group use one log.
 
 mod export;
 mod remote;

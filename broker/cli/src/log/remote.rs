@@ -1,7 +1,6 @@
 //! `busbar log verify --remote` and `busbar log export --remote`: read a bucket, without a cluster.
 //!
-//! In the bucket, *manifests* list the objects with each Raft group's records, and *backups* hold the cluster's
-//! metadata. A *diverged* history is uploaded records that were set aside when the cluster continued without them.
+//! A *diverged* history is uploaded records that were set aside when the cluster continued without them.
 
 use std::{
     io::{self, BufWriter, Write as _},

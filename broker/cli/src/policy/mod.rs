@@ -1,6 +1,4 @@
 //! `busbar policy apply | list | get | delete | history | rollback | explain | status | schema`.
-//!
-//! A policy is a versioned document in the cluster that sets timeouts, retries, limits and more for running clients.
 
 mod change;
 mod explain;

@@ -1,7 +1,4 @@
 //! What the worker of `sub --group` does with a record: prints it or runs its command, one at a time, and settles it.
-//!
-//! To *settle* a record is to acknowledge, nack or release it. A member holds each record under a *lease*, after whose
-//! end the record may be delivered again.
 
 use std::{
     sync::{

@@ -1,6 +1,6 @@
-//! A member of a consumer group, which the gateway runs for the pulls of HTTP workers. Each delivered record is
-//! *leased* to its worker for a time. The worker *settles* the delivery (ack, nack or reject) with a *receipt*, which
-//! names this member and the number of the lease.
+//! A member of a consumer group, which the gateway runs for the pulls of HTTP workers. Each delivered record is leased
+//! to its worker for a time. The worker settles the delivery with a receipt, which names this member and the number of
+//! the lease.
 //!
 //! Invariant: a record counts as done only after an ack or a reject with its receipt. Whatever happens to a response,
 //! a worker or this node, the record's lease or the member's session expires, and the group delivers it again.

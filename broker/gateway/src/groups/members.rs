@@ -1,8 +1,8 @@
 //! The consumer group members that a node runs for HTTP pulls, from a member's first pull until it is idle.
 //!
 //! All pulls of a group are forwarded to one node. There the callers of one principal share a member, which holds each
-//! delivered record under a *lease* until a worker settles the record with its *receipt*. A member outlives the
-//! credentials that started it, so `renew` gives its client those of a later caller if they last longer.
+//! delivered record under a lease until a worker settles the record with its receipt. A member outlives the credentials
+//! that started it, so `renew` gives its client those of a later caller if they last longer.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},

@@ -1,7 +1,4 @@
 //! Pulls and settlements for a queue. The partitions' leaders hold the leases, so any node serves any receipt.
-//!
-//! A *queue* is a group whose workers lease single records instead of owning partitions. A *receipt* names one lease,
-//! and a *settlement* is an ack, a nack, a reject or an extension of that lease.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

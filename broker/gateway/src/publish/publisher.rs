@@ -1,6 +1,6 @@
 //! The producers of one caller for one topic.
 //!
-//! Under load, the single records of concurrent requests are collected in a *round* and sent together, by a second
+//! Under load, the single records of concurrent requests are collected in a round and sent together, by a second
 //! producer that lingers. [`Rounds`] decides when a round is complete.
 //!
 //! A batch costs the brokers about the same whatever its size, so rounds save work.

@@ -1,7 +1,7 @@
 //! The accept loop: enforces the connection limit, and gives each connection a task and a deadline for its handshake
 //! and preface. Only connections that their port accepts are passed on.
 //!
-//! The *preface* is a connection's first bytes, which tell its protocol. When slots run short, the tracker *evicts*
+//! The *preface* is a connection's first bytes, which tell its protocol. When slots run short, the tracker evicts
 //! connections. An eviction is only a signal: the slot is freed when the connection's task drops its permit.
 
 use std::{io, sync::Arc, time::Duration};

@@ -1,6 +1,6 @@
 //! The read barrier before an administrative read, and the mark on a response that may be stale.
 //!
-//! The *barrier* waits until this node's copy of the catalog (the cluster's metadata) has all committed changes.
+//! The *read barrier* waits until this node's copy of the catalog has all committed changes.
 
 use busbar_broker::{
     cluster::read_barrier::{Freshness, ReadWait},

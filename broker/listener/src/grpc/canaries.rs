@@ -1,7 +1,6 @@
 //! The `Canaries` service: translates requests for the canary handler.
 //!
-//! A *canary* is a consumer group's members of one application version, to which a policy gives a limited share of the
-//! partitions. Members report the outcomes of their deliveries, so that a failing canary can be rolled back.
+//! Members report the outcomes of their deliveries, so that a failing canary can be rolled back.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,4 @@
 //! Translation between `busbar.v1` messages and the domain types of [`busbar_broker::service`].
-//!
-//! The *catalog* is the Raft group with the cluster's metadata, and a *feature level* is a version of the replicated
-//! state that all nodes support. A *claim* is a group member's ownership of a partition. The claim's number rises with
-//! each new owner, which fences the commits of earlier owners.
 
 use busbar_broker::service::{
     ClientProtocol, RequestContext,

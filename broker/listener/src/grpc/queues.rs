@@ -1,6 +1,4 @@
 //! The `Queues` service: translates requests for the handlers of queues.
-//!
-//! A *queue* is a group whose workers share each partition, and *lease* single records for a time.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

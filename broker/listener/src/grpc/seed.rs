@@ -1,6 +1,6 @@
 //! The peer port of a node that has no id yet. It tells other empty nodes so, and notes the members that connect.
 //!
-//! Empty nodes found a new cluster together, and each is named among the founders by its *ticket*. A node that a member
+//! Empty nodes found a new cluster together, and each is named among the founders by its ticket. A node that a member
 //! of an existing cluster contacts must join that cluster instead, so the node withdraws its ticket.
 
 use std::{

@@ -1,7 +1,5 @@
 //! A subscribe stream. It carries any number of subscriptions, each a task that runs the read loop of
 //! [`busbar_broker::service::fetch`] with its own credit. They share the stream's [`Queue`].
-//!
-//! *Credit* is the bytes that the client still allows a subscription to send.
 
 use std::{collections::HashMap, sync::Arc};
 

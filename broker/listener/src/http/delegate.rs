@@ -1,7 +1,6 @@
 //! What a node does for its gateway: it authenticates HTTP requests, and opens tunnels for their callers.
 //!
-//! The gateway serves the HTTP API by acting as a client of the cluster. A *tunnel* is a connection from the gateway to
-//! a node that carries the HTTP caller's address and credentials, so that the caller's rights and limits apply.
+//! The gateway serves the HTTP API by acting as a client of the cluster.
 
 use std::{
     io,

@@ -1,7 +1,6 @@
 //! The table of the APIs that this listener serves. ApiVersions is derived from it, so only those are advertised.
 //!
-//! The *read barrier* waits briefly until this node's copy of the catalog (the cluster's metadata) has all committed
-//! changes. Without the barrier, a tool could miss a change that it has just made through another node.
+//! Without the read barrier, a tool could miss a change that it has just made through another node.
 
 use std::ops::RangeInclusive;
 

@@ -1,8 +1,5 @@
 //! Whether the cluster may change its directory in the bucket, and what its catalog's leaders have written there.
 //!
-//! Another *history* is a cluster that was started from a copy of this cluster's disks, or the original of such a copy.
-//! Both would write to the same directory.
-//!
 //! ```text
 //!   its own ── a node meets another history ──▶ stopped ── the operator takes over ──▶ its own
 //! ```

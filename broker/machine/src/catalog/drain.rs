@@ -1,7 +1,6 @@
 //! The moves that drain a node, and those that end a drain.
 //!
-//! A *set* is the partitions that share a Raft group. A set's *target* is its replicas after the move in progress, and
-//! to *redirect* a move is to change that target. A *shard* is a Raft group that coordinates consumer groups.
+//! A set's *target* is its replicas after the move in progress, and to *redirect* a move is to change that target.
 //!
 //! At feature level 1 a drain must give the result that the first release computes, because such nodes apply the same
 //! command. From level 2 it also redirects the moves that would hold it up.

@@ -1,7 +1,6 @@
 //! The catalog's rules that involve several of its parts. Each makes all its checks before it changes a part.
 //!
-//! A *set* is the partitions that share a Raft group, and a *shard* is a Raft group that coordinates consumer groups.
-//! Replicas of different versions must compute the same state, so a changed rule applies only from its *feature level*.
+//! Replicas of different versions must compute the same state, so a changed rule applies only from its feature level.
 
 use std::sync::Arc;
 

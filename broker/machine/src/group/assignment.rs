@@ -1,8 +1,6 @@
 //! Partition assignment: sticky first, then balanced. Pure and deterministic.
 //!
-//! A partition's *holder* is the member that reads the partition now, and its *target* is the member that should. A
-//! *canary* is a new version of the consumers, which gets a share of the partitions. `number` is an index into the
-//! subscriptions.
+//! `number` is an index into the subscriptions.
 //!
 //! ```text
 //!   1  a partition stays with its target, else with its holder, if that member still subscribes to the topic

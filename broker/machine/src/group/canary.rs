@@ -1,7 +1,7 @@
 //! Canary versions: the members that name one version get a limited share of each topic's partitions.
 //!
-//! A *canary rollback* takes that share away after too many failed deliveries. The policy stays as it is, unlike in a
-//! policy rollback. The members of all other versions are *stable*.
+//! Those members are the *canary*. A *canary rollback* takes that share away after too many failed deliveries. The
+//! policy stays as it is, unlike in a policy rollback. The members of all other versions are *stable*.
 //!
 //! ```text
 //!   no canary ──SetCanary──▶ active ──RollBackCanary──▶ rolled back: no partitions

@@ -1,8 +1,5 @@
 //! A shard's commands and their encoding as Raft entries.
 //!
-//! A *shard* is a Raft group that coordinates some of the consumer groups. A *claim* is the fencing token with which a
-//! member holds a partition. A *canary* is a new version of the consumers, which gets a share of the partitions.
-//!
 //! ```text
 //!   version(1) kind(1) fields in order; integers are varints, texts and bytes have a length prefix
 //! ```

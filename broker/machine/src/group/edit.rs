@@ -2,7 +2,7 @@
 //!
 //! The state beside a committed offset is opaque to the shard. So the coordinator computes an edited commit, and the
 //! shard stores it by compare-and-swap. A partition's *reader* is the member that holds the partition or, in a queue,
-//! the partition's leader. The reader commits under a *claim*, which is a fencing token.
+//! the partition's leader. The reader commits under a claim.
 
 use busbar_proto::{ClaimId, CommitNumber, ErrorCode, GroupName, Refusal, limits};
 use bytes::Bytes;

@@ -1,7 +1,6 @@
 //! Checks a native member's join: its arguments, which member it is, and whether it fits.
 //!
-//! A *native* member uses Busbar's own protocol. An *instance* is one run of a client, and has a random id. The *shard*
-//! is the Raft group that coordinates the member's group.
+//! Each instance of a client has a random id.
 //!
 //! ```text
 //!   id 0, no name            a new member, unless this instance has already joined

@@ -2,9 +2,7 @@
 //! leader of the shard's Raft group sends assignments to members and proposes what it observes: session timeouts and
 //! topic changes.
 //!
-//! A partition's *holder* reads the partition now, and its *target* should. A *claim* is the holder's fencing token.
-//! *Native* members use Busbar's own protocol. A *canary* is a new version of the members, with a share of the
-//! partitions.
+//! *Native* members use Busbar's own protocol.
 //!
 //! ```text
 //!   Command ──▶ GroupShard::apply ──▶ Outcome          refused: nothing changed

@@ -1,9 +1,7 @@
-//! Offsets that a transaction commits. They are checked like any commit when they are staged, and wait in their group
-//! for the transaction's marker. All of this needs feature level 6.
+//! Offsets that a transaction commits. They are checked like any commit when they are staged, and are *pending* in
+//! their group until the transaction's marker. All of this needs feature level 6.
 //!
-//! A *marker* announces a transaction's commit or abort. A *claim* is the fencing token with which a member of Busbar's
-//! own (*native*) protocol holds a partition. Claims and commit numbers only grow, so together they order native
-//! commits.
+//! Claims and commit numbers only grow, so together they order native commits.
 //!
 //! Invariants: a pending offset has reserved its room, so a marker never fails. Nothing is staged after its marker. Of
 //! two commits for a partition the one that was sent later wins, whenever their transactions end.

@@ -1,7 +1,6 @@
 //! What a backup has of a shard's groups, and the command that gives it to a shard of another cluster.
 //!
-//! A *shard* is a Raft group that coordinates some of the consumer groups. A *claim* is the fencing token with which a
-//! member holds a partition, so restored claims continue far above those of the backup.
+//! Claims are fencing tokens, so restored claims continue far above those of the backup.
 //!
 //! Invariant: a restore sets only offsets that the group lacks. So a late or repeated command moves no group back.
 

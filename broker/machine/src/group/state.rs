@@ -2,7 +2,7 @@
 //!
 //! A partition's *holder* is the member that reads the partition now, and its *target* is the member that should. The
 //! target gets the partition only once the holder has released it or left, and gets a new *claim*: a fencing token for
-//! commits. *Native* members use Busbar's own protocol. *Pending* offsets wait for the end of a transaction.
+//! commits.
 //!
 //! Invariants: every holder and target is a native member. `bytes` is an upper bound on what [`super::snapshot`]
 //! writes. A partition without a holder, target or committed offset is not stored.

@@ -1,7 +1,7 @@
 //! The pure part of key compaction: decides which records are removed, and rewrites their entries.
 //!
-//! To *thin* a batch is to rewrite it with fewer records. A tombstone is *blocked* while some replica has an older
-//! record of its key, and *covered* once all replicas have reported that they have none.
+//! A tombstone is *blocked* while some replica has an older record of its key, and *covered* once all replicas have
+//! reported that they have none.
 //!
 //! ```text
 //!  log start                                scan end (sealed, durable here)      high watermark

@@ -15,8 +15,8 @@
 //! same order. Consecutive batches are therefore one contiguous range for a reader.
 //!
 //! A batch of 0 bytes is a *compacted placeholder*: compaction removed it from the body. Its summary stays, so that
-//! every replica computes the same offsets and producers. For the same reason a *thinned* batch, which has lost some of
-//! its records, keeps its record count in the summary.
+//! every replica computes the same offsets and producers. For the same reason a thinned batch keeps its record count in
+//! the summary.
 //!
 //! All numbers are varints, and signed ones are zig-zag encoded. `expected` is the offset after the previous batch, so
 //! in a valid entry each later base offset is one zero byte. A one-record batch takes about 12 bytes.

@@ -3,9 +3,8 @@
 //! As in compaction, a batch is thinned or becomes a placeholder, and keeps its summary. So offsets, the producer table
 //! and the entry's fingerprint stay the same.
 //!
-//! Purging the log removes only whole entries, so deleted records would otherwise stay in storage. A *thinned* batch is
-//! rewritten with fewer records, and a *placeholder* has no bytes. Fewer records can compress to more bytes, so callers
-//! pass `spare_bytes`: how far the entry may grow within its size limit.
+//! Purging the log removes only whole entries, so deleted records would otherwise stay in storage. Fewer records can
+//! compress to more bytes, so callers pass `spare_bytes`: how far the entry may grow within its size limit.
 
 use busbar_proto::{Offset, limits};
 use bytes::Bytes;

@@ -4,8 +4,7 @@
 //! This is not replicated state. Only the sequencer reads it, and only to refrain from storing a batch. A replica that
 //! starts from a later checkpoint does not have it.
 //!
-//! The *log time* is the highest leader timestamp in the partition's log, and producers expire by that time. The
-//! *sequencer* checks batches on the leader before they are proposed, and could otherwise store such a retry twice.
+//! Without this state, the sequencer could store such a retry twice.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,4 @@
 //! The keys of an entry's batches: from a batch's key digest if it has one, otherwise from its records.
-//!
-//! A *digest* summarises a batch's keys or headers, so that a reader need not decompress the batch. A *placeholder* is
-//! the summary of a batch whose bytes are removed.
 
 use busbar_proto::{
     Offset,

@@ -1,7 +1,5 @@
 //! The rows of a shared group's section index: where a partition's sections are in the log.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a Raft entry.
-//!
 //! ```text
 //! block    = version u8 | count | the first section's base offset, bytes before it | count x location | crc32
 //! location = entry index (distance), record count, start, length, crc u32, append time (distance, signed),

@@ -5,7 +5,8 @@
 //!   ─ ─ ─ ─ ─|────────────────────────|
 //!   trimmed    readable                 the next record goes here
 //! ```
-//! With remote storage, the oldest records may be only in the bucket. The replica's own then begin at the *local start*.
+//! A *rejected* entry is one that Raft has committed and this machine has refused, so its records don't count. With
+//! remote storage, the oldest records may be only in the bucket. The replica's own then begin at the *local start*.
 //!
 //! Invariants: offsets are dense, so each stored batch begins where the previous one ended. `log_start <= next_offset`.
 //! An entry is stored or rejected as a whole. A rejected entry changes no offset and no producer, and readers skip it

@@ -6,7 +6,7 @@
 //! | the batch | result |
 //! |---|---|
 //! | no producer id, or a marker | next |
-//! | unknown producer, and the leader lets it *resume* | next |
+//! | unknown producer, and the leader lets it resume | next |
 //! | otherwise an unknown producer, or a newer epoch | next if its sequence is 0, else a gap |
 //! | an older epoch, or one below the producer's fence | fenced |
 //! | continues the last batch | next |

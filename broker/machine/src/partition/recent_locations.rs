@@ -1,5 +1,5 @@
-//! Where the last applied sections are stored. An index that keeps up takes them from here, and need not read and decode
-//! their entries again. Not replicated. A *section* is one partition's part of a Raft entry that several share.
+//! Where the last applied sections are stored. An index that keeps up takes them from here, and need not read and
+//! decode their entries again. Not replicated.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
 //! The state machine of a Raft group with records: one [`PartitionMachine`] for each partition of its set.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of an entry.
+//! A *shared group* is a Raft group with several partitions.
 //!
 //! The partitions are independent. Each section of an entry is stored or rejected by its own partition, as a whole entry
 //! is in a group with one partition.

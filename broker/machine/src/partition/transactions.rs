@@ -1,6 +1,6 @@
 //! A partition's transactions: the open ones, each producer's last ended one, and the recent aborts.
 //!
-//! A *marker* is the control batch that commits or aborts a transaction. A later transaction has a higher *serial*.
+//! A *marker* is the control batch that commits or aborts a transaction. A later transaction has a higher serial.
 //!
 //! ```text
 //!           aborts_from                  last stable offset     high watermark

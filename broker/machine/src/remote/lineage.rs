@@ -1,7 +1,6 @@
 //! The names that a Raft group's own history has written in its directory of the bucket.
 //!
-//! A *history* is one line of a cluster's life: starting a copy of the disks forks a second history. A *take-over* is
-//! the operator's decision that this history continues in the bucket.
+//! A *history* is one line of a cluster's life: starting a copy of the disks forks a second history.
 //!
 //! A copy of the disks has the same ids, terms and offsets as the original, so none of those identifies a history. But a
 //! writer announces each manifest or backup through Raft after its content is fixed, and before it is stored. So a

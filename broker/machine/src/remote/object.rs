@@ -1,6 +1,4 @@
 //! Builds an object for the bucket: blocks of batches, and then the footer that lists them.
-//!
-//! A *block* has consecutive batches of one partition. Its *extent* summarizes their offsets and times.
 
 use busbar_planted::bound;
 use busbar_proto::{Offset, PartitionId};

@@ -1,8 +1,8 @@
 //! The transactional ids of one shard, and their limits. They take no room from the shard's groups.
 //!
-//! A *shard* is a Raft group that coordinates some of the groups and transactions. A transaction has a *serial* in its
-//! shard, and writes to *participants*: partitions and groups. It is *ending* from its decision until all markers are
-//! applied. A *temporary* id is generated for a producer without a name. A *family* is the ids with one prefix.
+//! A transaction has a *serial* in its shard, and writes to *participants*: partitions and groups. It is *ending* from
+//! its decision until all markers are applied. A *temporary* id is generated for a producer without a name. A *family*
+//! is the ids with one prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
 //! Decides whether a failed HTTP request of `busbar push` is the fault of the record or of the service. The two look
 //! alike until another request has ended. Pure, and without a clock.
 //!
-//! A record has a limited number of deliveries, and then becomes a dead letter. A failure *counts* if it uses up a
-//! delivery. A *refusal* is a status such as 400, with which the service rejects a record for good. The group's circuit
-//! *breaker* pauses deliveries in an outage, and then lets single records through as *probes*.
+//! A record has a limited number of deliveries, and then becomes a dead letter. A *refusal* is a status such as 400,
+//! with which the service rejects a record for good.
 //!
 //! ```text
 //!  a request fails --- no connection ----------------------------------------------> the service's fault

@@ -1,13 +1,13 @@
-//! The stored form of checkpoints. A checkpoint is the state of a group's machine at one log position, kept as a row in
-//! the state store. Checkpoints limit what a restart replays. A new or lagging replica gets the one at the start of the
-//! log instead of the purged entries.
+//! The stored form of checkpoints. A checkpoint is the state of a group's machine at one log position, kept as a *row*
+//! in the state store. Checkpoints limit what a restart replays. A new or lagging replica gets the one at the start of
+//! the log instead of the purged entries.
 //!
 //! Key: `"cp" group(8, big-endian) index(8, big-endian)`. Value: `crc32(4) version(1) installed(1)` and a
 //! `peer.Checkpoint` message.
 //!
 //! Invariant: a replica writes its own checkpoint only after the log is durable up to its index, so only an *installed*
-//! row may lie beyond the end of the log. `for_each` enforces this. If openraft starts with an applied state beyond the
-//! end of the log, it purges the whole log, with every retained record.
+//! row, which came from a peer, may lie beyond the end of the log. `for_each` enforces this. If openraft starts with an
+//! applied state beyond the end of the log, it purges the whole log, with every retained record.
 
 use std::ops::RangeInclusive;
 

@@ -1,7 +1,5 @@
 //! Runs a pure machine under openraft: applies entries, responds to proposers, and creates and installs checkpoints.
 //!
-//! A *row* is a stored checkpoint; an *installed* one came from a peer. The *mark* counts the records ever stored.
-//!
 //! Invariants:
 //! * `checkpoint <= durable end of the log` for checkpoints made here (see [`super::checkpoint`]).
 //! * Only openraft's apply task changes the machine. All other tasks read it through [`crate::AppliedMachine`].

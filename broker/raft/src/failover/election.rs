@@ -10,8 +10,7 @@
 //! for seconds. If the target does not take over, another voter that was notified of the transfer does. If no voter
 //! was notified, or none has the whole log, the leader steps down and campaigns again.
 //!
-//! A voter's *rank* is its place in the order of the campaigns. A campaign takes one of a limited number of *slots*. An
-//! idle group *sleeps*: it runs no timers.
+//! A voter's *rank* is its place in the order of the campaigns. A campaign takes one of a limited number of *slots*.
 //!
 //! The groups' own timers are only a fallback. They are slow because thousands of groups must be cheap. One node's
 //! suspicion never elects a leader: a campaign starts with a pre-vote, and each voter refuses it while the leader's

@@ -1,6 +1,4 @@
 //! The offsets in the entries of a shared group, for messages about a log whose state machine can't be asked.
-//!
-//! A shared group is a Raft group with several partitions. An entry has a *section* for each partition that it changes.
 
 use std::{collections::BTreeMap, io, ops::Range};
 

@@ -1,7 +1,6 @@
 //! One round of a flush: the request that goes to the nodes, and what each node does and reports.
 //!
-//! A *flush* waits until the bucket has all acknowledged records. A *set* is the partitions of one Raft group. Its
-//! *manifest* lists its uploaded objects, and its *mark* grows with each record.
+//! A set's mark grows with each record.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,6 +1,5 @@
-//! Detects that the writes or syncs of the journal, the write-ahead log of all Raft groups, hang. A stalled node still
-//! sends heartbeats, so no peer would replace it as a leader. The node therefore becomes unready, transfers its
-//! leaderships and sends its clients away.
+//! Detects that the writes or syncs of the journal hang. A stalled node still sends heartbeats, so no peer would
+//! replace it as a leader. The node therefore becomes unready, transfers its leaderships and sends its clients away.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},

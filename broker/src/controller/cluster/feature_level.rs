@@ -1,6 +1,4 @@
 //! Raises the cluster's feature level once every node supports a higher one.
-//!
-//! The feature level is the version of commands and formats that all nodes have agreed to use.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

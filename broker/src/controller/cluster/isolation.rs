@@ -1,6 +1,6 @@
-//! Detects that this node is cut off from a quorum of the catalog, the Raft group with the cluster's metadata. Also
-//! decides when a restarted node may act on its stored catalog: after catching up with a leader, or once the stored
-//! version is as new as the version that running peers report ("vouch for").
+//! Detects that this node is cut off from a quorum of the catalog. Also decides when a restarted node may act on its
+//! stored catalog: after catching up with a leader, or once the stored version is as new as the version that running
+//! peers report ("vouch for").
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,6 +1,6 @@
-//! Removes unused producer names and queue settings from the bounded tables of the catalog (the cluster's metadata),
-//! and warns of tables that fill anyway. The catalog can't see which queues exist and which producers write, so the
-//! leaders of shards and partitions report both.
+//! Removes unused producer names and queue settings from the bounded tables of the catalog, and warns of tables that
+//! fill anyway. The catalog can't see which queues exist and which producers write, so the leaders of shards and
+//! partitions report both.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

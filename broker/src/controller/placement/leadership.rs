@@ -1,6 +1,6 @@
 //! Leadership transfers: back to the preferred replica, away from a leader without a checkpoint, and at shutdown.
 //!
-//! A group's preferred replica is the first in its list. A checkpoint is a Raft snapshot.
+//! A group's preferred replica is the first in its list.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

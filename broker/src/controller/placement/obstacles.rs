@@ -1,6 +1,5 @@
-//! Reports the dead replicas and full disks that healing, the automatic moving of replicas, can't deal with. An
-//! obstacle is reported only once it has lasted, because most end with the next election, node report or round of
-//! planning.
+//! Reports the dead replicas and full disks that healing can't deal with. An obstacle is reported only once it has
+//! lasted, because most end with the next election, node report or round of planning.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

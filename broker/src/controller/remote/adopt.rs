@@ -1,5 +1,5 @@
-//! Restores one Raft group of a topic from a source's manifest, the object that lists a group's uploaded records. A
-//! [`Pin`] names the manifest that the restore has chosen. The source is only read.
+//! Restores one Raft group of a topic from a source's manifest. A [`Pin`] names the manifest that the restore has
+//! chosen. The source is only read.
 //!
 //! A topic with remote storage downloads nothing: its logs begin at the manifest's ends, and its own first manifest
 //! lists the source's objects, which the uploader copies later. For other topics, and for compacted topics, the records

@@ -1,16 +1,13 @@
 //! The leaders of the catalog and of each shard copy their state to the bucket.
 //!
-//! The catalog is the Raft group with the cluster's metadata, and a shard is a Raft group with consumer groups'
-//! offsets.
-//!
 //! A leader stores one backup when its term begins, and another only if the state differs or the bucket has lost the
 //! last backup. So an idle shard only lists its directory now and then, and stays asleep.
 //!
 //! A backup also records *ends*: the partitions' high watermarks, which a restore compares with the uploaded records. A
 //! shard's backup has ends from feature level 9, and the catalog's from level 12.
 //!
-//! *Another history* is a copy of this cluster, or a past that it has lost. To tell its own backups apart, a leader
-//! claims a generation, and announces each name through Raft before writing (see `history`).
+//! To tell its own backups from another history's, a leader claims a generation, and announces each name through Raft
+//! before writing (see `history`).
 
 use std::{
     collections::BTreeMap,

@@ -1,12 +1,9 @@
 //! Chooses the manifest from which a new writer of a Raft group continues to upload.
 //!
-//! A *manifest* is an object in the bucket that lists the group's uploaded records. The group commits the id of its
-//! current manifest through Raft. A *spare* is a second copy of a manifest. A *sweep* deletes older manifests, and the
-//! objects that only they need.
+//! A group commits the id of its current manifest through Raft.
 //!
-//! *Another history* is a copy of this cluster, or a past that the cluster has lost by starting from old disks. Such a
-//! history writes and sweeps in the same directory, and may have other records at the same offsets. In a *take-over*,
-//! the operator gives the bucket to this history, and the other history's newest manifest moves to [`DIVERGED`].
+//! Another history writes and sweeps in the same directory, and may have other records at the same offsets. In a
+//! take-over, the other history's newest manifest moves to [`DIVERGED`].
 //!
 //! The writer normally continues from the committed manifest or its spare. If both are lost, or their objects were
 //! swept, a substitute is needed. The substitute must hold this history's records, because serving other records at the

@@ -1,5 +1,5 @@
-//! Heartbeats are small objects in the bucket that reveal *another history*: a copy of this cluster that uses the same
-//! directory. The catalog's leader announces each heartbeat's name through Raft, so an unannounced name is foreign.
+//! Heartbeats are small objects in the bucket that reveal another history in the same directory. The catalog's leader
+//! announces each heartbeat's name through Raft, so an unannounced name is foreign.
 //!
 //! The leader stores three heartbeats within the delay of deletions, also in an idle cluster. So a cluster that starts
 //! from disks older than the last heartbeat never writes, and a younger copy stops before it deletes.

@@ -1,7 +1,6 @@
 //! Deletes the backups that no restore would use.
 //!
-//! A backup is a copy in the bucket of the catalog (the cluster's metadata) or of a shard (consumer groups' offsets). A
-//! restore uses a shard's backup only if the bucket also has the records that the offsets depend on.
+//! A restore uses a shard's backup only if the bucket also has the records that the offsets depend on.
 
 use std::collections::BTreeSet;
 

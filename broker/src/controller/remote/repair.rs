@@ -1,8 +1,8 @@
 //! Uploads again the records that the bucket has lost and the leader still has, and reports the other lost records.
 //!
-//! A Raft group's *manifest* lists its uploads as a tree of *parts*, and the *draft* is the next manifest. One lost
-//! part is repaired at a time. The new objects are first *staged*, in a list that readers ignore, and then take the
-//! part's place. So the manifest's ends never go back, and new records are uploaded meanwhile.
+//! One lost part of the manifest's tree is repaired at a time. The new objects are first staged, in a list that readers
+//! ignore, and then take the part's place. So the manifest's ends never go back, and new records are uploaded
+//! meanwhile.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 

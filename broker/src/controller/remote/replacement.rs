@@ -1,7 +1,6 @@
 //! Uploads a compacted log again in full, so that the bucket loses what compaction has removed.
 //!
-//! The manifest lists a Raft group's uploaded objects. New objects are staged beside the listed objects, and replace
-//! them all at once.
+//! New objects are staged beside those that the manifest lists, and replace them all at once.
 //!
 //! Invariant: if the manifest lacks a superseded record, the manifest has the record that superseded it. Replacing only
 //! a part could break that.

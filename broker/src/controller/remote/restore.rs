@@ -1,9 +1,8 @@
 //! Does this node's part of the restores in the catalog: the records of the Raft groups that it leads, and the offsets
 //! of the shards that it leads. Each step can be repeated, so a new leader needs no handover.
 //!
-//! A restore reads topics from a source's directory in a bucket. A shard is a Raft group with consumer groups' offsets.
-//! A *pin* names the source's manifest (list of uploaded records) or backup of offsets that the restore has chosen.
-//! Manifests are in `pins`, and backups in `offset_pins`. A *set* is the partitions that share one Raft group.
+//! A restore reads topics from a source's directory in a bucket. The manifests that it has chosen there are in `pins`,
+//! and the backups of offsets in `offset_pins`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

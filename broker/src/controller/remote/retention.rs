@@ -1,6 +1,5 @@
 //! Retention of the records that are only in the bucket. This job advances the log starts, and the uploader then drops
-//! the records from the manifest, the list of a Raft group's uploads. A *local start* is where the replicas' records
-//! begin.
+//! the records from the manifest.
 
 use std::{
     sync::Arc,

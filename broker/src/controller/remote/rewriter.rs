@@ -1,7 +1,7 @@
 //! Replaces objects in the bucket with clean copies, a few at a time. An object is copied if it has deleted records
-//! (*erasure*), if the manifest uses only its beginning (*clipped*), or if it is still in the source of a restore.
+//! (erasure), if it is clipped, or if it is still in the source of a restore.
 //!
-//! The manifest lists a Raft group's objects. To *thin* a batch is to remove its records below the log start.
+//! Erasure thins the batches that have records below the log start.
 
 use std::time::{Duration, Instant};
 

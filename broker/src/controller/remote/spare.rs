@@ -1,8 +1,8 @@
 //! Keeps a second copy of a manifest while some records are only in the bucket.
 //!
-//! A manifest lists a Raft group's uploaded objects. A lost manifest can't be rebuilt from the objects, because they
-//! don't show which of them were committed. The copy, or *spare*, is read only under the committed manifest's id, so a
-//! spare never adds deleted records, or records from a copy of the cluster.
+//! A lost manifest can't be rebuilt from the objects, because they don't show which of them were committed. The copy,
+//! or *spare*, is read only under the committed manifest's id, so a spare never adds deleted records, or records from a
+//! copy of the cluster.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Lists a Raft group's directory, to find what the bucket has lost and to delete what nobody needs.
 //!
-//! A *manifest* lists the group's uploaded objects, and a *spare* is a second copy of a manifest. To sweep *around* a
-//! committed manifest is to delete all that is older and that the manifest does not need. *Another history* is a copy
-//! of this cluster that writes to the same directory, and may need such objects.
+//! To sweep *around* a committed manifest is to delete all that is older and that the manifest does not need. Another
+//! history in the same directory may need such objects.
 
 use std::{
     sync::Arc,

@@ -1,8 +1,7 @@
 //! Decides when a Raft group's directory in the bucket must change, and changes it: new records, new log starts, repairs,
 //! erasure, and the local retention that follows an upload. An idle group makes no request and no entry.
 //!
-//! A *manifest* lists the group's uploaded objects. The [`Writer`] prepares the next manifest as a *draft*, stores it,
-//! and commits its id through Raft. A *local start* is the offset below which records are only in the bucket.
+//! The [`Writer`] prepares the next manifest as a draft, stores it, and commits its id through Raft.
 
 use std::{
     sync::Arc,

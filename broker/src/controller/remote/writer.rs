@@ -1,8 +1,6 @@
 //! The one writer of a Raft group's directory in the bucket. Raft fences it, so the bucket needs no conditional writes.
 //!
-//! A *manifest* lists the group's uploaded objects, and the *draft* is the next manifest. A *local start* is the offset
-//! below which the replicas delete their records. *Another history* is a copy of this cluster that writes to the same
-//! directory. To detect one, the writer *announces* each manifest's id through Raft before storing the manifest.
+//! To detect another history, the writer announces each manifest's id through Raft before storing the manifest.
 //!
 //! A writer first commits a new epoch, and only then chooses the manifest to continue from. So no earlier writer can
 //! commit after that choice, and all new objects have higher ids than the objects of earlier writers. A writer and its

@@ -1,7 +1,6 @@
 //! Handles replicas whose history is in conflict with their leader's ([`crate::raft::recovery::conflict`]).
 //!
-//! A conflict means that the logs differ in entries that may have been acknowledged, as after a node was restored from
-//! an old disk. The conflict is *certain* if the replica's own entries are known to be committed.
+//! A conflict is *certain* if the replica's own entries are known to be committed.
 //!
 //! ```text
 //!   stop the replica ─▶ find the first difference ─▶ archive from there ─▶ wait for the operator ─▶ remove the replica

@@ -1,6 +1,6 @@
 //! Removal of a replica from this node: its Raft group, its log and its checkpoints.
 //!
-//! A checkpoint is a Raft snapshot. A tombstone preserves the promises that the removed replica has made as a voter.
+//! A tombstone preserves the promises that the removed replica has made as a voter.
 
 use std::{io, time::Duration};
 

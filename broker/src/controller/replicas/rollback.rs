@@ -1,9 +1,8 @@
-//! Brings this node's replicas back into their groups after a *disk rollback*: the data directory was restored from an
-//! older copy ([`crate::raft::recovery::rollback`]).
+//! Brings this node's replicas back into their groups after a rollback of the data directory
+//! ([`crate::raft::recovery::rollback`]).
 //!
-//! A restored replica may have forgotten votes and acknowledged entries, so it is *in doubt*, and does not vote until
-//! it has caught up. The catalog (the cluster's metadata) catches up first, and then tells which replicas the node
-//! should have and who their other voters are.
+//! A restored replica is in doubt, and does not vote until it has caught up. The catalog catches up first, and then
+//! tells which replicas the node should have and who their other voters are.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 

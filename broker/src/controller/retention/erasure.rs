@@ -8,9 +8,6 @@
 //!
 //! A group whose records have waited for their topic's maximum compaction lag gets an extra run, which leaves the
 //! saved torn tails alone. So do the groups of a topic that an operator has trimmed.
-//!
-//! The *journal* is the write-ahead log of all Raft groups, from which entries move into each group's segments. A *torn
-//! tail* is an incomplete write that was cut off after a crash. A *shared* group holds several partitions.
 
 use std::{
     collections::BTreeMap,

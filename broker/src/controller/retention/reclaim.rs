@@ -1,7 +1,7 @@
 //! Keeps the logs of shared groups within about twice the size of their retained records.
 //!
-//! A shared Raft group has several partitions in one log, and a *section* is one partition's part of an entry. A purge
-//! stops at the oldest record that any partition retains, so later deleted sections are freed by rewriting segments.
+//! A purge of such a log stops at the oldest record that any partition retains, so later deleted sections are freed by
+//! rewriting segments.
 //!
 //! Invariant: one group is rewritten at a time. A failed pass is retried only after a delay, so that a bad disk is not
 //! read continuously.

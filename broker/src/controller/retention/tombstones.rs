@@ -1,8 +1,7 @@
 //! Tombstone horizons of compacted partitions. Each follower reports how far it has compacted, and the leader proposes
 //! the horizon that holds for all replicas.
 //!
-//! The horizon is the offset below which compaction may drop tombstones. Dropping a tombstone while any replica still
-//! has an older record of the key could bring that record back.
+//! Dropping a tombstone while any replica still has an older record of the key could bring that record back.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,9 +1,5 @@
 //! The background work of a shard's leader for transactions. Each loop works from the applied state, so a new leader
 //! simply continues, and none proposes anything below feature level 6.
-//!
-//! A shard is a Raft group whose leader coordinates some transactions and consumer groups. A serial numbers a
-//! transaction within its shard. Offsets are *pending* from their commit in a transaction until that transaction's
-//! marker arrives.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,7 +2,7 @@
 //! I/O, but blocks while it decompresses batches.
 //!
 //! A pass collects keys, the *candidates*, until the memory is used up. From then on it only notes newer records of
-//! those keys. A `Slot` names a partition within its Raft group, and is `None` if the group has only one.
+//! those keys.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
 //! Builds and opens whole Raft entries of either layout. Does no I/O, and needs no running group.
 //!
-//! The layouts are those of a group with one partition and of a shared group. A *shared group* is a Raft group with
-//! several partitions, and a *section* is one partition's part of a log entry. A `Slot` names a partition within its
-//! Raft group, and is `None` if the group has only one. A *rejected* entry is one that Raft has committed and the state
-//! machine has refused, so its records don't count.
+//! The layouts are those of a group with one partition and of a shared group.
 
 use busbar_machine::partition::{BatchSummary, EntryHead, Payload, Section, SetHead, SetMachine, Slot};
 use busbar_proto::LogIndex;

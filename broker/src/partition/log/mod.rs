@@ -5,8 +5,6 @@
 //!   own      │ entry │ rejected │ entry │ trim │    one partition; found by the log's marks and times
 //!   shared   │ p0 p3 │ p3 │ p0 p3 p6 │ p6 │         a section for each partition; found by the section index
 //! ```
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry. A
-//! *placeholder* is the summary of a batch without the records, and only occupies their offsets.
 //!
 //! The log has only the replica's own records, so *log start* here means the first local offset. Older records are in
 //! [`super::remote`].

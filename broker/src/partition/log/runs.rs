@@ -4,8 +4,7 @@
 //! no record matches the filter. A batch with a missing or undecodable digest is never filtered out. Batches are never
 //! split, so the first one may start below the requested offset.
 //!
-//! A *digest* is the producer's summary of a batch's record headers or keys. A *placeholder* is the summary of a batch
-//! without the records, and only occupies their offsets.
+//! A read returns *runs*: buffers of consecutive batches.
 
 use std::ops::Range;
 

@@ -1,8 +1,5 @@
 //! The part of a group's log that compaction scans and rewrites, in either layout.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry. A
-//! *rejected* section is one that the state machine has refused, so its records don't count.
-//!
 //! Invariant: rejected sections are neither returned nor changed, so their keys supersede nothing.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};

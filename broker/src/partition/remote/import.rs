@@ -1,7 +1,5 @@
 //! Appends restored batches to a partition, at their offsets. Placeholders take the offsets between them.
 //!
-//! A *placeholder* is the summary of a batch without the records, and only occupies their offsets.
-//!
 //! Invariants: the topic serves no client meanwhile, so the sequencer has nothing in flight. Apply rejects an entry that
 //! does not continue the partition, so an import can be repeated by any leader.
 

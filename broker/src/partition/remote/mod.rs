@@ -1,7 +1,6 @@
 //! The records of a replica that are in the bucket: reading and searching them, and the state of their upload.
 //!
-//! The *bucket* is the object store that holds uploaded records. A *manifest* is the object that lists a Raft group's
-//! uploads, and the Raft log commits which manifest is current. A `Tree` is a manifest with the index below it.
+//! The Raft log commits which manifest is current. A `Tree` is a manifest with the index below it.
 //!
 //! Invariant: a failure is never reported as an offset out of range, on which a consumer would skip records.
 

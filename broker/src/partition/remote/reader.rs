@@ -1,7 +1,4 @@
 //! Reads the records below a replica's local start, block by block, and downloads ahead of its position.
-//!
-//! Such records are only in the *bucket*, the object store. A *block* is the part of an object that one download
-//! fetches.
 
 use busbar_machine::remote::frames;
 use busbar_macros::boxed;

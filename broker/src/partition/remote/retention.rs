@@ -1,9 +1,7 @@
 //! What retention needs to know of a partition's records in the bucket. All searches are cancel safe.
 //!
-//! The *bucket* is the object store that holds uploaded records. An *extent* summarizes a range of offsets in the
-//! bucket's index. `Tree::find` offers extents to a closure in offset order, descends into those that the closure
-//! accepts, and returns the first accepted block. The closures here accumulate their result from the extents that they
-//! pass over.
+//! `Tree::find` offers extents to a closure in offset order, descends into those that the closure accepts, and returns
+//! the first accepted block. The closures here accumulate their result from the extents that they pass over.
 
 use std::ops::Range;
 

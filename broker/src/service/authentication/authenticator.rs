@@ -1,7 +1,7 @@
 //! Checks the credentials of each request, and decides by the security mode what follows if they fail.
 //!
 //! An `enforced` node refuses the request. An `open` or `permissive` node lets the caller go on as `anonymous`. A token
-//! is either a user's token, which Busbar issues and checks against the catalog (the replicated metadata), or a JWT.
+//! is either a user's token, which Busbar issues and checks against the catalog, or a JWT.
 
 use std::{sync::Arc, time::Duration};
 

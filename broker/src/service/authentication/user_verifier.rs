@@ -1,4 +1,4 @@
-//! Checks users' tokens and passwords against this node's replica of the catalog (the replicated metadata).
+//! Checks users' tokens and passwords against this node's replica of the catalog.
 //!
 //! The replica may lag, so credentials count as wrong only after the node has caught up with the catalog's leader.
 

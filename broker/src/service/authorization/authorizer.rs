@@ -2,10 +2,9 @@
 //!
 //! An `enforced` node refuses what the ACL rules do not allow, a `permissive` node only audits it, and an `open` node
 //! ignores the rules. With `kafka.enforce_acls` the last two refuse requests as well, except for what is allowed by
-//! default, such as a resource without ACLs. A rule is either *native* (Busbar's own) or one of Kafka's ACLs.
+//! default, such as a resource without ACLs. A rule is either native or one of Kafka's ACLs.
 //!
-//! The node's copy of the rules may lag. To *confirm* the copy is to catch up with the leader of the catalog, the Raft
-//! group that holds the cluster's metadata.
+//! The node's copy of the rules may lag. To *confirm* the copy is to catch up with the leader of the catalog.
 
 use std::{sync::Arc, time::Duration};
 

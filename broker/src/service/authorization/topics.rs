@@ -1,7 +1,6 @@
 //! What a caller may learn about topics, and which topics it may create without the right to manage them.
 //!
-//! A *derived* topic, such as a dead-letter or reply topic, is named after another topic, its *origin*. A right on the
-//! origin can imply the right to create the derived topic.
+//! A right on an origin can imply the right to create its derived topics.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Applies rate limits to one subscription.
 //!
 //! To pay is to take a cost in records and bytes from the rate limits that apply (the `Meter`). The cost is known only
-//! after a read. A run is a buffer of consecutive batches, and a slot is a place in the client's send queue.
+//! after a read.
 //!
 //! ```text
 //!   read ──▶ the limits allow all of it ──▶ sent

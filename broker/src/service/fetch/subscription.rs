@@ -1,8 +1,7 @@
 //! The read loop of one subscription.
 //!
-//! A read needs credit (bytes that the client has granted) and a slot (a place in the send queue, the sink). The read
-//! returns runs, which are buffers of consecutive batches. Holding an oversized batch also needs a turn, a node-wide
-//! permit. Whatever can't be sent is dropped, and the reader rewinds to read it again.
+//! A read needs credit and a slot (a place in the send queue, the sink). The read returns runs. Holding an oversized
+//! batch also needs a node-wide turn. Whatever can't be sent is dropped, and the reader rewinds to read it again.
 
 use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
 

@@ -1,7 +1,5 @@
 //! Consumer group administration. Any node accepts these requests and forwards them to the shard's leader. A `direct`
 //! request is never forwarded.
-//!
-//! A shard is a Raft group that stores a part of the consumer groups. The shard's leader is their coordinator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

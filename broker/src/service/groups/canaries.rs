@@ -1,9 +1,7 @@
 //! Canary versions of consumer groups: judges the members' reports, describes a canary, and lifts its rollback.
 //! `controller/group_coordinator.rs` copies the rules from the policies to the shards.
 //!
-//! A canary is a new version of an application, whose members get a share of a group's partitions. The members of other
-//! versions are stable. A rollback takes the share away after too many failures, a stall or a crash. A shard is the
-//! Raft group that stores the consumer group.
+//! A canary is rolled back after too many failures, a stall or a crash.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 

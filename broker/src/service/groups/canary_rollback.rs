@@ -1,8 +1,5 @@
 //! Rolls a group's canary back, and notices when one of its members crashes.
 //!
-//! A canary is a new version of an application that gets a share of a group's work. A rollback returns that share to
-//! the stable members, which run other versions.
-//!
 //! Invariant: a crash or a stall causes a rollback only while a stable member could take over.
 
 use std::{

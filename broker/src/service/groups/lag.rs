@@ -3,8 +3,8 @@
 //! A partition's readable end follows its last record that a consumer can get. Transaction markers and aborted records
 //! after that end must not count as lag. A commit's state lists the finished ranges beyond the committed offset.
 //!
-//! A queue is a group that leases single records to workers, and may delay a record until a later time. Version 5 of
-//! the state is the format of queues, which also lists their jobs: the records in progress.
+//! A queue may delay a record until a later time. Version 5 of the state is the format of queues, which also lists
+//! their jobs.
 
 use std::{
     cmp::Reverse,

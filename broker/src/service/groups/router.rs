@@ -1,6 +1,4 @@
 //! Finds the shard of a consumer group and routes calls to the shard's leader.
-//!
-//! A shard is a Raft group that stores a part of the consumer groups, like a partition of Kafka's `__consumer_offsets`.
 
 use std::{future::Future, sync::Arc, time::Duration};
 

@@ -1,7 +1,5 @@
 //! The progress of the groups that this node coordinates, in each partition. The metrics, `busbar top`, `busbar group
 //! list` and the console all add up these figures.
-//!
-//! A shard is a Raft group that stores some of the consumer groups. Its leader coordinates them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,4 @@
 //! Warnings about a valid policy that will do nothing, or much more than its author probably wants.
-//!
-//! A canary is a new version of a consuming application that gets a share of its group's partitions.
 
 use std::collections::BTreeSet;
 

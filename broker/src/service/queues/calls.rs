@@ -1,7 +1,4 @@
 //! Reaches the leader of a queue's shard, or of a partition, from any node. Every call may be repeated.
-//!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator.
 
 use std::time::Duration;
 

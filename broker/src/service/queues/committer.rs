@@ -1,8 +1,5 @@
 //! Commits the state of the queue partitions that this node leads. One call for each shard is in flight, and the next
 //! call has all partitions that have changed meanwhile. So many workers share a Raft entry.
-//!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *claim* is the fencing token under which a partition's leader commits to the shard.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 

@@ -1,9 +1,5 @@
 //! Serves the calls about queues on the node that leads their shard or partition. The caller has checked the feature
 //! level and the client's rights.
-//!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *claim* is the fencing token under which a partition's leader commits to the shard. A *canary* is a
-//! new version of the workers that gets a share of the records; other versions are *stable*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,7 @@
 //! Settles and leases records for a worker, in the partitions that this node leads.
 //!
-//! A queue is a consumer group that hands out single records. A lease gives a worker records for a limited time, and
-//! the worker settles each one, for example with an ack. A grant is a lease that is not sent yet. Leases and
-//! settlements count only once they are committed to the queue's coordinator. A partition's leader first needs a claim
-//! from the coordinator, which fences earlier leaders.
+//! A grant is a lease that is not sent yet. Leases and settlements count only once they are committed to the queue's
+//! coordinator. A partition's leader first needs a claim from the coordinator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

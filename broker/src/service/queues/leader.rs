@@ -1,11 +1,7 @@
 //! The task of one open partition of a queue. It takes the claim, reads records, fires the timers and has the backlog
 //! committed. It ends when this node stops leading, the claim ends, or all is done and no worker has asked for a while.
 //!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *claim* is the fencing token under which a partition's leader commits to the shard. The *backlog* is
-//! what the queue has not finished. The *bucket* is the object store that holds uploaded records. A *job* is an
-//! unfinished record in memory, and is *suspended* while the bucket fails to return it. A *slot* is a partition's entry
-//! in its queue's state.
+//! A job is *suspended* while the bucket fails to return it. A *slot* is a partition's entry in its queue's state.
 //!
 //! A partition with unfinished records is open whether or not it has workers, so its timers and counts don't depend on
 //! them. After an election, the coordinator's next request for its status opens it again.

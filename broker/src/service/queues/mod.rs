@@ -1,8 +1,5 @@
 //! Queues: a partition's leader leases its records to workers of any protocol.
 //!
-//! A *shard* is the Raft group that stores the state of some consumer groups and queues, like Kafka's group
-//! coordinator. A *claim* is the fencing token under which a partition's leader commits to the shard.
-//!
 //! ```text
 //!  worker ── settle, lease ──▶ partition's leader ── commit ──▶ the queue's shard
 //!         ◀── once committed ──        └── dead letter ──▶ the leader of its partition

@@ -1,7 +1,4 @@
 //! Keeps this node's queues under the current policies and settings, and reports on their canaries to the coordinators.
-//!
-//! A *canary* is a new version of the consuming application that gets a share of the records; other versions are
-//! *stable*.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,6 @@
 //! Compares what this cluster has of each partition with the newest end that the source is known to have had.
 //!
-//! The source is the cluster whose backups are restored. A pin records the manifest (a snapshot of the uploaded
-//! records) from which one Raft group is restored. A set is the partitions of one Raft group, named by the first.
+//! A set is named by its first partition.
 //!
 //! Invariant: if a report has `complete_until_ms`, the reported topics with remote storage have every record that the
 //! source acknowledged before that time.

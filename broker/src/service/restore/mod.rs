@@ -1,8 +1,8 @@
 //! Restores from a bucket, and the take-over of this cluster's own. A request creates the topics and copies the rest of
 //! the catalog. The leaders then bring in records and offsets (`controller/remote/restore.rs`).
 //!
-//! The bucket is an object store, and the source is the cluster that wrote to it. A pin fixes the manifest (a snapshot
-//! of the uploaded records) from which a Raft group is restored, so that a repeated request restores the same records.
+//! The source is the cluster that wrote to the bucket. Each Raft group is restored from a pinned manifest, so that a
+//! repeated request restores the same records.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,9 +1,9 @@
 //! Chooses the backups that the groups' offsets are restored from. It changes nothing.
 //!
 //! Offsets and records are uploaded separately, so a backup of offsets can be ahead of the records in the object store.
-//! Each backup therefore lists the record ends that it `needs`. A shard is a Raft group that stores consumer groups. A
-//! shard's pin names its `newest` backup, and the newest backup whose needs are `covered`. Records have pins
-//! too: one for each set (the partitions of one Raft group), which names the manifest that lists the restored records.
+//! Each backup therefore lists the record ends that it `needs`. A shard's pin names its `newest` backup, and the newest
+//! backup whose needs are `covered`. Records have pins too: one for each set, which names the manifest that lists the
+//! restored records.
 //!
 //! Invariant: a restore may repeat work, and never skips it. A backup's offsets are used only if every record that was
 //! acknowledged before them is restored or can be, so the results and dead letters of what they call done are too.

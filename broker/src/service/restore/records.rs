@@ -1,7 +1,6 @@
 //! Pins one Raft group of a restore to a manifest, and finds out which records the manifest lacks. Nothing is written.
 //!
-//! A manifest lists a Raft group's objects in the bucket, and the pin records which manifest is restored. The source
-//! cluster may still be running, and its sweep deletes old manifests and objects.
+//! The source cluster may still be running, and its sweep deletes old manifests and objects.
 
 use busbar_machine::{
     catalog::{ObjectCheck, Pin},

@@ -1,7 +1,7 @@
 //! Plans the rest of a full restore: ACL rules, users, quotas, the configs of groups, topics' defaults, and policies.
 //!
-//! `theirs` is the catalog (the replicated metadata) of the source cluster. Each command is first applied to `trial`, a
-//! copy of this cluster's catalog.
+//! `theirs` is the catalog of the source cluster. Each command is first applied to `trial`, a copy of this cluster's
+//! catalog.
 //!
 //! Invariants: nothing that this cluster has is replaced, and the caller can still administer it. A rule that names a
 //! user of the source is skipped if this cluster has another user of that name. A rule with a pattern is copied, with a

@@ -1,7 +1,7 @@
 //! Finds the source of a restore, and the topics that a request means.
 //!
-//! The source is a cluster's directory in the bucket, with a backup of that cluster's catalog (its metadata). A topic
-//! comes with its companions: its dead-letter topics, and the journals of their replays.
+//! The source is a cluster's directory in the bucket, with a backup of that cluster's catalog. A topic comes with its
+//! companions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

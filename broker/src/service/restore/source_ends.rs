@@ -1,8 +1,5 @@
 //! Reads how far the source's partitions are known to have reached, and when.
 //!
-//! The source is the cluster whose backups are restored. The catalog is its metadata, a shard stores consumer groups,
-//! and a manifest lists a Raft group's uploaded records.
-//!
 //! | evidence | what the evidence proves |
 //! |---|---|
 //! | a backup of the catalog, from feature level 12 | the high watermarks at the backup's time |

@@ -1,7 +1,6 @@
 //! Plans the topics of a restore, from the source's catalog, manifests and offsets. It changes nothing.
 //!
-//! The source is the cluster that wrote the backups, and `target` is this cluster's catalog (its metadata). A set is
-//! the partitions of one Raft group. A set's pin records the manifest, a snapshot of its uploaded records, to restore.
+//! `target` is this cluster's catalog.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,10 @@
 //! The section `topics` of a settings file: its export, and the steps that apply it. Planning changes nothing: a step
-//! is only rehearsed on `plan.catalog`, a copy of the cluster's metadata.
+//! is only rehearsed on `plan.catalog`, a copy of the catalog.
 //!
 //! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default.
 //!
 //! Moves can give partitions more replicas than their topic's stored `config.replicas`. `replicas_of` returns the
-//! largest of these numbers, and a resolved topic has that number in its config. A set is the partitions that share one
-//! Raft group.
+//! largest of these numbers, and a resolved topic has that number in its config.
 
 use std::collections::{BTreeMap, BTreeSet};
 

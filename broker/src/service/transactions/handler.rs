@@ -1,6 +1,6 @@
 //! The requests of transactional producers and of operators. Any node authorizes a request and passes it to the
-//! coordinator, the leader of the shard (a Raft group) that stores the transactional id. The node does not retry,
-//! except that `handover` forwards requests just after the coordinator has moved. Clients may repeat every request.
+//! coordinator, the leader of the shard that stores the transactional id. The node does not retry, except that
+//! `handover` forwards requests just after the coordinator has moved. Clients may repeat every request.
 //!
 //! A shard numbers its transactions with ascending serials.
 

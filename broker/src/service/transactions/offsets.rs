@@ -1,7 +1,6 @@
 //! Makes a consumer group a participant, before it stages a transaction's offsets.
 //!
-//! Staged offsets take effect when the transaction's commit marker reaches the group's shard, the Raft group that
-//! stores the consumer group.
+//! Staged offsets take effect when the transaction's commit marker reaches the group's shard.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Reads runs of consecutive entries from a journal file and verifies their checksums.
 //!
 //! All groups write to the same files, so other groups' frames lie between a run's entries. A slot is an entry's
-//! location, and its `tag` names the file. The ring is the set of files in use. A file may be recycled between a plan
-//! and its read, so `RunError::Bad` alone does not prove damage.
+//! location, and its `tag` names the file. A file may be recycled between a plan and its read, so `RunError::Bad` alone
+//! does not prove damage.
 
 use std::sync::Arc;
 

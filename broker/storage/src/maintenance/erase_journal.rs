@@ -4,8 +4,7 @@
 //! Invariants: only spares are overwritten, so a crash leaves what a crash during their reuse would. The writer always
 //! has a spare left. Steps run only while the ring needs nothing else.
 //!
-//! The ring is the journal's set of files, and a slot is a file's number. To retire a sealed file is to move its live
-//! entries out, after which the file is a spare or obsolete.
+//! A slot is a file's number. A retired file is a spare or obsolete.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,7 +1,6 @@
 //! Creates, enlarges, zero-fills and deletes the spare files of the journal ring.
 //!
-//! The ring is the journal's set of files, and a spare is one in which the writer can continue. The writer may be
-//! waiting for a spare, so `queue.wake` follows each one that becomes available.
+//! The writer may be waiting for a spare, so `queue.wake` follows each one that becomes available.
 
 use std::io::{self, IoSlice};
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! Tracks promoted journal files that several groups share, and the size of each group's share.
-//! A journal file is *promoted* when it becomes a segment without a copy: each group gets a hard link to it.
 //!
 //! The disk reclaims such a file only when its last link is removed. To keep a few long-lived records from pinning a
 //! whole file, the remaining groups copy their shares out once less than a quarter of the file is in use.

@@ -9,7 +9,7 @@
 //! after compaction, the segment is rewritten instead.
 //!
 //! Each frame's header holds the checksum of the previous header, which forms a *chain*. A segment is either *written*
-//! for one group, or *promoted*: a former journal file, in which the frames of other groups lie in between.
+//! for one group, or promoted, with the frames of other groups in between.
 
 use std::io;
 

@@ -1,5 +1,5 @@
 //! A reader's view of a group's segments: which segment holds an entry, where the gaps are, and how segment errors map
-//! to read errors. An entry is *retired* once it has been moved from the journal into a segment.
+//! to read errors.
 
 use std::io;
 use std::ops::Range;

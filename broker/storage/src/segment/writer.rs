@@ -3,8 +3,8 @@
 //! Changes are collected in [`UnsyncedWrites`], so that many groups can share one sync. Until
 //! that sync returns, the entries are still read from the journal.
 //!
-//! A *promoted* segment is a former journal file, and takes no appends. Two files of hints accompany a segment: a
-//! sparse index of *points*, and optionally the *positions* of all entries.
+//! A promoted segment takes no appends. Two files of hints accompany a segment: a sparse index of *points*, and
+//! optionally the *positions* of all entries.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;

@@ -1,7 +1,6 @@
 //! Each effective value for a scope, and the policy or default that it comes from.
 //!
-//! A policy is a document that configures running clients, in *sections* such as `retries`. A *scope* is a topic, a
-//! principal and possibly a group, which a policy's selectors match or not.
+//! A *scope* is a topic, a principal and possibly a group, which a policy's selectors match or not.
 
 use busbar_client::{CircuitBreaker, Policies, RetryBudget};
 use busbar_proto::{

@@ -1,6 +1,5 @@
 //! The connected clients that a policy selects, and that one of its sections does not reach.
 //!
-//! A policy configures clients in *sections* such as `retries`, and selects clients by topic, principal and group.
 //! Busbar's client library carries out most sections. Kafka clients lack that library, and brokers can stand in for
 //! only some sections. A section that has no effect on a selected client does not *reach* it, which is a *gap*.
 

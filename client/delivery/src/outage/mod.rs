@@ -9,9 +9,6 @@
 //! During an outage a nack is *spared*: the delivery does not count towards the record's limit. Callers report only
 //! nacks that would otherwise count. Rejections, lost leases and crashes are never spared.
 //!
-//! A *breaker* is an optional circuit breaker, which pauses a failing topic except for single *probes*. A *window*
-//! holds the records of a partition that are read and not done, up to a limit.
-//!
 //! Invariant: without a success, no failure is spared for longer than the grace period.
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! A record in a window that is not done: its phase and its delivery history.
 //!
-//! A *canary* is a member that runs a new version of the application. Its failures may be that version's fault, so its
-//! deliveries are not committed. A *poison candidate* may have crashed earlier members, and gets a *solo delivery*: the
+//! A canary's failures may be its version's fault, so its deliveries are not committed. A poison candidate's solo
 //! delivery is committed first and runs alone, so that a crash can be counted against the record.
 
 use std::{sync::Arc, time::Duration};

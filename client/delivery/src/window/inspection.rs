@@ -1,8 +1,7 @@
 //! Describes one record for `busbar why`, from a commit or from the parts of a window. Pure.
 //!
-//! A *window* holds a group member's unfinished records of one partition. A *run* is a range of records that were
-//! nacked with a long delay, and share the history stored at its start. A delayed record that waits in a *delayed
-//! range* counts as done, and only its due time tells the difference.
+//! The records of a run share the history stored at its start. A delayed record that waits in a delayed range counts as
+//! done, and only its due time tells the difference.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,6 +1,6 @@
-//! The delivery state of one partition in a group member: which records are leased to the application, which wait for
-//! redelivery, which are done, and what must be committed before the next delivery. Pure: the caller supplies time and
-//! randomness, and the record type is generic.
+//! A *window* is the delivery state of one partition in a group member: which records are leased to the application,
+//! which wait for redelivery, which are done, and what must be committed before the next delivery. Pure: the caller
+//! supplies time and randomness, and the record type is generic.
 //!
 //! ```text
 //!  offsets:  ######  .. ## . ### ..      ......                (not read yet)
@@ -16,8 +16,7 @@
 //! far in the future cannot have been delivered and is no suspect.
 //!
 //! A *suspect* is redelivered in a batch that is committed first. After a second crash the record is a *poison
-//! candidate*, and gets a *solo delivery*, with no suspect beside it. A *canary* is a member that runs a new version of
-//! the application.
+//! candidate*, and gets a *solo delivery*, with no suspect beside it.
 //!
 //! All partitions of a member share one *solo slot*: a lock that is held exclusively for a solo delivery, and shared
 //! for suspects. A *version* numbers the window's changes, and `durable` is the last committed version.
@@ -26,8 +25,8 @@
 //! Acknowledging the first drops the others; giving it up delivers the next. The most recently acknowledged
 //! identities are remembered and committed, and later records with those identities are dropped.
 //!
-//! Delayed records that would fill the window are *spilled*: dropped from memory, and read again by a *rescan* when
-//! they are due. So are *postponed* records, which were nacked with a long delay.
+//! Delayed records that would fill the window are spilled, and read again by a rescan when they are due. So are
+//! postponed records.
 //!
 //! The window's methods follow a record: `reading` inserts it, this file delivers it, and `settlement` finishes it.
 //!

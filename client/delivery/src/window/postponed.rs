@@ -1,6 +1,6 @@
-//! *Postponed* records, which the application has nacked with a long delay. When the window is full they are *spilled*:
-//! dropped from memory, and remembered as *runs* of offsets with one shared history. They are read again when due. A
-//! partition's new owner *inherits* the committed runs, reads their records once for the keys, and spills them again.
+//! *Postponed* records, which the application has nacked with a long delay. When the window is full they are spilled,
+//! and remembered as runs. They are read again when due. A partition's new owner *inherits* the committed runs, reads
+//! their records once for the keys, and spills them again.
 //!
 //! Invariants:
 //! - a spilled record is not done, and stays the first of its key and identity, so it waits for no other record;

@@ -1,15 +1,14 @@
-//! How records enter a window, a group member's unfinished records of one partition. The window reads new records, or
-//! reads old records again that have become due.
+//! How records enter a window. The window reads new records, or reads old records again that have become due.
 //!
 //! While the window has space, a delayed record waits in it. Beyond that, delayed records are *spilled*: they leave
-//! memory, count as done in the window's own sets, and are covered by a delayed range instead. A *rescan* reads the
+//! memory, count as done in the window's own sets, and are covered by a delayed range instead. A rescan reads the
 //! ranges that are due and takes their due records back into the window.
 //!
-//! *Postponed* records, which were nacked with a long delay, are spilled to *runs*, and a *pass* reads the due runs.
+//! Postponed records are spilled to runs, and a pass reads the due runs.
 //!
 //! An *earlier owner* is a member that held the partition before. After its crash, the records that it may have
-//! delivered are under *suspicion* of having caused the crash. A *probe* is a trial delivery of an open circuit
-//! breaker. Due times are compared with `Clock::shared_ms`, the brokers' time.
+//! delivered are under *suspicion* of having caused the crash. Due times are compared with `Clock::shared_ms`, the
+//! brokers' time.
 //!
 //! Invariants:
 //! - the committed offset never passes a delayed range;

@@ -1,6 +1,5 @@
-//! Runs of *postponed* records, which were nacked with a long delay and dropped from memory. A *run* is a range of
-//! offsets whose unfinished records share one history and due time. A *pass* reads the due runs from the log again.
-//! Pure.
+//! Runs of postponed records that were dropped from memory. A *run* is a range of offsets whose unfinished records
+//! share one history and due time. A *pass* reads the due runs from the log again. Pure.
 //!
 //! ```text
 //!  offsets:  ## p p # p # # p ## . . # p p p      # done   p postponed   . in the window

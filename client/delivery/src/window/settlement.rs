@@ -1,13 +1,12 @@
 //! How a window's deliveries end (ack, nack, reject, expiry and dead letters), and how the result is committed and
-//! reported. A window holds a group member's unfinished records of one partition; the parent module explains its terms.
+//! reported. The parent module explains the terms.
 //!
-//! A *canary* is a member that runs a new version of the application. A failure may be that version's fault, so a
-//! canary makes no dead letters: it *withholds* the records that it gives up, for a stable member to try.
+//! A canary's failure may be its version's fault, so a canary makes no dead letters: it *withholds* the records that it
+//! gives up, for a stable member to try.
 //!
 //! A commit includes `delivered_up_to`, the bound below which records may be delivered. The bound runs ahead of the
-//! deliveries by the *lookahead*. The partition's next owner treats the unfinished records below it as *suspects*,
-//! which may have caused a crash. After a second crash a suspect gets a *solo* delivery, which is *announced* in a
-//! commit first and runs alone.
+//! deliveries by the *lookahead*. The partition's next owner treats the unfinished records below it as suspects. After
+//! a second crash a suspect gets a solo delivery, which is *announced* in a commit first and runs alone.
 //!
 //! Invariant: a delivery is settled once. Only a record's latest delivery counts; settling an earlier one is stale and
 //! changes nothing.

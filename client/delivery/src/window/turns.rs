@@ -1,5 +1,5 @@
-//! Shares a partition's one subscription between two sides, which take turns: reading new records, and *rescans*, which
-//! read old offsets again for delayed records that have become due. Pure.
+//! Shares a partition's one subscription between two sides, which take turns: reading new records, and rescans for
+//! delayed records. Pure.
 //!
 //! Invariants: a turn does not end before it has made progress, however slow the broker is, unless the broker says that it
 //! can't serve a rescan now. While both sides have records to read, neither waits much longer than [`TURN`].

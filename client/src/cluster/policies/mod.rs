@@ -1,5 +1,4 @@
-//! The policies that a client runs. A policy is a document, stored in the cluster, that sets timeouts, retries, limits
-//! or routing. Producers and consumers read the policies here and watch for changes.
+//! The policies that a client runs. Producers and consumers read the policies here and watch for changes.
 //!
 //! One stream keeps the policies current. The stream runs while anything holds a receiver from [`PolicyStore::watch`],
 //! so a receiver must not be stored in the [`Cluster`]: the stream would keep a dropped client alive.

@@ -1,9 +1,8 @@
 //! The stream behind a client's policies: WatchPolicies from one node, and from another when it breaks, goes silent,
 //! lags or is cut off. It uses the metadata connection, whose pings detect a frozen node within a second.
 //!
-//! A policy is a document in the cluster that configures clients. New producers and consumers wait while the store's
-//! *phase* is `Loading`, and fail if it is `Denied`. The client reports on the same stream which policies it runs, so
-//! that operators can see which clients are out of date.
+//! New producers and consumers wait while the store's *phase* is `Loading`, and fail if it is `Denied`. The client
+//! reports on the same stream which policies it runs, so that operators can see which clients are out of date.
 
 use std::time::Duration;
 

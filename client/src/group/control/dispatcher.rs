@@ -1,10 +1,7 @@
 //! Applies a topic's settings, breaker and faults to the window of one partition. The caller supplies time and
 //! randomness, and holds the partition's lock.
 //!
-//! The *window* holds the records that are read and not done. The circuit *breaker* pauses a failing topic, except for
-//! single *probes*. *Faults* are delays, aborts and duplicates that an operator's policy injects. The *retry budget*
-//! limits redeliveries to a share of the first deliveries. A failure *counts* if it uses up one of the record's limited
-//! deliveries.
+//! The *retry budget* limits redeliveries to a share of the first deliveries.
 //!
 //! A delivery takes three steps: [`Dispatcher::gate`], [`Dispatcher::hold`], and after the window's own delivery
 //! [`Dispatcher::delivered`].

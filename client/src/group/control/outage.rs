@@ -1,7 +1,7 @@
 //! The outage detector that the partitions of one topic share within a member.
 //!
-//! The detector tells an outage of the handlers from bad records. During an outage a nack is *spared*: it uses up none
-//! of the record's deliveries. *Sampling* asks for other records, whose results show whether there is an outage.
+//! The detector tells an outage of the handlers from bad records. During an outage a nack is spared. *Sampling* asks
+//! for other records, whose results show whether there is an outage.
 //!
 //! Invariant: while handlers succeed, neither a delivery nor an acknowledgement takes the lock.
 

@@ -1,8 +1,7 @@
 //! Keeps the settings of a member's topics in line with the cluster's policies and the expiry of their faults.
 //!
-//! A policy is an operator's document in the cluster, which overrides the settings in the application's `code`. A
-//! *fault* is a delay, abort or duplicate that a policy injects for a limited time. The expiry changes no policy, so a
-//! timer must notice it.
+//! A policy overrides the settings in the application's `code`. A fault's expiry changes no policy, so a timer must
+//! notice it.
 
 use std::{
     collections::BTreeMap,

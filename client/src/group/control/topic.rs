@@ -1,7 +1,7 @@
 //! The settings, the breaker and the retry budget that the partitions of one topic share within a member.
 //!
-//! The circuit *breaker* opens after several failures in a row, and then admits only single *probes*. Most failures
-//! meanwhile use up none of a record's limited deliveries, so that an outage does not turn the topic into dead letters.
+//! The breaker opens after several failures in a row, and then admits only single probes. Most failures meanwhile use
+//! up none of a record's limited deliveries, so that an outage does not turn the topic into dead letters.
 //!
 //! Invariant: no other lock of the member is taken under this one, so a locked partition may call in.
 

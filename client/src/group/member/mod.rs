@@ -1,7 +1,6 @@
 //! The state that a group member's tasks share: assigned partitions, membership, counters and wakeups.
 //!
-//! A *claim* is the member's ownership of one partition, with a number that changes with the owner. The coordinator
-//! reassigns a revoked partition once the member has *released* the claim.
+//! The coordinator reassigns a revoked partition once the member has *released* the claim.
 //!
 //! ```text
 //!  Session:       member stream -- assignment --> partitions -- PartitionOpener --> fetching cores --> inbox

@@ -1,6 +1,5 @@
 //! Opens newly assigned partitions: finds the start offset and the topic's *core*, which fetches batches, and restores
-//! the *window* of unfinished records from the last commit. Retries until it succeeds or the member loses the
-//! partition.
+//! the window from the last commit. Retries until it succeeds or the member loses the partition.
 
 use std::{
     sync::{Arc, atomic::Ordering},

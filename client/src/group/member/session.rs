@@ -2,9 +2,6 @@
 //! until the member leaves, is fenced or is refused. The stream uses the control connection, whose pings detect a
 //! frozen node within a second.
 //!
-//! The *coordinator* is the leader of the group's *shard*, the Raft group that stores the group's state. A *claim* is
-//! the member's ownership of one partition.
-//!
 //! Invariants: there is one stream at a time. Each starts with `Join` and the previous stream's member id. A member
 //! that the coordinator no longer knows drops all its partitions before it rejoins.
 

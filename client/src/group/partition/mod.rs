@@ -1,5 +1,5 @@
-//! One partition assigned to this member: its reader, its lifecycle stage, and its *window*, which tracks the records
-//! that are read and not done. To *settle* a delivery is to ack, nack or reject it.
+//! One partition assigned to this member: its reader, its lifecycle stage, and its window. To *settle* a delivery is to
+//! ack, nack or reject it.
 //!
 //! ```text
 //!  [ opening ] --open--> [ active ] --revoke--> [ revoking ] --seal--> [ sealed ] --close--> [ closed ]

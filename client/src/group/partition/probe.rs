@@ -1,7 +1,5 @@
 //! Chooses the partition whose record probes a topic's breaker. The partitions take turns, so that records that always
 //! fail in one of them can't keep the breaker open.
-//!
-//! An open circuit breaker pauses a topic, except for one delivery at a time, the *probe*, whose success closes it.
 
 use std::sync::Arc;
 

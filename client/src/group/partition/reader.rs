@@ -1,11 +1,9 @@
 //! The reader of an open partition: decodes fetched batches, feeds their records into the window, and moves the
 //! subscription to where the window wants to read.
 //!
-//! The *window* tracks the records that are read and not done, and chooses the next delivery. A *rescan* moves the
-//! subscription back to delayed records that have become due. *Credit* is the number of bytes that the broker may send
-//! ahead. The *dispatcher* applies the circuit breaker, which lets only single *probes* through while it is open.
-//! A *suspect* may have crashed an earlier owner. Suspects are delivered in batches. Only after a second crash is a
-//! suspect delivered *solo*, for which it needs the member's one solo slot.
+//! The window chooses the next delivery. A rescan moves the subscription back to delayed records that have become due.
+//! The dispatcher applies the circuit breaker. Suspects are delivered in batches. Only after a second crash is a
+//! suspect delivered solo, for which it needs the member's one solo slot.
 //!
 //! Invariants: a batch counts against the partition's credit until each of its records is done or detached from it. A
 //! batch that cannot be decoded is passed only as a dead letter.

@@ -1,12 +1,9 @@
 //! Keeps a solo delivery apart from the suspects of a member's other partitions.
 //!
-//! A *suspect* is a record that may have been in flight when a member crashed. After a second crash the record gets a
-//! *solo delivery*, during which a crash counts against the record. A suspect from another partition could cause that
-//! crash. So the member has one read-write lock, the *slot*: suspects share it, and a solo delivery holds it
-//! exclusively.
+//! A crash during a solo delivery counts against the record. A suspect from another partition could cause that crash.
+//! So the member has one read-write lock, the solo slot: suspects share it, and a solo delivery holds it exclusively.
 //!
-//! A partition's *window* tracks the unfinished records, and so knows whether a suspect or a solo delivery is running
-//! or comes next.
+//! A partition's window knows whether a suspect or a solo delivery is running or comes next.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! The task that makes all Lease calls of a queue's worker. In a queue, each partition's leader *leases* records to any
-//! worker for a limited time. The worker ends a lease with a *settlement*: an ack, a nack, a rejection or a release.
+//! The task that makes all Lease calls of a queue's worker.
 //!
 //! While there is a backlog, the driver asks one leader at a time, so that it leases no more than the application
 //! needs. Such a call returns at once, and also carries the settlements for that leader. When no leader has records and

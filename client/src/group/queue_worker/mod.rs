@@ -1,6 +1,5 @@
 //! A group consumer that is a worker of a queue. A worker owns no partition: the partitions' leaders track the
-//! deliveries, and *lease* records to any worker for a limited time. The worker *settles* each lease, as by an ack or
-//! nack.
+//! deliveries, and lease records to any worker. The worker settles each lease.
 //!
 //! | module | job |
 //! |---|---|

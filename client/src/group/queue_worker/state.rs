@@ -1,9 +1,9 @@
 //! The leases of a queue's worker. Pure. A leased record is *buffered* until the application takes it, and then *held*
-//! until the application *settles* it, as by an ack. The settlement is *pending* until the leader confirms it. To
-//! *release* a record is to give it back untried.
+//! until the application settles it. The settlement is *pending* until the leader confirms it. To *release* a record is
+//! to give it back untried.
 //!
-//! A leader sets `is_isolated` on a *suspect*, a record that may have crashed a worker. Such a *solo* record is handled
-//! alone, so that another crash can be blamed on it.
+//! A leader sets `is_isolated` on a suspect. Such a solo record is handled alone, so that another crash can be blamed
+//! on it.
 //!
 //! Invariant: while the application holds a solo record, it holds no other.
 

@@ -1,6 +1,5 @@
-//! Tells the coordinator the application's version, and how the member's deliveries end. A policy can make one version
-//! the *canary*, which gets only some partitions. The coordinator rolls a failing canary back by these reports, and
-//! responds with the topics in which the member is a canary.
+//! Tells the coordinator the application's version, and how the member's deliveries end. The coordinator rolls a
+//! failing canary back by these reports, and responds with the topics in which the member is a canary.
 
 use std::{
     sync::{Arc, atomic::Ordering},

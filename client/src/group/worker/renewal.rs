@@ -1,11 +1,10 @@
 //! Keeps a record's lease while the application works on it.
 //!
-//! A record is redelivered when its *lease* ends, so the lease's length is the time to notice a crash. Each renewal
+//! A record is redelivered when its lease ends, so the lease's length is the time to notice a crash. Each renewal
 //! therefore adds only one such length, however long the work may take.
 //!
-//! A *policy* is an operator's setting on the cluster. A lease that a policy sets is meant as a timeout for the work.
-//! In a rebalance, a partition waits for unsettled records for `revoke_timeouts.settle`, and for records with a renewed
-//! lease for up to `revoke_timeouts.renewed`.
+//! A lease that a policy sets is meant as a timeout for the work. In a rebalance, a partition waits for unsettled
+//! records for `revoke_timeouts.settle`, and for records with a renewed lease for up to `revoke_timeouts.renewed`.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -1,7 +1,6 @@
 //! Gives up dead letters. A log can't delete single records, so the replay journal marks the dead letters as discarded.
 //!
-//! A *replay* republishes dead letters. The *journal* is a topic with one writer at a time, in which a replay lists
-//! dead letters before publishing them. A dead letter is *pending* until it is replayed or discarded.
+//! A dead letter is *pending* until it is replayed or discarded.
 
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, ops};

@@ -1,6 +1,6 @@
 //! Counts what a replay would publish.
 //!
-//! A *replay* republishes dead letters to their original topic, or to the topic `to`. In the report, `left_out` counts
+//! A replay republishes dead letters to their original topic, or to the topic `to`. In the report, `left_out` counts
 //! the dead letters that lack the original's value, and `homeless` those without a usable target. Compacted targets are
 //! named because a replayed record would overwrite a newer value of its key there.
 

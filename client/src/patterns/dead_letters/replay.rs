@@ -1,9 +1,9 @@
 //! Republishes dead letters, each once. A journal entry is written before its records are published. After a crash, the
 //! [`ResumableProducer`] finds out how much of the last entry was stored. See `journal` for the format.
 //!
-//! The *journal* is the topic `<topic>.replays`. An entry is closed by the next entry or by a marker: `End` if all its
-//! records are stored, `Left` if all but the listed ones are, and `Gone` if the target topic was deleted. Dead letters
-//! that are left or gone are *pending* again, so a later replay selects them.
+//! A journal entry is closed by the next entry or by a marker: `End` if all its records are stored, `Left` if all but
+//! the listed ones are, and `Gone` if the target topic was deleted. Dead letters that are left or gone are pending
+//! again, so a later replay selects them.
 //!
 //! Invariants: a topic has one replay at a time, and a newer one fences the older. Every record is published under an
 //! entry that names its dead letter. The next entry is written only when all records of the previous one are stored.

@@ -1,8 +1,8 @@
 //! Finds out whether the records of a replay have survived a restore of their target topic.
 //!
-//! A replay republishes dead letters, and a journal notes where the republished records end. A restore from the bucket
-//! gives the target a new id and may lose the newest records. The target's *lineage* lists the earlier ids, and up to
-//! which offsets their records have survived.
+//! The replay journal notes where the republished records end. A restore from the bucket gives the target a new id and
+//! may lose the newest records. The target's lineage lists the earlier ids, and up to which offsets their records have
+//! survived.
 
 use std::{collections::BTreeMap, sync::Arc};
 

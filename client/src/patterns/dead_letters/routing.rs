@@ -1,7 +1,7 @@
 //! The partition that a dead letter is replayed to, and which dead letters an interrupted replay has stored.
 //!
-//! A *replay* republishes dead letters, and first lists them in an *entry* of a journal topic. After a crash, the next
-//! replay must publish only the missing records of the last entry, or the target would get duplicates.
+//! A replay first lists its dead letters in an entry of the replay journal. After a crash, the next replay must publish
+//! only the missing records of the last entry, or the target would get duplicates.
 //!
 //! The partition depends on the target topic's partition count, which may have grown since the interruption. So each
 //! journal entry records the count that it is published with.

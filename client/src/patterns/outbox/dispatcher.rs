@@ -1,8 +1,8 @@
 //! Groups outbox rows into deliveries, and sends the rows that are not stored yet through one producer per topic.
 //!
-//! The *outbox* is a table in the application's database, whose rows are numbered by a *sequence*. A *relay* publishes
-//! the rows and then marks them *done* in the table. After a crash, a row can be stored in its topic but not done. A
-//! *delivery* is a run of rows that fills at most one batch per partition.
+//! The outbox's rows are numbered by a *sequence*. The relay publishes the rows and then marks them *done* in the
+//! table. After a crash, a row can be stored in its topic but not done. A *delivery* is a run of rows that fills at
+//! most one batch per partition.
 //!
 //! With one batch per partition in flight, a crash leaves no gap before a partition's last stored row. The next relay
 //! computes a row's partition from the topic's partition count, so the rows of a delivery share one count per topic.

@@ -1,8 +1,8 @@
 //! A relay's progress in one topic: the partition counts that rows are sent with, and the rows that are stored.
 //!
-//! A *relay* publishes the rows of a database's outbox table in the order of their *sequence*, and then marks the rows
-//! *done*. After a crash, the next relay must skip the rows that are stored but not done. A row's partition depends on
-//! the topic's partition count, which may have grown since the row was sent.
+//! A relay publishes the rows in the order of their sequence, and then marks them done. After a crash, the next relay
+//! must skip the rows that are stored but not done. A row's partition depends on the topic's partition count, which may
+//! have grown since the row was sent.
 //!
 //! Invariants:
 //! - A partition is asked for its last stored row before the relay sends it a row, and gets only later rows.

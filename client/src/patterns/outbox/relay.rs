@@ -1,7 +1,7 @@
 //! The relay's loop: fetch rows, dispatch them, mark them done, and wait for more.
 //!
-//! The *outbox* is a table in the application's database, whose rows are numbered by a *sequence*. A crash can leave
-//! rows that are stored in their topic but not marked done. The *dispatcher* finds and skips those, and sends the rest.
+//! A crash can leave rows that are stored in their topic but not marked done. The dispatcher finds and skips those, and
+//! sends the rest.
 //!
 //! Invariant: a row is marked done only when it and all earlier rows are stored. So each fetch starts at the outbox's
 //! first row: a fetch after the last relayed sequence would miss the new rows of a restored database.

@@ -1,7 +1,6 @@
 //! Decides which of two relays with one name goes on: the one that started last.
 //!
-//! A *relay* publishes the rows of a database's outbox table. Claiming a producer name fences the name's previous
-//! holder, as with Kafka's transactional id.
+//! Claiming a producer name fences the name's previous holder, as with Kafka's transactional id.
 //!
 //! A relay claims the producer name `RELAY.TOPIC` at a topic's first row, so an old relay can take a topic from its
 //! successor. To record the order of their starts, each relay first claims the name `RELAY.`, under which nothing is

@@ -1,8 +1,8 @@
 //! Starts a shadow follower, which copies records from a source topic to a target topic: fences the previous follower,
 //! and finds out where to continue.
 //!
-//! A *checkpoint* in the journal topic holds positions in both topics. A restore from the bucket gives a topic a new id
-//! and may lose the newest records; the topic's *lineage* tells what has survived. *Baselines* are older checkpoints.
+//! A restore from the bucket gives a topic a new id and may lose the newest records; the topic's lineage tells what has
+//! survived.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,6 +1,4 @@
 //! What a producer is used for. Some uses are exempt from policies that would break their guarantees.
-//!
-//! A policy's *split* diverts some records to another topic, and a *shadow* copies records to another topic.
 
 /// The use of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

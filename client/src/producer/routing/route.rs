@@ -1,8 +1,5 @@
 //! Where one record goes: the core that takes it, and the shadow that gets a copy.
 //!
-//! A *core* is the producer's state for one topic. A policy's *split* diverts some records to a *target* topic, and a
-//! *shadow* copies records to another topic.
-//!
 //! Invariant: a record that a split selects goes to the target or is refused. A failure never sends it to the
 //! producer's own topic, which would put its key on both sides.
 

@@ -1,7 +1,6 @@
 //! Follows the policies' splits and shadows for one producer, and finds each record's route.
 //!
-//! A *split* diverts some records to another topic, and a *shadow* copies records to one. Such a topic is a *target*,
-//! and has its own *core*: the producer's state for one topic.
+//! Each target of a split or a shadow has its own core.
 //!
 //! Without a split or a shadow, a record costs one atomic load here. With one, it takes no lock and allocates nothing.
 //!

@@ -1,7 +1,6 @@
 //! Selects the side of a split for a record. Pure: the caller supplies randomness.
 //!
-//! A *split* is a policy that diverts some of a topic's records to other topics. A record's *bucket* is a hash of its
-//! key, or random without a key.
+//! A record's *bucket* is a hash of its key, or random without a key.
 //!
 //! The first entry that matches wins. Entries without a filter take consecutive ranges of buckets, starting at 0:
 //!

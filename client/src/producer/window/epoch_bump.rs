@@ -1,6 +1,6 @@
 //! How a partition's window of unacknowledged batches continues under a new producer id or epoch. Pure.
 //!
-//! A batch that is given up can leave a *gap* in the sequence numbers, behind which the broker accepts nothing. Under a
+//! A batch that is given up can leave a gap in the sequence numbers, behind which the broker accepts nothing. Under a
 //! new epoch the numbers restart, but the broker no longer recognizes a retry. So the batches that an unanswered
 //! attempt has stored must leave the window before the rest are renumbered, or they would be stored twice.
 //!

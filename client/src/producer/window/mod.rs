@@ -1,7 +1,7 @@
-//! One partition's sealed, unacknowledged batches in sequence order. Decides what is sent when, what a response means,
-//! and how order survives failures. Pure: the caller supplies time and randomness.
+//! A *window* holds one partition's sealed, unacknowledged batches in sequence order. It decides what is sent when,
+//! what a response means, and how order survives failures. Pure: the caller supplies time and randomness.
 //!
-//! An *identity* is a producer id and epoch. A *copy* of a batch is an attempt that may still reach a broker.
+//! A *copy* of a batch is an attempt that may still reach a broker.
 //!
 //! ```text
 //!            admit                send                  acknowledged

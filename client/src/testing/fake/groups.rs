@@ -1,7 +1,4 @@
 //! Consumer groups: one coordinator for all of them, with the broker's rules for claims.
-//!
-//! A *claim* is a number that a member gets with a partition, and that fences the commits of earlier owners. A
-//! partition's *target* is the member that gets the partition once the current owner has released it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,6 @@
 //! One partition of a queue, without a breaker, canaries or isolated deliveries. It holds every job that is not done.
 //!
-//! A *job* is a record of the queue. A worker *leases* a job for a limited time, and then *settles* it, for example
-//! with an ack or a nack. A job that is *given up* becomes a dead letter.
+//! A job that is given up becomes a dead letter.
 //!
 //! Invariant: with key order, a job gets its first lease only while no other job of its key has had one.
 

@@ -1,8 +1,7 @@
 //! A node's service `Queues`. A queue has no task: each call first does what is due in the partitions that it names.
 //!
-//! Workers *lease* a queue's records, the *jobs*, for a limited time, and then *settle* them, as with an ack. A job
-//! that is rejected or has failed too often is *given up*, and becomes a dead letter. Even a call that leases nothing
-//! can store dead letters, whose readers must then be woken.
+//! A job that is rejected or has failed too often is given up, and becomes a dead letter. Even a call that leases
+//! nothing can store dead letters, whose readers must then be woken.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,7 +1,7 @@
 //! A node's subscribe stream. Each subscription is a task that sends while it has credit.
 //!
-//! *Credit* is the bytes that the client still allows the subscription to send. A `Passed` event moves the reader past
-//! offsets without sending their records. The faults are those that a test has scripted for the partition.
+//! A `Passed` event moves the reader past offsets without sending their records. The faults are those that a test has
+//! scripted for the partition.
 
 use std::{collections::HashMap, sync::Arc};
 

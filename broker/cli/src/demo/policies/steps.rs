@@ -1,9 +1,5 @@
 //! The steps of the demo. Each applies a policy, measures its effect on the traffic, and judges the measurement.
 //!
-//! A policy is a document in the cluster that changes how running clients behave. A *shadow* copies a share of the
-//! records to another topic. A *fault* injects failures, and a *breaker* pauses deliveries after repeated failures. A
-//! *canary* gives a share of the partitions to consumers of a new version, and is rolled back if they fail.
-//!
 //! Invariants: each effect is measured once; no verdict depends on the speed of the machine.
 
 use std::{

@@ -1,7 +1,7 @@
 //! One tracked connection: the handle through which a protocol counts requests, reserves memory and learns of eviction.
 //!
 //! A port has two memory pools: `unfinished` for requests, and `untaken` for responses that clients have not accepted
-//! yet. Above a pool's *soft limit*, stalled connections are evicted. The memory below that limit is *spare*.
+//! yet. The memory below a pool's soft limit is *spare*.
 
 use std::sync::{
     Arc,

@@ -4,8 +4,7 @@
 //! The messages that have a turn take at most half of the pool together, or all belong to one connection. Smaller
 //! messages never wait here.
 //!
-//! A *pool* limits the bytes that a port holds for its clients: one for partly received requests (`Unfinished`), and
-//! one for responses that clients have not accepted. To *evict* a connection is to close it.
+//! A *turn* is the right to hold one large message in memory. To *evict* a connection is to close it.
 
 use std::sync::{Arc, Weak};
 

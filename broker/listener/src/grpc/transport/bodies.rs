@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A reservation charges the connection in a pool that connections share: `Unfinished` for requests, and `Untaken` for
-//! responses. A *turn* is the right to hold one large message in memory.
+//! responses.
 
 use std::{
     future::Future as _,

@@ -4,7 +4,7 @@
 //! targets and takes only strict improvements, so a repeated plan moves nothing.
 //!
 //! Kafka's plan has a list of replicas for each partition, with the preferred leader first. Partitions that share a
-//! Raft group must all have the same replicas, so one of their lists is chosen as the group's *target*.
+//! Raft group must all have the same replicas, so one of their lists is chosen as the group's target.
 
 use std::collections::{BTreeMap, BTreeSet};
 

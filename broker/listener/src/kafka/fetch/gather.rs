@@ -9,7 +9,7 @@
 //! the client's limits, so that a consumer always advances (KIP-74).
 //!
 //! A *slot* is what the connection remembers about a partition between requests, and a [`Part`] is that partition's
-//! share of this response. A *turn* is the right to hold one large batch in memory; few are granted at a time.
+//! share of this response. Holding a large batch in memory takes a turn; few are granted at a time.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 

@@ -1,8 +1,8 @@
 //! Tracks the idempotent batches that one connection has sent to one partition, and that are not stored yet.
 //!
-//! A client sends batches 1, 2 and 3 without waiting. If batch 1 is refused, the partition refuses 2 and 3 for a *gap*:
-//! their sequences skip ahead of the last stored one. The client then sends all three again, lowest sequence first,
-//! which is a *round of retries*. [`Sequences`] remembers each producer's earliest refused batch, to decide two things:
+//! A client sends batches 1, 2 and 3 without waiting. If batch 1 is refused, the partition refuses 2 and 3 for a gap in
+//! the sequences. The client then sends all three again, lowest sequence first, which is a *round of retries*.
+//! [`Sequences`] remembers each producer's earliest refused batch, to decide two things:
 //!
 //! - Whether to tell the client of a gap ([`Sequences::finish`]). On a sequence error, librdkafka starts a new epoch in
 //!   all partitions, and so duplicates each stored batch whose response it has missed. While a retry may still fill the

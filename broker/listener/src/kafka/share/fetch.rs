@@ -2,8 +2,8 @@
 //!
 //! A response is sent as soon as it has a record, and never has more than `max_records`, in either of Kafka's modes.
 //!
-//! A share group is a Busbar queue, and a member is a *worker*. Kafka's acquired records are *leases*, and its
-//! acknowledgements are *settlements*. An [`Exchange`] is one call to the queue that settles and then leases.
+//! A share group is a Busbar queue, and a member is a worker. Kafka's acquired records are leases, and its
+//! acknowledgements are settlements. An [`Exchange`] is one call to the queue that settles and then leases.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

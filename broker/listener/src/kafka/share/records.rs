@@ -1,7 +1,6 @@
 //! Acknowledgements as settlements, and leases as ranges of acquired records. Pure.
 //!
-//! A share group is a Busbar queue. A *lease* gives a record to a worker for a time, and a *settlement* ends or extends
-//! the leases of a range of offsets.
+//! A share group is a Busbar queue.
 
 use busbar_broker::service::queues::{Action, LeasedRecord, Settlement};
 use busbar_kafka::messages::share_fetch::{AcknowledgementBatch, AcquiredRecords};

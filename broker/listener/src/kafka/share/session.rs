@@ -3,8 +3,8 @@
 //!
 //! Invariant: the connection that opened a session ends it, unless another connection has replaced it.
 //!
-//! A *lease* is a record that the member has acquired. A queue with key order ends the leases early only if the member
-//! `has_stopped`, that is, has closed the session itself. Otherwise two members could process one key at once.
+//! A queue with key order ends the leases early only if the member `has_stopped`, that is, has closed the session
+//! itself. Otherwise two members could process one key at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,6 @@
 //! Decides a request from both kinds of rules: native ones and Kafka's ACLs. Pure.
 //!
-//! *Native* rules are Busbar's own. A native right *implies* further rights, such as reading the dead letters of a
-//! readable topic.
+//! A native right *implies* further rights, such as reading the dead letters of a readable topic.
 //!
 //! Invariants:
 //! - Where only one kind applies to a caller, it alone decides.

@@ -1,7 +1,7 @@
-//! What the catalog records of healing, from feature level 11: why it last moved a set, and which sets are pinned
+//! What the catalog records of healing, from feature level 11: why it last moved a set, and which sets are *pinned*
 //! because an operator has placed them. The catalog's leader plans the moves ([`Layout`](crate::catalog::Layout)).
 //!
-//! *Healing* is the moves that a cluster makes without an operator. A *set* is the partitions that share a Raft group.
+//! *Healing* is the moves that a cluster makes without an operator.
 //!
 //! Invariant: healing moves a pinned set only to replace a replica on a node that is lost.
 

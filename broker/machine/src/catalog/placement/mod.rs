@@ -1,7 +1,6 @@
 //! The replicas of each partition set, and their moves. `rebalance` has the moves that even out the cluster.
 //!
-//! A *partition set* is the partitions of a topic that share a Raft group. *Healing* moves sets without an operator,
-//! and does not balance a *pinned* set, which an operator has placed.
+//! A *partition set* is the partitions of a topic that share a Raft group.
 //!
 //! Invariants: a group id is never reused. Each replica is on a registered node, and no set has two on one node.
 //!

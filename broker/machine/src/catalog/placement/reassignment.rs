@@ -1,7 +1,6 @@
 //! Moves that an operator asks for. A request names partitions, and their whole set moves.
 //!
-//! A *set* is the partitions that share a Raft group. A requested move *pins* the set, so that automatic balancing
-//! leaves the set alone.
+//! A requested move pins the set, so that automatic balancing leaves the set alone.
 //!
 //! Invariant: a reassignment never undoes the move of a partition that it does not name.
 

@@ -1,8 +1,6 @@
 //! The state of a rebalance. The catalog's leader plans it ([`Layout`](crate::catalog::Layout)) and starts a
 //! few moves at a time. The plan is not stored: any leader can compute the rest of it from the current placement.
 //!
-//! A *set* is the partitions that share a Raft group, and is *pinned* if an operator has placed it.
-//!
 //! Invariant: each command names its rebalance, so a late duplicate neither restarts nor ends another one.
 
 use busbar_proto::{GroupId, NodeId};

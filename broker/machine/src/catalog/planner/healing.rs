@@ -1,8 +1,7 @@
 //! Plans the moves that a cluster makes without an operator. The urgent ones replace dead replicas and relieve disks.
 //! The others are those of a rebalance, if it is worth its copies.
 //!
-//! A *set* is the partitions that share a Raft group, and is *pinned* if an operator has placed it. In this file,
-//! `index` is a set's position in the layout, and a *slot* is a node's position.
+//! In this file, `index` is a set's position in the layout, and a *slot* is a node's position.
 //!
 //! Invariants: no move lowers the number of a set's replicas. A pinned set moves only off a node that is lost. So does
 //! one with a replica out of sync, unless that replica leaves a full disk.

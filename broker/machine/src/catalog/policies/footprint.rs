@@ -1,7 +1,6 @@
 //! What the catalog knows about a document, and the checks between documents: overlaps and cycles.
 //!
-//! A *document* is one policy. A *split* diverts a share of a topic's records to a target topic, and a *shadow* copies
-//! records to one.
+//! A *document* is one policy.
 //!
 //! The proposer derives the footprint. So nodes that know different sections still decide alike.
 

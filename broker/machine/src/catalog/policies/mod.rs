@@ -1,7 +1,6 @@
 //! The cluster's policies and their history.
 //!
-//! A *policy* is a versioned document of traffic rules. A *split* diverts a share of a topic's records to a target
-//! topic, a *shadow* copies records to one, and a *fault* is injected for a limited time.
+//! A *policy* is a versioned document of traffic rules, in *sections* such as `retries`.
 //!
 //! The proposer validates each document alone. Apply makes the checks that depend on other policies and on topics, so
 //! that concurrent changes can't get around them. Invariants: no two policies in force overlap; their splits and shadows

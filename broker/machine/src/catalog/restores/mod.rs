@@ -1,7 +1,7 @@
 //! The topics that were restored from another cluster's bucket, and the progress of those that still are.
 //!
-//! A *pin* fixes the manifest and the offsets that one Raft group (a *set* of partitions) is restored to. A *shard* is
-//! a Raft group with the offsets of consumer groups. A topic's *lineage* lists the topics that it was restored from.
+//! A *pin* fixes the manifest and the offsets that one Raft group is restored to. A topic's *lineage* lists the topics
+//! that it was restored from.
 //!
 //! ```text
 //!   Start ──▶ Pin ─┬─▶ FinishSet, from the leader of each Raft group ─┬─▶ the topic serves clients

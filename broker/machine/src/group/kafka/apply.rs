@@ -1,9 +1,8 @@
 //! Applies a Kafka group's command to its shard. A change of membership is undone unless it is accepted and fits. So a
 //! refused command leaves the group as it was.
 //!
-//! A *shard* is a Raft group that coordinates some of the groups. `Classic` is the protocol of JoinGroup and SyncGroup,
-//! and `Consumer` is the protocol of KIP-848. An *upgrade* turns a running classic group into a consumer group, and a
-//! *mixed join* is a classic member's join of a consumer group.
+//! `Classic` is the protocol of JoinGroup and SyncGroup, and `Consumer` is the protocol of KIP-848. An *upgrade* turns
+//! a running classic group into a consumer group, and a *mixed join* is a classic member's join of a consumer group.
 
 use std::collections::BTreeMap;
 

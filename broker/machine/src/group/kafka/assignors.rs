@@ -1,7 +1,6 @@
 //! The assignors of the consumer protocol. Deterministic: they run in apply.
 //!
-//! A partition's *target* is the member that should read the partition. A *canary* is a new version of the consumers,
-//! and splits each topic into two *sides*: the canary's partitions and all others.
+//! A canary splits each topic into two *sides*: the canary's partitions and all others.
 
 use std::collections::BTreeMap;
 

@@ -2,8 +2,7 @@
 //! A member reaches that epoch, in its own heartbeats, once it has given up the partitions that it must. A large group
 //! gets its new targets in a further epoch, for many changes at once.
 //!
-//! A partition's *target* is the member that should read the partition. A member's `number` is its internal id. A
-//! *canary* is a new version of the consumers, which gets a share of the partitions.
+//! A member's `number` is its internal id.
 //!
 //! ```text
 //!   a partition:   free ──its target's heartbeat──▶ owned ──another target──▶ revoking ──the owner confirms──▶ free

@@ -1,8 +1,7 @@
 //! Applies a [`QueueCommand`] to its shard.
 //!
-//! A *queue* is a group whose records are leased to workers one by one, by each partition's leader. The *shard* is the
-//! Raft group that stores the queue's progress. A leader first takes a *claim*, which fences earlier leaders. Under
-//! that claim the leader commits an offset, and an opaque *state* for the records beyond that offset.
+//! A partition's leader first takes a *claim*, which fences earlier leaders. Under that claim the leader commits an
+//! offset, and an opaque state for the records beyond that offset.
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{CommitNumber, GroupName, Offset, Reason, Refusal, TopicId, limits};

@@ -1,7 +1,6 @@
 //! What nodes ask each other about queues, and the replies. A new variant needs a feature level.
 //!
-//! A *queue* is a group whose records are leased to workers one by one. The queue's *shard* stores its progress, and
-//! each partition's leader keeps the unfinished records in a *window*.
+//! A queue's shard stores its progress, and each partition's leader keeps the unfinished records in a window.
 
 use std::collections::BTreeSet;
 

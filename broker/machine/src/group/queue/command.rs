@@ -1,7 +1,4 @@
 //! The changes of a shard's queues.
-//!
-//! A *queue* is a group whose records are leased to workers by each partition's leader. The *shard* is the Raft group
-//! that stores the queue's progress. A *claim* is the token that fences a partition's earlier leaders.
 
 use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, TopicId};
 

@@ -1,5 +1,4 @@
-//! Brings one replica back into its group after a *rollback*: the node's data was restored from an older copy. Until
-//! then the replica is *in doubt*, because it may lack votes and entries that it has acknowledged.
+//! Brings one replica back into its group after a rollback. Until then the replica is in doubt.
 //!
 //! The replica first *surveys* the other voters for their terms and log ends. Each vote that the replica has forgotten
 //! is known to the candidate, and each entry that it acknowledged is known to the leader. So the highest term and the

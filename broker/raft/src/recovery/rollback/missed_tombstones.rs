@@ -7,8 +7,7 @@
 //!
 //! Nothing is stored. After a restart the replica is still in doubt, because its log ends before that horizon.
 //!
-//! A *tombstone horizon* is a log entry that allows the removal of tombstones. A restored replica is *in doubt* until
-//! it has caught up.
+//! A restored replica is in doubt until it has caught up.
 
 use std::sync::{
     Arc,

@@ -1,8 +1,5 @@
 //! The rules of rollback detection, without I/O: the counters, and which groups are in doubt.
 //!
-//! In a *rollback*, a node's data is restored from an older copy. A group is *in doubt* while its replica here may lack
-//! a vote or an entry that it has acknowledged.
-//!
 //! A node keeps one counter for each peer. It advances the counter after a start and while its log is written, saves
 //! it, and then sends it. The peer stores the highest value and sends that back. So a value that comes back higher than
 //! the stored one proves a rollback.

@@ -1,10 +1,6 @@
 //! The log of a partition with a Raft group of its own. Each entry is the partition's, and the Raft log's marks and
 //! times find it.
 //!
-//! A *mark* is a number that the Raft log keeps with each entry for searches: normally the count of records up to
-//! there. A *rejected* entry is one that Raft has committed and the state machine has refused, so its records don't
-//! count.
-//!
 //! A mark is normally an offset, but a rejected entry leaves the marks too high for a while. A search by mark then finds
 //! an earlier entry.
 //!

@@ -1,9 +1,7 @@
 //! The retention of a partition with a Raft group of its own: collects the input of [`busbar_machine::retention`] from
 //! the log.
 //!
-//! A *mark* is a number that the Raft log keeps with each entry for searches: normally the count of records up to
-//! there. A *rejected* entry is one that Raft has committed and the state machine has refused, so its records don't
-//! count. A rejected entry leaves the marks higher than the real offsets for a while.
+//! A rejected entry leaves the marks higher than the real offsets for a while.
 //!
 //! Records stored after a rejected entry can lie below the last mark of an earlier segment, and must not be removed
 //! with that segment.

@@ -1,12 +1,10 @@
 //! The log of a partition in a shared group: its sections in the group's entries. The section index finds them, and has
 //! their sizes and times, so retention does not read the log. The index lists no rejected section.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry. A
-//! *placeholder* is the summary of a batch without the records, and only occupies their offsets. A *trim* is the entry
-//! that moves a log start.
+//! A *trim* is the entry that moves a log start.
 //!
 //! A *removed* section has only placeholders, and so an empty body. Compaction removes sections, and so does retention
-//! below a log start. A *rejected* section is one that the state machine has refused.
+//! below a log start.
 
 mod index;
 pub(super) mod reclaim;

@@ -1,9 +1,6 @@
 //! Removes deleted sections from a shared group's segments. Such a log is purged only up to the oldest record that any
 //! of its partitions retains, so one quiet partition would keep the deleted records of all others on the disk.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry. A
-//! *placeholder* is the summary of a batch without the records, and only occupies their offsets.
-//!
 //! A section is *deleted* if it lies wholly below its partition's log start. A rewrite leaves its placeholders. Each
 //! replica decides on its own, and scans a segment at most once to learn what it holds.
 //!

@@ -1,7 +1,7 @@
 //! One authorized request's access to a group that this node coordinates.
 //!
-//! The group is stored in a shard, a Raft group that this node leads. The shard can't read the catalog (the cluster's
-//! metadata), so a command brings a view of the topics that it needs.
+//! The group is stored in a shard that this node leads. The shard can't read the catalog, so a command brings a view of
+//! the topics that it needs.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 

@@ -1,7 +1,6 @@
 //! Commits, fetches and deletes the offsets of a group for Kafka clients, which name partitions by their topic's name.
 //!
-//! Offsets are stored in the group's shard, a Raft group. Topics are in the catalog, the cluster's replicated metadata.
-//! On one node, either may lag behind the other.
+//! Offsets are stored in the group's shard, and topics in the catalog. On one node, either may lag behind the other.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,8 @@
 //! The rates and the history of the groups that this node coordinates. A group's rate counts the records that its
 //! commits finish, so it is known for every protocol and costs the readers nothing.
 //!
-//! A shard is a Raft group that stores some of the consumer groups. Its leader coordinates them. A native commit does
-//! not store when it was made, so it gets the time of the sample that first sees it, unless it may be older.
+//! A native commit does not store when it was made, so it gets the time of the sample that first sees it, unless it may
+//! be older.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,6 +1,6 @@
 //! The summary of the cluster and of this node. Its size does not depend on the number of partitions.
 //!
-//! A set is the partitions that share one Raft group. They are the set's members.
+//! A set's members are its partitions.
 
 use std::{collections::BTreeMap, time::Duration};
 

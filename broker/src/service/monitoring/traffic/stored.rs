@@ -1,6 +1,4 @@
 //! What this node stores of each topic, and the partitions whose readers wait for an open transaction.
-//!
-//! A set is the partitions that share one Raft group.
 
 use std::collections::BTreeMap;
 

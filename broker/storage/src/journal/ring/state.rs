@@ -1,7 +1,7 @@
 //! The ring's state under its lock: the files, and the recent events that guide its policy.
 //!
-//! The ring is the journal's set of files: one is active, full ones are sealed, and empty ones are spares. Retiring a
-//! sealed file moves its entries to segments, or relocates them to the journal's end. A quiet journal has few writes.
+//! One file is active, full ones are sealed, and empty ones are spares. Retiring a sealed file moves its entries to
+//! segments, or relocates them to the journal's end. A quiet journal has few writes.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

@@ -1,5 +1,5 @@
-//! Kafka's ACL APIs. The APIs work in every security mode. They also list and delete *native* rules, which are written
-//! in Busbar's own, coarser rights, so that one rule may appear as several ACLs.
+//! Kafka's ACL APIs. The APIs work in every security mode. They also list and delete native rules, whose rights are
+//! coarser, so that one rule may appear as several ACLs.
 
 mod binding;
 mod native;

@@ -1,5 +1,5 @@
-//! Busbar's own (*native*) access rules in Kafka's terms. A rule is listed and deleted as the ACL bindings that come
-//! closest. Below feature level 5, new bindings are stored as native rules too.
+//! Native access rules in Kafka's terms. A rule is listed and deleted as the ACL bindings that come closest. Below
+//! feature level 5, new bindings are stored as native rules too.
 //!
 //! Kafka has finer operations than Busbar has rights. Invariant: a right is allowed or denied only if the request names
 //! every operation that the right stands for.

@@ -2,9 +2,8 @@
 //! takes the locations that apply has just found. After a restart, for a rebuild, or after falling behind, it reads the
 //! heads of applied entries.
 //!
-//! A *location* says where one partition's part of a log entry, a *section*, is stored. New locations collect in
-//! memory, in the *tail*, and are then stored as *rows* with a manifest. A *manifest* records the last indexed entry,
-//! and where each partition ends there. A *refresh* corrects the rows after compaction.
+//! New locations collect in memory, in the tail, and are then stored as *rows* with a manifest. A refresh corrects the
+//! rows after compaction.
 
 use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
 

@@ -1,8 +1,7 @@
 //! The section index of a shared group: where each partition's records are in the group's log. With it, reading one
 //! partition does not cost the bytes of the others.
 //!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry. A
-//! *location* says where a section is stored.
+//! A *location* says where a section is stored.
 //!
 //! ```text
 //!   apply, or the log ─▶ builder ─▶ tail, in memory ─▶ blocks, in the state store

@@ -1,9 +1,8 @@
 //! Updates the stored locations after compaction has moved, shrunk or removed sections. Until then a reader takes such a
 //! section from its whole entry, and a partition's size is too high. The index stays in use meanwhile.
 //!
-//! A *location* says where one partition's part of a log entry, a *section*, is stored. A *block* is a stored list of
-//! one partition's locations, and the *tail* has those that are only in memory. A *manifest* records the last indexed
-//! entry, and where each partition ends there. Each location has the running total of its partition's bytes.
+//! A *block* is a stored list of one partition's locations. Each location has the running total of its partition's
+//! bytes.
 //!
 //! A refresh goes from the newest manifest to the oldest, and counts each partition's bytes backwards. So the tail
 //! stays valid, and the counts still ascend if it stops half-way.

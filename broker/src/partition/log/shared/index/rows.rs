@@ -1,7 +1,6 @@
 //! The part of the section index that is in the state store. Numbers in keys are big-endian.
 //!
-//! A *location* says where one partition's part of a log entry, a *section*, is stored. A *manifest* records the last
-//! indexed entry, and where each partition ends there.
+//! A *manifest* records the last indexed entry, and where each partition ends there.
 //!
 //! ```text
 //! "ix" group(8) 'b' partition(4) next offset(8)   a block: the locations that end at that offset

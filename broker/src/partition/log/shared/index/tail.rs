@@ -1,7 +1,4 @@
-//! The part of the section index that is in memory: the locations that are not stored yet.
-//!
-//! A *location* says where one partition's part of a log entry, a *section*, is stored. A *manifest* records the last
-//! indexed entry, and where each partition ends there.
+//! The *tail* is the part of the section index that is in memory: the locations that are not stored yet.
 
 use busbar_machine::partition::{IndexEnd, Location, Manifest, SlotMap};
 use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};

@@ -1,7 +1,5 @@
 //! What one segment of a shared group holds of each partition. That tells how much of the segment is deleted at any
 //! later log starts, without another scan. Does no I/O.
-//!
-//! A *shared group* is a Raft group with several partitions, and a *section* is one partition's part of a log entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
