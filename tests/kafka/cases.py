@@ -68,7 +68,7 @@ class Case:
 class Result:
     outcome: Outcome
     seconds: float
-    # Whether it failed at first, beside other cases, and this is the result of a second attempt.
+    # Whether the first attempt failed, and this is the result of a later one.
     repeated: bool = False
 
 
@@ -89,6 +89,10 @@ class Results:
     def outcome(self, case: Case) -> Outcome | None:
         result = self.get(case)
         return result.outcome if result else None
+
+    def first_outcome(self, case: Case) -> Outcome | None:
+        result = self.get(case)
+        return "failed" if result and result.repeated else self.outcome(case)
 
     def log(self, case: Case) -> Path:
         return self._directory / case.suite / (re.sub(r"[^\w.-]+", "_", case.name.partition("/")[2]) + ".log")
@@ -120,16 +124,18 @@ class Runner:
     # The bootstrap addresses of a running cluster to use instead of new ones.
     bootstrap: str | None = None
 
-    def run(self, cases: Sequence[Case]) -> None:
-        """Starts alike cases in the given order."""
+    def run(self, cases: Sequence[Case], resume: bool) -> None:
+        """Starts alike cases in the given order. With `resume`, a stored failure stays a case's first attempt."""
+        failed = [case for case in cases if resume and self.results.outcome(case) == "failed"]
+        cases = [case for case in cases if case not in failed]
         self.results.forget(cases)
         # Each batch gets a new cluster, because the topics that the tests leave behind slow Kafka down. A test that is
         # in two suites would also subscribe to its twin's topics by a regular expression.
         for batch in _grouped(cases, lambda case: (case.suite, case.settings, case.jobs_max)):
             self._run_batch(batch, batch[0].jobs_max, repeated=False)
-        failed = [case for case in cases if self.results.outcome(case) == "failed" and self.may_repeat(case)]
+        failed += [case for case in cases if self.results.outcome(case) == "failed" and self.may_repeat(case)]
         for batch in _grouped(failed, lambda case: (case.suite, case.settings)):
-            self._run_batch(batch, REPEAT_JOBS, repeated=True)
+            self._run_batch(batch, min(REPEAT_JOBS, *(case.jobs_max for case in batch)), repeated=True)
 
     def _run_batch(self, cases: Sequence[Case], jobs: int, repeated: bool) -> None:
         given = contextlib.nullcontext(self.bootstrap) if self.bootstrap else None
@@ -151,7 +157,8 @@ class Runner:
     def _run_one(self, bootstrap: str, case: Case, repeated: bool) -> Result:
         log = self.results.log(case)
         log.parent.mkdir(parents=True, exist_ok=True)
-        if repeated:
+        previous = self.results.get(case)
+        if previous and not previous.repeated and log.exists():
             log.replace(log.with_suffix(".first.log"))
         log.write_text("")
         started = time.monotonic()

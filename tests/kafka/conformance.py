@@ -1,6 +1,7 @@
 """Runs test suites against Apache Kafka and against Busbar, and compares the results.
 
 Results stay on disk. Without --side, Kafka runs only the cases that have no result or have failed just once.
+The report counts first attempts, and then counts again with second attempts. The exit code follows the latter.
 """
 
 import argparse
@@ -43,7 +44,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--transactions", action="store_true", help="only the outside suites' tests of transactions, and any TEST")
     add("--shares", action="store_true", help="only the tests of share groups, and any TEST of their suites")
     add("--side", choices=SIDES, help="run only against this side")
-    add("--failed", action="store_true", help="run only the cases that failed last time or have no result")
+    add("--failed", action="store_true", help="run only the cases without a result, and repeat those that failed")
     add("--once", action="store_true", help="give a failed case no second attempt")
     add("--report", action="store_true", help="run nothing, and report the stored results")
     add("--jobs", type=int, default=16, help="the most cases that run at a time (default: %(default)s)")
@@ -68,9 +69,10 @@ def is_final(result: Result | None) -> bool:
 
 def run_side(arguments: argparse.Namespace, cases: list[Case], results: Results, kafka: Results) -> None:
     cases = [case for case in cases if results.side in case.sides]
+    resume = arguments.failed or (results is kafka and not arguments.side)
     if arguments.failed:
         cases = [case for case in cases if results.outcome(case) in ("failed", None)]
-    elif results is kafka and not arguments.side:
+    elif resume:
         cases = [case for case in cases if not is_final(kafka.get(case))]
     reasons = known_failures()
 
@@ -81,7 +83,7 @@ def run_side(arguments: argparse.Namespace, cases: list[Case], results: Results,
     # The longest start first, so that the run does not end with one of them alone.
     cases = sorted(cases, key=lambda case: -result.seconds if (result := kafka.get(case)) else 0)
     launcher = Launcher(arguments.busbar.resolve(), arguments.base_port, results.root)
-    Runner(launcher, results, arguments.jobs, may_repeat, arguments.bootstrap).run(cases)
+    Runner(launcher, results, arguments.jobs, may_repeat, arguments.bootstrap).run(cases, resume)
 
 
 def main() -> int:

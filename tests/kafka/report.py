@@ -5,11 +5,14 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import install
-from cases import Case, Results
+from cases import Case, Outcome, Results
 
 # The share of Kafka's passes in the outside suites that Busbar must pass.
 SHARE_MIN = 0.98
 OUTSIDE_SUITES = ("librdkafka", "librdkafka-848", "librdkafka-share", "franz-go", "kafka-python")
+
+# A side's outcome of each case, at the first attempt or at the latest.
+Outcomes = Callable[[Case], Outcome | None]
 
 
 class Reasons:
@@ -34,16 +37,13 @@ def known_failures() -> Reasons:
 
 
 def report(cases: Sequence[Case], kafka: Results, busbar: Results, judge_share: bool) -> bool:
-    """Prints a table and each failure, and returns whether Busbar conforms."""
-    print(f"\n{'':34}{'Kafka':>12}{'Busbar':>12}   Busbar passes of what Kafka passes")
-    for suite in dict.fromkeys(case.suite for case in cases):
-        _print_row(suite, [[case] for case in cases if case.suite == suite], kafka, busbar)
-    outside = [case for case in cases if case.suite in OUTSIDE_SUITES]
-    share = _print_row("outside suites", [[case] for case in outside], kafka, busbar)
-    tests: dict[str, list[Case]] = {}
-    for case in outside:
-        tests.setdefault("/".join(case.name.split("/")[:2]), []).append(case)
-    _print_row("  a test's parts counted as one", list(tests.values()), kafka, busbar)
+    """Prints the counts and each failure, and returns whether Busbar conforms, with second attempts."""
+    if not any(side.outcome(case) in ("passed", "failed") for side in (kafka, busbar) for case in cases):
+        print("\nNo case has passed or failed")
+        return False
+    share = _print_table("First attempts", cases, kafka.first_outcome, busbar.first_outcome)
+    if any(result.repeated for side in (kafka, busbar) for case in cases if (result := side.get(case))):
+        share = _print_table("With second attempts", cases, kafka.outcome, busbar.outcome)
 
     reasons = known_failures()
     ran = [case for case in cases if busbar.get(case)]
@@ -71,15 +71,29 @@ def _only_passes(one: Results, other: Results, case: Case) -> bool:
     return one.outcome(case) == "passed" and other.outcome(case) != "passed"
 
 
-def _print_row(title: str, tests: Sequence[Sequence[Case]], kafka: Results, busbar: Results) -> float | None:
+def _print_table(title: str, cases: Sequence[Case], kafka: Outcomes, busbar: Outcomes) -> float | None:
+    """Returns the share in the outside suites, if both sides have results."""
+    print(f"\n{title:34}{'Kafka':>12}{'Busbar':>12}   Busbar passes of what Kafka passes")
+    for suite in dict.fromkeys(case.suite for case in cases):
+        _print_row(suite, [[case] for case in cases if case.suite == suite], kafka, busbar)
+    outside = [case for case in cases if case.suite in OUTSIDE_SUITES]
+    share = _print_row("outside suites", [[case] for case in outside], kafka, busbar)
+    tests: dict[str, list[Case]] = {}
+    for case in outside:
+        tests.setdefault("/".join(case.name.split("/")[:2]), []).append(case)
+    _print_row("  a test's parts counted as one", list(tests.values()), kafka, busbar)
+    return share
+
+
+def _print_row(title: str, tests: Sequence[Sequence[Case]], kafka: Outcomes, busbar: Outcomes) -> float | None:
     """Each test is a list of parts. Returns the share, if both sides have results."""
 
-    def passed_of_run(side: Results) -> str:
-        outcomes = [{side.outcome(part) for part in test} & {"passed", "failed"} for test in tests]
+    def passed_of_run(side: Outcomes) -> str:
+        outcomes = [{side(part) for part in test} & {"passed", "failed"} for test in tests]
         return f"{outcomes.count({'passed'})} of {sum(map(bool, outcomes))}"
 
-    wanted = [[part for part in test if kafka.outcome(part) == "passed" and busbar.get(part)] for test in tests]
-    met = [all(busbar.outcome(part) == "passed" for part in parts) for parts in wanted if parts]
+    wanted = [[part for part in test if kafka(part) == "passed" and busbar(part)] for test in tests]
+    met = [all(busbar(part) == "passed" for part in parts) for parts in wanted if parts]
     share = sum(met) / len(met) if met else None
     comparison = "" if share is None else f"{sum(met)} of {len(met)}, {share:.1%}"
     print(f"{title:34}{passed_of_run(kafka):>12}{passed_of_run(busbar):>12}   {comparison}")
