@@ -100,6 +100,8 @@ for n in 1 3; do
 done
 
 [ "$old_level" -lt 6 ] || eventually "$old" pub t --atomic --partition 1 mixed --server "$(address 3)"
+# Only the first release reports no level. A level never falls, so waiting can't hide one that is too high.
+[ "$old_level" -eq 1 ] || eventually has_level "$old_level"
 level=$(highest feature_level)
 [ "${level:-0}" -le "$old_level" ] || fail "the feature level is $level, above the old node's"
 

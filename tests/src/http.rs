@@ -74,9 +74,13 @@ impl Scrape {
         matching.filter_map(|rest| rest.rsplit(' ').next()?.parse().ok()).collect()
     }
 
-    /// The sum of [`Self::values`].
+    /// The sum of [`Self::values`]. It is NaN if no node declares the metric, so that a wrong name does not read as 0.
     pub fn sum(&self, series: &str) -> f64 {
-        self.values(series).iter().sum()
+        let name = series.split_once('{').map_or(series, |(name, _)| name);
+        let types = self.types();
+        let mut metrics = ["", "_bucket", "_count", "_sum"].into_iter().filter_map(|suffix| name.strip_suffix(suffix));
+        let is_declared = metrics.any(|metric| types.contains_key(metric));
+        if is_declared { self.values(series).iter().sum() } else { f64::NAN }
     }
 
     /// Each metric's name and type.

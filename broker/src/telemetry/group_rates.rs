@@ -63,7 +63,8 @@ mod tests {
             rates.sample(traffic, start + Duration::from_secs(60 * minute)).into_values().next()
         };
         assert!((1..=300).all(|minute| sample(minute, 60_000) == Some(1_000)));
-        assert!(sample(301, 600_000) < Some(1_200));
+        let after_burst = sample(301, 600_000).expect("the group has a rate");
+        assert!((1_100..1_200).contains(&after_burst), "{after_burst}");
         assert_eq!(sample(2_000, 0), None);
     }
 }

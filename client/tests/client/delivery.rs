@@ -247,6 +247,9 @@ async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     soon("the copies", carried_out).await;
     let stored = cluster.values(0);
     assert!(stored.is_sorted_by(|a, b| a < b), "stored: {stored:?}");
+    // Only the outcome of record 1 is unknown.
+    let acknowledged: Vec<&str> = stored.iter().map(String::as_str).filter(|value| *value != "1").collect();
+    assert_eq!(acknowledged, ["0", "2", "3"]);
 }
 
 #[tokio::test(start_paused = true)]

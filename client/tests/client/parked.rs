@@ -25,6 +25,12 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 async fn stuck() -> (Cluster, Client, Producer, Delivery) {
     let (cluster, client) = Cluster::with_topic(2).await;
     let producer = client.producer("t").buffer_bytes(BUFFER).build().await.expect("a producer");
+    let first = make_stuck(&cluster, &producer).await;
+    (cluster, client, producer, first)
+}
+
+/// Kills the leader of partition 0, and returns the delivery of record 0.
+async fn make_stuck(cluster: &Cluster, producer: &Producer) -> Delivery {
     for partition in 0..2 {
         let delivery = producer.send(Record::new("first").partition(partition)).await.expect("accepted");
         soon("healthy", delivery).await.expect("stored");
@@ -32,7 +38,7 @@ async fn stuck() -> (Cluster, Client, Producer, Delivery) {
     cluster.kill(1);
     let first = producer.send(large(0, 0)).await.expect("accepted");
     until("it is stuck", || producer.stats().parked_bytes > 0).await;
-    (cluster, client, producer, first)
+    first
 }
 
 /// Fills the stuck partition's share with records 1, 2 and so on.
@@ -138,7 +144,28 @@ async fn close_fails_the_sends_that_wait_for_a_stuck_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_parked_limit_of_the_whole_buffer_is_no_limit_and_others_are_validated() {
+async fn a_parked_limit_of_the_whole_buffer_is_no_limit() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    let producer = client.producer("t").buffer_bytes(BUFFER).parked_bytes(BUFFER).build().await.expect("a producer");
+    let first = make_stuck(&cluster, &producer).await;
+
+    let deliveries = fill(&producer);
+    let stats = producer.stats();
+    // Less than one record is free, and that stops the healthy partition too.
+    assert!(stats.parked_bytes > BUFFER as u64 - 2_000, "{stats:?}");
+    assert!(stats.parked_bytes <= BUFFER as u64, "{stats:?}");
+    assert!(matches!(producer.try_send(large(0, 1)), Err(TrySendError::Full(_))));
+
+    let taken = deliveries.len() + 1;
+    cluster.restart(1);
+    for delivery in std::iter::once(first).chain(deliveries) {
+        soon("recovery", delivery).await.expect("stored");
+    }
+    assert_eq!(cluster.values(0)[1..], numbers(0..taken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parked_limit_is_validated() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     for (bytes, ok) in [(BUFFER, true), (1 << 10, true), (BUFFER + 1, false), (0, false)] {
         let built = client.producer("t").buffer_bytes(BUFFER).parked_bytes(bytes).build().await;

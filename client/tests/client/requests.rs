@@ -389,7 +389,10 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
              not sent, unknown: {statuses:?}; a future has {future_bytes} bytes; memory grew by {grown:?} MiB"
         );
         assert_eq!((ended, stats.deadlines, stats.waiting), (REQUESTS, REQUESTS as u64 + 1, 0));
-        assert!(grown.is_none_or(|mib| mib < 1024), "memory grew by {grown:?} MiB");
+        if cfg!(target_os = "linux") {
+            let mib = grown.expect("Linux reports the resident memory");
+            assert!(mib < 1024, "memory grew by {mib} MiB");
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use busbar_checker::Totals;
-use busbar_client::{Client, TopicOptions};
+use busbar_client::{Client, Record, TopicOptions};
 use busbar_proto::v1::{
     subscribe_request::{Open, open::From},
     subscribe_response::Event,
@@ -13,10 +13,10 @@ use busbar_proto::v1::{
 use busbar_tests::{
     process::{FAST_FAILOVER, ProcessCluster},
     topic,
-    verify::{Published, verify},
-    wait::eventually,
+    verify::{Outcome, Published, RecordId, verify},
+    wait::{eventually, within},
     wire,
-    workload::{Load, LoadOptions, read_everything},
+    workload::{Load, LoadOptions, outcome_of, publish_each, read_everything},
 };
 
 const TOPIC: &str = "orders";
@@ -147,21 +147,37 @@ async fn a_rolling_restart_fails_no_publish() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_stop_without_a_quorum_and_resume_with_one() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(1).await?;
-    let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
+    let options = LoadOptions::default();
+    let mut load = Load::start(&client, TOPIC, options).await?;
     load.acknowledged(STEADY, RESUME_LIMIT).await?;
+
+    // The first record gets this producer its id and its stream, so that the second goes straight to the leader.
+    let producer = client.producer(TOPIC).delivery_timeout(3 * RESUME_LIMIT).build().await?;
+    let mut published = publish_each(&producer, options.producers, [Record::new("")]).await?;
+
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
     for other in &others {
         cluster.kill(*other).await?;
     }
-    // Responses in flight may still arrive, but one node of three must not acknowledge anything new.
-    let alone = load.acknowledged(10 * STEADY, Duration::from_secs(6)).await;
-    ensure!(alone.is_err(), "a single node of three acknowledged {} records", 10 * STEADY);
+
+    // The load's responses may still be in flight, so only a record that is sent after the kills proves anything.
+    let id = RecordId { producer: options.producers, number: 1 };
+    let delivery = producer.send(Record::new(id.to_string())).await?;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let alone = delivery.outcome();
+    ensure!(alone.is_none(), "a record has an outcome with a single node of three: {alone:?}");
+
     cluster.restart(others[0]).await?;
     let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;
     eprintln!("with a quorum again: {STEADY} more acknowledgements for each publisher after {pause:?}");
+    let outcome =
+        within(RESUME_LIMIT, "the waiting record's outcome", async { Ok(outcome_of(delivery.await)) }).await?;
+    ensure!(matches!(outcome, Outcome::Acknowledged(_)), "the waiting record is not acknowledged: {outcome:?}");
+    published.push(Published { id, outcome });
+
     cluster.restart(others[1]).await?;
-    let published = load.stop().await?;
+    published.extend(load.stop().await?);
     check(cluster, &client, published).await.map(drop)
 }
 

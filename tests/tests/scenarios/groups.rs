@@ -319,7 +319,8 @@ async fn invalid_requests_are_refused_with_a_reason() -> anyhow::Result<()> {
     ensure!(refused.is_err_and(|error| format!("{error:#}").contains("NOT_LEADER")));
     // The shards' topic is internal: it is not listed, takes no records, and cannot be created or deleted.
     let admin = client.admin();
-    ensure!(admin.list_topics().await?.iter().all(|topic| topic.name == "orders"));
+    let listed: Vec<String> = admin.list_topics().await?.into_iter().map(|topic| topic.name).collect();
+    ensure!(listed == ["orders"], "wrong topics: {listed:?}");
     let id = wire::topic_id(&client, "__groups").await?;
     let request = v1::PublishRequest { topic_id: id, batch: wire::batch(&["x"]), ..Default::default() };
     let outcome = wire::publish(&address, request).await?;

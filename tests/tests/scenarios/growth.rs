@@ -87,6 +87,7 @@ async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> 
         let member = client.group(group).topics(["orders"]).from(StartAt::Latest).build().await?;
         let has_offsets = || async {
             let partitions = client.admin().describe_group(group).await?.partitions;
+            ensure!(partitions.len() == 2, "the group does not have both partitions: {partitions:?}");
             ensure!(partitions.iter().all(|partition| partition.committed.is_some()), "{partitions:?}");
             Ok(())
         };

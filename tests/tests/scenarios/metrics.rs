@@ -69,7 +69,8 @@ async fn a_record_counts_once_and_series_end_with_their_topic() -> anyhow::Resul
     ] {
         assert_eq!(scrape.sum(series), wanted as f64, "{series} in\n{}", scrape.0);
     }
-    assert!(scrape.values("busbar_fsync_duration_seconds_count").iter().all(|syncs| *syncs > 0.0));
+    let syncs = scrape.values("busbar_fsync_duration_seconds_count");
+    assert_eq!(syncs.iter().filter(|count| **count > 0.0).count(), 3, "each node has synced: {syncs:?}");
     assert!(scrape.sum("busbar_connections") >= 1.0);
     assert!(scrape.sum("busbar_connections_accepted_total") >= 4.0);
 

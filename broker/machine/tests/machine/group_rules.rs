@@ -144,7 +144,8 @@ fn offsets_go_forward_under_a_claim_and_anywhere_by_a_reset() {
     let last = now.iter().map(|held| held.claim).max();
     let mut shard = GroupShard::decode(&shard.encode()).unwrap();
     let (again, _) = joined(&mut shard, join("", "three"));
-    assert!(held(&shard, again).iter().all(|held| Some(held.claim) > last));
+    let first = held(&shard, again).iter().map(|held| held.claim).min();
+    assert!(first > last, "{first:?} after {last:?}");
 }
 
 /// A commit that timed out may arrive after the member has continued on another connection. Its stale state would make

@@ -170,7 +170,7 @@ fn entries_of_an_unknown_term_need_proof() {
         let (engine, report) = open(&vfs);
         assert_eq!(report.damaged.iter().map(|damaged| damaged.index).collect::<Vec<_>>(), [8, 9, 10, 11, 12]);
         let log = engine.group(GROUP).unwrap();
-        assert!(log.damaged().iter().all(|damaged| damaged.is_term_unknown));
+        assert_eq!(log.damaged().iter().map(|damaged| damaged.is_term_unknown).collect::<Vec<_>>(), [true; 5]);
         assert!(driven(&engine, log.term_of(10)).is_err(), "the term must not be guessed");
         engine.set_repair_source(Arc::new(peer));
         let repaired = driven(&engine, log.repair(8)).unwrap();

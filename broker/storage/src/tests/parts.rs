@@ -91,6 +91,7 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
             let read = vfs.bytes_read();
             // On average a part crosses `part / BLOCK` block boundaries.
             let most = parts * (BLOCK + part as u64) * 11 / 10 + overhead;
+            assert!(read > 0, "no part of {part} came from the disk, promoted: {promote_files}");
             assert!(read <= most, "{read} bytes for {parts} parts of {part}, promoted: {promote_files}");
         }
     }
@@ -134,9 +135,10 @@ fn short_parts_of_a_real_journal_are_the_same_with_and_without_the_page_cache() 
 fn the_kernel_does_not_read_ahead() {
     use crate::vfs::{Open, real::RealVfs};
 
-    let from_disk = || -> Option<u64> {
-        let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
-        counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
+    let from_disk = || -> u64 {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").expect("the kernel counts each thread's I/O");
+        let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+        bytes.expect("the counter read_bytes").parse().expect("a number")
     };
     let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let vfs = Arc::new(RealVfs::default());
@@ -148,7 +150,7 @@ fn the_kernel_does_not_read_ahead() {
     let read_all_of = |n: usize| {
         let before = from_disk();
         read_slice(&log, count, 1, len, n * part..(n + 1) * part);
-        from_disk().zip(before).map_or(0, |(after, before)| after - before)
+        from_disk() - before
     };
     read_all_of(0); // opens the segments
     for files in [engine.core().journal_dir(), log.group.segments.dir.clone()] {
@@ -159,6 +161,8 @@ fn the_kernel_does_not_read_ahead() {
     }
     let first = read_all_of(0);
     let all = count * len as u64;
+    // Dropping the page cache is only a hint, so less than the whole quarter may come from the disk.
+    assert!(first >= all / 16, "only {first} of {all} bytes were counted: is the checkout on a disk?");
     assert!(first <= all / 2, "{first} of {all} bytes were read for a quarter");
     let rest: u64 = (1..4).map(read_all_of).sum();
     assert!(rest <= 2 * all, "{rest} of {all} bytes were read for the other quarters");
@@ -194,7 +198,10 @@ fn parts_are_found_without_positions_and_a_restart_keeps_writing_them() {
     drop((log, engine));
     let (engine, _) = open(&vfs);
     let log = fill(&engine, 1, 401..=600, 900);
-    assert!(log.oldest_segments().iter().filter(|segment| segment.first_index > 200).all(has_positions));
+    let mut later = log.oldest_segments();
+    later.retain(|segment| segment.first_index > 200);
+    assert!(!later.is_empty(), "no segment has begun since the log asked for positions");
+    assert!(later.iter().all(has_positions));
     assert_parts_match(&log, &read_all(&log));
 
     log.purge(Position { term: 1, index: 600 });

@@ -207,8 +207,10 @@ fn files_of_an_old_size_are_not_reused() {
         let (copy, _) = open_with(&vfs.fork(), &larger).unwrap_or_else(|error| panic!("after {index}: {error}"));
         assert_eq!(read_all(&copy.group(GroupId(1)).unwrap()).len() as u64, index);
     }
-    let mut journal = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal"));
-    assert!(journal.all(|path| vfs.content(&path).unwrap().len() == 256 << 10));
+    let journal = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal"));
+    let mut sizes: Vec<usize> = journal.map(|path| vfs.content(&path).unwrap().len()).collect();
+    sizes.dedup();
+    assert_eq!(sizes, [256_usize << 10]);
 }
 
 /// The index files, which are redundant, are deleted just before a segment is sealed.

@@ -101,7 +101,10 @@ fn a_second_process_is_refused() {
         .env("BUSBAR_STORAGE_TEST_SECOND", dir.path())
         .output()
         .unwrap();
-    assert!(second.status.success(), "{}", String::from_utf8_lossy(&second.stdout));
+    let stdout = String::from_utf8_lossy(&second.stdout);
+    assert!(second.status.success(), "{stdout}");
+    // A filter that matches no test succeeds too.
+    assert!(stdout.contains("1 passed"), "{stdout}");
     engine.close();
     LogEngine::open(Arc::new(RealVfs::default()), dir.path(), threaded()).unwrap();
 }

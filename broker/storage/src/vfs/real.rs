@@ -309,7 +309,7 @@ mod tests {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, [0; 4096]).unwrap();
-        let Some(_open) = RealVfs::default().open_direct(&path, true) else { return };
+        let _open = RealVfs::default().open_direct(&path, true).expect("the checkout's file system has O_DIRECT");
         let is_it = |entry: &std::fs::DirEntry| std::fs::read_link(entry.path()).is_ok_and(|target| target == path);
         let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten().find(is_it).expect("it is open");
         let about = std::fs::read_to_string(Path::new("/proc/self/fdinfo").join(open.file_name())).unwrap();
