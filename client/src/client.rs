@@ -27,7 +27,7 @@ use crate::{
         request::{Replier, RequesterBuilder, ResponderBuilder},
         shadow::ShadowBuilder,
     },
-    producer::ProducerBuilder,
+    producer::{MultiTopicProducerBuilder, ProducerBuilder},
     queue::Queue,
     runtime::{
         env::{Env, FAR},
@@ -110,6 +110,11 @@ impl Client {
     /// A producer for a topic.
     pub fn producer(&self, topic: impl Into<String>) -> ProducerBuilder {
         ProducerBuilder::new(self.cluster.clone(), topic.into())
+    }
+
+    /// A producer for any topic, with one buffer and one `flush`.
+    pub fn multi_topic_producer(&self) -> MultiTopicProducerBuilder {
+        MultiTopicProducerBuilder::new(self.cluster.clone())
     }
 
     /// A producer that sends to any topics, and acknowledges received records, in transactions.
@@ -383,7 +388,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Connects to any of the servers. Must be called inside a tokio runtime, which the client's tasks then use.
+    /// Connects to any of the servers. The client's tasks run on the caller's tokio runtime. Without one, they run on the
+    /// background thread of [`blocking`](crate::blocking). Any thread and any executor may use the client afterwards.
     ///
     /// # Errors
     /// The list is invalid, or no broker responds. `WRONG_CLUSTER` if no server has the expected cluster id, or if the

@@ -78,6 +78,7 @@
 //! | feature | adds |
 //! |---|---|
 //! | `serde` | typed events: `Record::json`, and `Json<T>` as a handler's argument |
+//! | `prost` | typed events: `Record::protobuf`, and `Protobuf<T>` as a handler's argument |
 //! | `testing` | records for a handler's unit test, and an in-memory broker for a whole flow |
 //! | `tracing` | spans of sending, receiving, processing and settling |
 //! | `opentelemetry` | automatic trace context on records, and metrics |
@@ -85,6 +86,7 @@
 
 // Layers, top first. A module imports only from lower layers. All it knows of the broker comes from busbar-proto.
 //
+//   blocking                     wrappers for programs without a runtime
 //   client                       the entry point
 //   why, patterns                the state of one record; request/reply, outbox, dead letters
 //   transactional                transactions over producers and groups
@@ -95,7 +97,8 @@
 //   error                        all error types; re-exports those of cluster
 //   cluster                      nodes, connections, topic metadata, the brokers' clock
 //   record, report, resilience   records; delivery reports; backoff, retry budgets, circuit breakers
-//   partitioner, schedule, runtime (env: clock and randomness; task: the only place that spawns; timer)
+//   partitioner, schedule, runtime (env: clock and randomness; task: the only place that spawns; timer;
+//                                time and background: timers and a runtime for callers outside tokio)
 //
 // Pure state machines, without I/O or a clock: the windows, batcher, send_slots, subscription, partitioner, breaker,
 // budget.
@@ -105,6 +108,7 @@
 // `cluster::rpc` has one. Only the fast paths of per-record calls are not boxed.
 
 pub mod admin;
+pub mod blocking;
 mod client;
 mod cluster;
 mod companion_topic;
@@ -126,6 +130,8 @@ mod partitioner;
 pub mod patterns;
 mod policy_effect;
 pub mod producer;
+#[cfg(feature = "prost")]
+mod protobuf;
 mod publish_check;
 pub mod queue;
 mod record;
@@ -142,6 +148,8 @@ pub mod why;
 
 #[cfg(feature = "cloudevents")]
 pub use cloudevents;
+#[cfg(feature = "prost")]
+pub use prost;
 
 pub use busbar_proto::{
     ErrorCode, NamePattern, Reason, Refusal,
@@ -200,8 +208,8 @@ pub use self::{
     },
     producer::{
         Attempt, AttemptOutcome, BreakerState, BrokerStats, CircuitBreaker, Delivered, Delivery, DeliveryReport,
-        LastStored, PolicyAction, PolicyEffect, Producer, ProducerBuilder, ProducerStats, RetryBudget, RetryDecision,
-        StoredOnce,
+        LastStored, MultiTopicProducer, MultiTopicProducerBuilder, PolicyAction, PolicyEffect, Producer,
+        ProducerBuilder, ProducerStats, RetryBudget, RetryDecision, StoredOnce,
     },
     queue::{InvalidReceipt, LeasedRecord, PullOptions, Queue, Receipt, Settle, Settled},
     transactional::{
@@ -215,6 +223,9 @@ pub use self::{
 pub use self::events::EventError;
 #[cfg(feature = "serde")]
 pub use self::json::Json;
+#[cfg(feature = "prost")]
+pub use self::protobuf::Protobuf;
+use self::runtime::time;
 pub use self::runtime::{env, signal::stop_signal};
 
 // The first release's names for these types. Programs that use them keep compiling.

@@ -57,7 +57,7 @@ pub(crate) async fn create(cluster: &Arc<Cluster>, name: &str, options: TopicOpt
         }
 
         let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
-        tokio::time::sleep_until(resume.min(cluster.waits_until)).await;
+        crate::time::sleep_until(resume.min(cluster.waits_until)).await;
     }
 }
 

@@ -49,7 +49,7 @@ where
 
         match result {
             Err(error) if error.reason().is_some_and(Reason::is_retryable) && cluster.env.now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await;
+                crate::time::sleep(RETRY_DELAY).await;
             }
             result => return result,
         }

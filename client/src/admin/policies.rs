@@ -233,7 +233,7 @@ impl Policies {
             return self.call(self.read(what), request).await;
         }
         let changes = self.call(Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }, request).await?;
-        drop(tokio::time::timeout(SPREAD_TIMEOUT, self.await_revision(changes.revision)).await);
+        drop(crate::time::timeout(SPREAD_TIMEOUT, self.await_revision(changes.revision)).await);
         Ok(changes)
     }
 

@@ -60,7 +60,7 @@ pub(crate) async fn gather(cluster: &Cluster, request: &GetTrafficRequest) -> Re
         let is_reachable_node_pending = !pending.is_disjoint(&reachable);
         let expects_response = responses.is_empty() || is_reachable_node_pending;
         let until = if expects_response { deadline } else { deadline.min(cluster.env.now() + UNREACHABLE_WAIT) };
-        let Ok(Some((outcome, address))) = tokio::time::timeout_at(until, calls.next()).await else { break };
+        let Ok(Some((outcome, address))) = crate::time::timeout_at(until, calls.next()).await else { break };
 
         pending.remove(&address);
         match outcome {

@@ -102,7 +102,7 @@ impl TopicTrim {
                     break;
                 }
 
-                tokio::time::sleep(RETRY_DELAY).await;
+                crate::time::sleep(RETRY_DELAY).await;
                 match self.admin.describe_topic(&self.topic).await {
                     // A new topic of the same name must keep its records.
                     Ok(described) if described.id == topic.id => topic = described,
@@ -131,7 +131,7 @@ impl TopicTrim {
         request.erase = true;
         let mut calls = Vec::new();
         for &node in &nodes {
-            calls.push(tokio::time::timeout(ERASURE_REQUEST_TIMEOUT, self.ask_node(NodeId::new(node), &request)));
+            calls.push(crate::time::timeout(ERASURE_REQUEST_TIMEOUT, self.ask_node(NodeId::new(node), &request)));
         }
         let results = join_all(calls).await;
 

@@ -200,7 +200,7 @@ impl Cluster {
             if resume + needed >= deadline {
                 return Err(timeout(call, &last_error));
             }
-            tokio::time::sleep_until(resume).await;
+            crate::time::sleep_until(resume).await;
         }
     }
 
@@ -224,7 +224,7 @@ impl Cluster {
             let response = tokio::select! {
                 biased;
                 response = in_flight.next() => response,
-                () = tokio::time::sleep(HEDGE_DELAY), if may_hedge => None,
+                () = crate::time::sleep(HEDGE_DELAY), if may_hedge => None,
             };
 
             match response {
@@ -266,7 +266,7 @@ impl Cluster {
         let until = deadline.min(self.env.now() + node_timeout);
 
         let mut node_status = NodeStatus::Unreachable;
-        let failure = match tokio::time::timeout_at(until, send(channel.clone())).await {
+        let failure = match crate::time::timeout_at(until, send(channel.clone())).await {
             Ok(Ok(response)) => {
                 self.refresh_nodes(channel);
                 self.prefer(address);

@@ -50,7 +50,12 @@ where
     retry_until(cluster, cluster.waits_until, step).await
 }
 
-async fn retry_until<T, F>(cluster: &Cluster, deadline: Instant, mut step: impl FnMut() -> F) -> Result<T, ClientError>
+/// Repeats a step after each retryable error, until the deadline.
+pub(crate) async fn retry_until<T, F>(
+    cluster: &Cluster,
+    deadline: Instant,
+    mut step: impl FnMut() -> F,
+) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
@@ -65,7 +70,7 @@ where
         }
 
         let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
-        tokio::time::sleep_until(resume.min(deadline)).await;
+        crate::time::sleep_until(resume.min(deadline)).await;
     }
 }
 

@@ -28,6 +28,7 @@ use crate::{
         reachability::Reachability,
         tokens::Tokens,
     },
+    runtime::background::with_runtime,
     runtime::env::Env,
 };
 
@@ -213,7 +214,7 @@ impl Pool {
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(keep_alive.while_idle);
 
-        let connection = match self.env.dialer() {
+        let connection = with_runtime(|| match self.env.dialer() {
             None => endpoint.connect_lazy(),
             Some(dialer) => {
                 let address = address.clone();
@@ -222,7 +223,7 @@ impl Pool {
                     async { dialing.await.map(TokioIo::new) }
                 }))
             }
-        };
+        });
 
         let channel = Channel::new(connection, self.pin.clone()).reporting_to(self.reachability.clone(), address);
         Ok(channel.with_client_name(self.name.header()).with_tokens(self.tokens.as_ref(), address, self.env.uses_tls()))

@@ -41,5 +41,5 @@ pub(super) async fn probe(channel: Channel, timeout: Duration) -> Result<(), Tra
         while let Some(Ok(_)) = body.frame().await {}
         Ok(())
     };
-    tokio::time::timeout(timeout, check).await.unwrap_or_else(|_| Err(TransportError::timed_out(timeout)))
+    crate::time::timeout(timeout, check).await.unwrap_or_else(|_| Err(TransportError::timed_out(timeout)))
 }

@@ -64,7 +64,7 @@ impl TokenSource {
             Self::Constant(token) => return header(&token),
             Self::File(path) => read(&path),
             Self::Refreshing(fetch) => {
-                let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch()).await;
+                let fetched = crate::time::timeout(FETCH_TIMEOUT, fetch()).await;
                 fetched.unwrap_or_else(|_| Err(format!("no result within {FETCH_TIMEOUT:?}")))
             }
         };

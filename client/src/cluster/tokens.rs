@@ -110,7 +110,7 @@ impl Tokens {
         let tokens = Arc::downgrade(self);
         tasks.spawn(Kind::TokenFile, async move {
             loop {
-                tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+                crate::time::sleep(FILE_CHECK_INTERVAL).await;
                 let Some(tokens) = tokens.upgrade() else { return };
                 tokens.check_file();
             }
@@ -199,7 +199,7 @@ impl Token {
         let fetch_at = env.now() + pause;
         let fetched = async move {
             if env.now() < fetch_at {
-                tokio::time::sleep_until(fetch_at).await;
+                crate::time::sleep_until(fetch_at).await;
             }
             (source.fetch().await, env.now())
         };

@@ -74,7 +74,7 @@ pub(super) async fn watch(core: Arc<Core>) {
     let mut delay = DELAY_MIN;
     let mut sampled_ends: Vec<(u32, u64)> = Vec::new();
     while core.selection.check.is_pending() {
-        tokio::time::sleep(delay).await;
+        crate::time::sleep(delay).await;
         delay = (delay * 2).min(DELAY_MAX);
 
         let ends = sample_ends(&core);
@@ -97,7 +97,7 @@ pub(super) async fn warning(core: &Core) -> Option<String> {
         }
 
         // A failure only makes the sample smaller. The reader itself reports a partition that can't be read.
-        let _ = tokio::time::timeout(core.cluster.request_timeout, sample.read(core, partition, end)).await;
+        let _ = crate::time::timeout(core.cluster.request_timeout, sample.read(core, partition, end)).await;
     }
     if sample.records == 0 {
         return None;

@@ -149,7 +149,7 @@ impl Consumer {
             match self.items.pop_front() {
                 Some(Item::Batch(fetched)) => {
                     if !self.open(fetched)? {
-                        tokio::time::sleep(self.opener.retry_after()).await;
+                        crate::time::sleep(self.opener.retry_after()).await;
                     }
                 }
                 Some(Item::Error(partition, _, fault)) => return Err(self.resume_after(partition, fault)),
@@ -204,7 +204,7 @@ impl Consumer {
 
         while (1..records_max).contains(&batch.records.len()) {
             let next = match batch.consumer.try_next() {
-                Ok(None) => tokio::time::timeout_at(deadline, batch.consumer.next()).await.unwrap_or(Ok(None)),
+                Ok(None) => crate::time::timeout_at(deadline, batch.consumer.next()).await.unwrap_or(Ok(None)),
                 ready => ready,
             };
 
@@ -351,7 +351,7 @@ impl Consumer {
             if self.items.is_empty() {
                 poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await
             } else {
-                tokio::time::sleep(self.opener.retry_after()).await
+                crate::time::sleep(self.opener.retry_after()).await
             }
         }
     }
@@ -386,7 +386,7 @@ impl Consumer {
                 return Err(denial.into());
             }
 
-            if tokio::time::timeout_at(deadline, changed).await.is_err() {
+            if crate::time::timeout_at(deadline, changed).await.is_err() {
                 let topic = self.topic();
                 let what = format!("find the end of partition {partition} of {topic:?}");
                 let last = "its leader did not open the subscription; `busbar cluster status` shows leaders".to_owned();

@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use busbar_proto::policy::PolicyRef;
 
-use crate::{error::DeliveryError, policy_effect::PolicyAction};
+use crate::policy_effect::PolicyAction;
 
-/// Records the outcome of a batch.
-pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&DeliveryError>) {
+/// Records the outcome of a batch. `error` is the kind of its error.
+pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&'static str>) {
     #[cfg(feature = "opentelemetry")]
-    on::sent(topic, records, took, error.map(DeliveryError::kind));
+    on::sent(topic, records, took, error);
     #[cfg(not(feature = "opentelemetry"))]
     let _ = (topic, records, took, error);
 }

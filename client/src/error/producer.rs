@@ -74,6 +74,15 @@ pub enum SendError {
         /// The cause.
         refusal: Refusal,
     },
+    /// A [`MultiTopicProducer`](crate::MultiTopicProducer) can't look up the topic: it does not exist, the principal may
+    /// not use it, or no broker responded within the delivery timeout.
+    #[error("topic {topic:?} can't be used: {refusal}")]
+    Topic {
+        /// The topic.
+        topic: String,
+        /// The cause.
+        refusal: Refusal,
+    },
     /// The tokio runtime that created the client has ended, and the producer's tasks with it.
     #[error("{RUNTIME_ENDED}")]
     RuntimeEnded,
@@ -202,7 +211,9 @@ impl PublishError {
     /// Whether sending the record again may succeed. That may store it twice, unless [`Self::has_no_side_effects`].
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Send(SendError::SplitTarget { refusal, .. }) => is_temporary(refusal),
+            Self::Send(SendError::SplitTarget { refusal, .. } | SendError::Topic { refusal, .. }) => {
+                is_temporary(refusal)
+            }
             Self::Send(_) => false,
             Self::Delivery(error) => error.is_retryable(),
         }
@@ -222,7 +233,9 @@ impl SendError {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Closed | Self::RuntimeEnded => "closed",
-            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } => refusal.label(),
+            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } | Self::Topic { refusal, .. } => {
+                refusal.label()
+            }
             Self::TooLarge { .. } => Reason::BatchTooLarge.as_str(),
             Self::UnknownPartition { .. } => Reason::UnknownPartition.as_str(),
             Self::KeyRequired { .. } => Reason::InvalidArgument.as_str(),
@@ -233,7 +246,9 @@ impl SendError {
     /// The exact cause, if a broker gave one, such as [`ErrorCode::PermissionDenied`].
     pub fn error_code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } => refusal.error_code(),
+            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } | Self::Topic { refusal, .. } => {
+                refusal.error_code()
+            }
             _ => None,
         }
     }

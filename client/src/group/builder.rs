@@ -436,7 +436,7 @@ impl GroupBuilder {
             member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
 
             let joined = member.wait_until(|| member.membership.lock().member_id > 0);
-            match tokio::time::timeout(timeout, joined).await {
+            match crate::time::timeout(timeout, joined).await {
                 Ok(joined) => joined?,
                 Err(_) => {
                     let what = format!("join group {:?}", member.options.group);

@@ -87,7 +87,7 @@ impl Drop for GroupConsumer {
 impl GroupConsumer {
     pub(super) fn new(member: Arc<Member>, worker: Option<Arc<QueueWorker>>) -> Self {
         let now = member.cluster.env.now();
-        let timer = Box::pin(tokio::time::sleep_until(now));
+        let timer = Box::pin(crate::time::sleep_until(now));
         let items = VecDeque::new();
         let partitions = Vec::new();
         let ending = member.clone();
@@ -337,7 +337,7 @@ impl GroupConsumer {
             if finished.is_ok() {
                 member.wake_session.notify_one();
                 let has_left = self.member.wait_until(|| member.has_left.load(Ordering::Acquire));
-                let _ = tokio::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
+                let _ = crate::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
             }
 
             member.dlq.close().await;
@@ -360,7 +360,7 @@ impl GroupConsumer {
         let mut release_at = started + member.options.revoke_timeouts.settle;
         loop {
             let released = self.member.wait_until(|| member.owns_nothing());
-            if let Ok(released) = tokio::time::timeout_at(release_at, released).await {
+            if let Ok(released) = crate::time::timeout_at(release_at, released).await {
                 return released;
             }
 
@@ -372,7 +372,7 @@ impl GroupConsumer {
         }
 
         let released =
-            tokio::time::timeout(member.cluster.request_timeout, self.member.wait_until(|| member.owns_nothing()));
+            crate::time::timeout(member.cluster.request_timeout, self.member.wait_until(|| member.owns_nothing()));
         released.await.unwrap_or_else(|_| {
             let waited = member.cluster.env.now().saturating_duration_since(started);
             let last = "the coordinator did not respond".to_owned();

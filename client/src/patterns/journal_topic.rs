@@ -51,7 +51,7 @@ impl<'a> UnknownTopicGrace<'a> {
         if error.reason() != Some(Reason::UnknownTopic) || self.cluster.env.now() >= self.deadline {
             return Err(error);
         }
-        tokio::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
+        crate::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
         Ok(())
     }
 }

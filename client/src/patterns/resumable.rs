@@ -214,7 +214,7 @@ impl ResumableProducer {
     async fn consume_at(&self, partition: u32, offset: u64) -> Result<Option<ConsumedRecord>, ClientError> {
         let mut consumer = self.read(partition, offset, OnLoss::Fail).await?;
         let waited = self.cluster.request_timeout;
-        let read = tokio::time::timeout(waited, consumer.next()).await;
+        let read = crate::time::timeout(waited, consumer.next()).await;
         let Ok(read) = read else {
             // The read also times out if compaction has removed the record and no record follows. The consumer has then
             // passed the offset.

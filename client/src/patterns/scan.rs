@@ -82,7 +82,7 @@ async fn find_bounds(
             let last = "it has no leader; `busbar cluster status` shows leaders".to_owned();
             return Err(ClientError::Timeout { what, waited: cluster.request_timeout, last });
         }
-        tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
+        crate::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
     }
 }
 
@@ -121,7 +121,7 @@ impl<E: From<ClientError> + From<ConsumeError>> Scan<E> {
             };
 
             let waited = self.cluster.request_timeout;
-            let record = match tokio::time::timeout(waited, consumer.next_until(span.partition, span.to)).await {
+            let record = match crate::time::timeout(waited, consumer.next_until(span.partition, span.to)).await {
                 Ok(Ok(Some(record))) => record,
                 Ok(Err(error)) => return Err(error.into()),
                 // The consumer has reached the span's end without another record.

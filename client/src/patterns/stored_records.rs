@@ -117,7 +117,7 @@ impl<T: Clone> StoredRecords<T> {
         let mut is_complete = true;
 
         while next < self.read_from {
-            let record = match tokio::time::timeout(waited, consumer.next()).await {
+            let record = match crate::time::timeout(waited, consumer.next()).await {
                 Ok(Ok(record)) => record.ok_or(ClientError::Closed)?,
                 Ok(Err(ConsumeError::Refused { refusal, .. })) => return Err(ClientError::Refused(refusal)),
                 // Skip the batch: it belongs to another producer, because this producer's batches can be decoded.

@@ -9,7 +9,7 @@
 //!  [ of all others ....................... whatever is free   ]
 //! ```
 //! The targets of a policy's split have pools of their own that share the buffer and the stuck total with the
-//! producer's.
+//! producer's. So have the topics of a multi-topic producer.
 //!
 //! Invariants: a reservation for a stuck partition never takes the stuck total above the maximum, unless it is the only
 //! one; bytes that a partition held when it became stuck may exceed it; callers that wait for one partition proceed in
@@ -37,6 +37,8 @@ pub(super) struct BufferPool {
     changed: Arc<Notify>,
     /// The buffer belongs to another pool.
     is_borrowed: bool,
+    /// Has a reference for each side of a split.
+    sides: Arc<()>,
     wait_queues: PartitionTable<WaitQueue>,
     /// The wait queue for records that may go to any partition.
     any_partition: WaitQueue,
@@ -94,27 +96,35 @@ impl BufferPool {
             parked: Arc::new(AtomicU64::new(0)),
             changed: Arc::new(Notify::new()),
             is_borrowed: false,
+            sides: Arc::default(),
             wait_queues: PartitionTable::new(partitions, |_| WaitQueue::default()),
             any_partition: WaitQueue::default(),
         }
     }
 
-    /// A pool for another topic's partitions that uses this pool's buffer.
-    pub(super) fn share(&self, partitions: u32) -> Self {
+    /// A pool for another topic's partitions that uses this pool's buffer. `is_split` says that the other topic is the
+    /// target of a split of this pool's topic.
+    pub(super) fn share(&self, partitions: u32, is_split: bool) -> Self {
         Self {
             space: self.space.clone(),
             parked: self.parked.clone(),
             changed: self.changed.clone(),
             is_borrowed: true,
+            sides: if is_split { self.sides.clone() } else { Arc::default() },
             wait_queues: PartitionTable::new(partitions, |_| WaitQueue::default()),
             any_partition: WaitQueue::default(),
             ..*self
         }
     }
 
-    /// Whether another topic's pool uses the same buffer.
-    pub(super) fn is_shared(&self) -> bool {
-        Arc::strong_count(&self.space) > 1
+    /// Whether the pool is one side of a split.
+    pub(super) fn is_split(&self) -> bool {
+        Arc::strong_count(&self.sides) > 1
+    }
+
+    /// Whether the buffer belongs to another pool.
+    pub(super) fn is_borrowed(&self) -> bool {
+        self.is_borrowed
     }
 
     /// Adds the wait queues of more partitions.

@@ -4,11 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{TopicName, batch::Compression, filter::DigestNames, limits};
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
 use super::{
     Handle, Producer,
     batcher::BatcherOptions,
-    core::{Core, CoreOptions},
+    buffer_pool::BufferPool,
+    core::{Core, CoreOptions, Parent},
     identity::Named,
     maintenance,
     partition_queue::QueueOptions,
@@ -136,8 +138,23 @@ impl ProducerBuilder {
         &self.topic
     }
 
-    /// The options for the target of a split.
-    pub(super) fn for_split(&self, topic: &str) -> Self {
+    /// When a record that is accepted now must have its outcome, unless a policy sets the timeout.
+    pub(super) fn delivery_deadline(&self) -> Instant {
+        self.cluster.env.now() + self.delivery_timeout.min(FAR)
+    }
+
+    /// Checks the options of a multi-topic producer, and creates its buffer.
+    pub(super) fn buffer_for_all_topics(&self) -> Result<BufferPool, ClientError> {
+        self.check()?;
+        if let Some(name) = &self.name {
+            let rule = "a multi-topic producer has no name, because each topic would fence the others";
+            return Err(ClientError::InvalidOption { option: "name", found: format!("{name:?}"), rule });
+        }
+        Ok(BufferPool::new(0, self.buffer_bytes, self.parked_bytes.unwrap_or(self.buffer_bytes / 2)))
+    }
+
+    /// The same options for another topic.
+    pub(super) fn for_topic(&self, topic: &str) -> Self {
         Self { topic: topic.to_owned(), ..self.clone() }
     }
 
@@ -267,13 +284,13 @@ impl ProducerBuilder {
     /// An option is out of range; the topic does not exist (the broker suggests the closest name); the producer name is
     /// invalid or exceeds the limit on names; no broker responds.
     pub async fn build(self) -> Result<Producer, ClientError> {
-        connect::while_waiting(&self.cluster, || self.clone().start()).await
+        connect::while_waiting(&self.cluster, || self.clone().start(None)).await
     }
 
-    fn start(self) -> BoxFuture<'static, Result<Producer, ClientError>> {
+    pub(super) fn start(self, parent: Option<Parent<'_>>) -> BoxFuture<'_, Result<Producer, ClientError>> {
         Box::pin(async move {
             self.check()?;
-            let core = self.clone().open(None).await?;
+            let core = self.clone().open(parent).await?;
             let router = Router::start(core.clone(), self);
 
             // The handle exists before the wait, so that a cancelled call stops the tasks.
@@ -284,9 +301,8 @@ impl ProducerBuilder {
     }
 
     /// Looks up the topic, claims the producer's name if it has one, and starts the *core*: the producer's state for
-    /// one topic. If a policy diverts or copies records to this topic, `parent` is the core of the producer's own
-    /// topic.
-    pub(super) async fn open(self, parent: Option<&Core>) -> Result<Arc<Core>, ClientError> {
+    /// one topic.
+    pub(super) async fn open(self, parent: Option<Parent<'_>>) -> Result<Arc<Core>, ClientError> {
         let Self {
             cluster,
             topic,

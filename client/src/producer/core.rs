@@ -29,10 +29,12 @@ use tokio::time::Instant;
 use crate::{
     cluster::{Cluster, policies::ClientPolicies, watch::TopicWatch},
     context::metrics,
+    error::DeliveryError,
     partition_table::PartitionTable,
     partitioner::Partitioner,
     policy_effect::PolicyAction,
     producer::{
+        batcher::BatcherOptions,
         buffer_pool::BufferPool,
         clock_skew::ClockSkew,
         completion::{Delivery, report_of},
@@ -118,14 +120,26 @@ pub(crate) struct Core {
     pub(super) gone: AtomicBool,
 }
 
+/// What a core takes from the producer that it is a part of. The target of a split or a shadow is a part of the producer
+/// of the source topic, and each topic of a multi-topic producer is a part of that one.
+#[derive(Clone, Copy)]
+pub(super) struct Parent<'a> {
+    pub(super) tasks: &'a Tasks,
+    pub(super) buffer: &'a BufferPool,
+    pub(super) counters: &'a Arc<Counters>,
+    pub(super) effects: &'a Arc<EffectTotals>,
+    pub(super) unseen: &'a Arc<UnseenFailures>,
+    /// A policy routes the parent's records to the core.
+    pub(super) is_split: bool,
+}
+
 impl Core {
-    /// `parent` is the producer's own core if this one is for the target of a split or shadow.
-    pub(crate) fn new(
+    pub(super) fn new(
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
         options: CoreOptions,
         queue_options: QueueOptions,
-        parent: Option<&Self>,
+        parent: Option<Parent<'_>>,
     ) -> Arc<Self> {
         let unseen = parent.map(|parent| parent.unseen.clone()).unwrap_or_default();
         let queue = |partition| Mutex::new(new_queue(&topic, partition, queue_options.clone(), options.role, &unseen));
@@ -134,12 +148,12 @@ impl Core {
 
         // A split's records are the application's, and share its buffer. Shadow copies must not take that space.
         let (buffer, counters) = match parent.filter(|_| options.role != Role::Shadow) {
-            Some(parent) => (parent.buffer.share(partitions), parent.counters.clone()),
+            Some(parent) => (parent.buffer.share(partitions, parent.is_split), parent.counters.clone()),
             None => (BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes), Arc::default()),
         };
 
         Arc::new(Self {
-            tasks: parent.map_or(&cluster.tasks, |parent| &parent.tasks).child(),
+            tasks: parent.map_or(&cluster.tasks, |parent| parent.tasks).child(),
             buffer,
             pacer: Pacer::new(&queue_options),
             counters,
@@ -162,6 +176,22 @@ impl Core {
             topic,
             options,
         })
+    }
+
+    /// The parent for the targets of this topic's splits and shadows.
+    pub(super) fn as_parent(&self) -> Parent<'_> {
+        let Self { tasks, buffer, counters, effects, unseen, .. } = self;
+        Parent { tasks, buffer, counters, effects, unseen, is_split: true }
+    }
+
+    /// Whether no record is unfinished.
+    pub(super) fn is_drained(&self) -> bool {
+        self.queues.iter().all(|queue| queue.lock().is_empty())
+    }
+
+    /// The options of batches, as the application has set them.
+    pub(super) fn batching(&self) -> BatcherOptions {
+        self.queue_options.lock().batching.clone()
     }
 
     pub(crate) fn partitions(&self) -> u32 {
@@ -529,7 +559,12 @@ impl Core {
         for finished in finished {
             self.counters.finished(&finished);
             let report = report_of(&finished.outcome);
-            metrics::sent(&self.topic.name, finished.records, report.took(), finished.outcome.as_ref().err());
+            metrics::sent(
+                &self.topic.name,
+                finished.records,
+                report.took(),
+                finished.outcome.as_ref().err().map(DeliveryError::kind),
+            );
             if self.options.role == Role::Shadow {
                 self.effects.count_copies(&self.topic.name, report.policy_effects(), finished.outcome.is_ok());
             } else {

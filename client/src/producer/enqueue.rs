@@ -108,7 +108,7 @@ impl Enqueue<'_> {
         let accepted = match self.record.send_before_ms.map(|deadline_ms| self.core.cluster.env.at_unix_ms(deadline_ms))
         {
             None => waiting.await.map(Some),
-            Some(deadline) => tokio::time::timeout_at(deadline, waiting).await.ok().transpose(),
+            Some(deadline) => crate::time::timeout_at(deadline, waiting).await.ok().transpose(),
         };
 
         self.core.counters.waited(self.core.cluster.env.now() - begun);
@@ -360,7 +360,7 @@ impl Enqueue<'_> {
 
     /// Whether the producer is split and has a backlog elsewhere, so that this queue should avoid small batches.
     fn is_smaller_side_of_split(&self, queue: &PartitionQueue) -> bool {
-        self.core.buffer.is_shared() && self.core.buffer.used() >= queue.held_bytes() as u64 + SPLIT_BACKLOG_BYTES
+        self.core.buffer.is_split() && self.core.buffer.used() >= queue.held_bytes() as u64 + SPLIT_BACKLOG_BYTES
     }
 
     /// Adds the record to the batcher, and a duplicate if a policy injects one.

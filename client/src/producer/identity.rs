@@ -198,7 +198,7 @@ async fn allocate(core: &Core) -> Result<Identity, Refusal> {
                 queue.last = Some(last.clone());
             }
         }
-        tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
+        crate::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
     }
 }
 
@@ -274,7 +274,7 @@ async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identi
             _ => tracing::debug!(%partition, %error, "could not fence older epochs yet"),
         }
 
-        tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
+        crate::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
     }
 
     Fencing::Abandoned

@@ -22,7 +22,8 @@
 // | `sealed`, `attempt_log` | a batch's bytes; its attempts |
 // | `outcome`, `failure` | a batch's result; the error of one that failed |
 // | `completion`, `stats` | the futures that wait for a result; the counters |
-// | `unseen` | the failures that nobody has read |
+// | `flush`, `unseen` | flushing and closing; the failures that nobody has read |
+// | `multi_topic` | one producer for any topic, over a producer for each |
 
 pub(crate) mod attempt_log;
 mod batcher;
@@ -33,11 +34,13 @@ mod completion;
 mod core;
 mod enqueue;
 mod failure;
+mod flush;
 mod growth;
 mod identity;
 mod key_routing;
 mod lingers;
 mod maintenance;
+mod multi_topic;
 mod once;
 mod outcome;
 mod pacer;
@@ -56,10 +59,9 @@ mod stream_progress;
 mod unseen;
 mod window;
 
-use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
+use std::{collections::BTreeMap, slice, sync::Arc};
 
-use busbar_proto::{PartitionId, ProducerId, TopicId};
-use futures::future::BoxFuture;
+use busbar_proto::{PartitionId, ProducerId, Refusal, TopicId};
 
 pub(crate) use self::{
     batcher::fits_compressed, identity::Named, policy::Role, routing::REPLY_HEADERS, window::Identity,
@@ -68,15 +70,11 @@ pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
     identity::LastStored,
+    multi_topic::{MultiTopicProducer, MultiTopicProducerBuilder},
     once::StoredOnce,
     stats::ProducerStats,
 };
-use self::{
-    core::Core,
-    outcome::AbortReason,
-    routing::Router,
-    unseen::{Cursor, Unseen},
-};
+use self::{core::Core, outcome::AbortReason, routing::Router, unseen::Cursor};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, PublishError, SendError, TrySendError},
@@ -140,9 +138,9 @@ struct Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         self.router.abandon(&AbortReason::Dropped);
-        if let Some(Unseen { records, first }) = self.core.unseen.take() {
-            let topic = &*self.core.topic.name;
-            tracing::warn!(topic, records, %first, "a producer is dropped with records that are not acknowledged");
+        // A topic of a multi-topic producer leaves its failures to the flush of that producer.
+        if !self.core.buffer.is_borrowed() {
+            self.core.unseen.warn_of_drop();
         }
     }
 }
@@ -243,15 +241,44 @@ impl Producer {
         }
     }
 
-    /// For the HTTP gateway: stores `records` unless a call with the same key and records has, in any process. Each
-    /// partition's records are one batch. Of the policies, only rate limits apply. The cluster must be at feature
-    /// level 3, because older nodes evict such producers in another order.
-    #[doc(hidden)]
-    pub async fn send_once(
-        &self,
-        key: &[u8],
-        records: &[Record],
-    ) -> Result<Vec<Result<StoredOnce, crate::Refusal>>, crate::Refusal> {
+    /// Stores a record unless a call with the same `id` has stored it, in any process and before any restart. There are
+    /// four limits. **The content must be equal**: a record with another key, value or partition is stored again.
+    /// **The broker remembers a bounded number of ids**: in each partition, those of the last 7 days, and at most
+    /// 50,000 if other producers need the space. **Growing the topic can repeat a record** that names no partition.
+    /// **Only nodes with `security.mode = "open"` allow the call**; on others, use HTTP's `Idempotency-Key`.
+    ///
+    /// Headers and timestamps may differ between the calls. A repetition returns the offset of the first copy, with
+    /// [`StoredOnce::duplicate`]. So after any error, or a cancelled call, it is safe to call again.
+    ///
+    /// The record is sent at once in a batch of its own, and may overtake the records in the buffer. It is retried for
+    /// the delivery timeout. Of the policies only rate limits apply, because a split could send a repetition to another
+    /// topic.
+    ///
+    /// ```no_run
+    /// # async fn example(orders: busbar_client::Producer) -> Result<(), busbar_client::Refusal> {
+    /// let stored = orders.publish_once("order-1041", "9.99").await?;
+    /// println!("offset {}, stored before: {}", stored.offset, stored.duplicate);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `OUTCOME_UNKNOWN` if this call may have stored the record. Otherwise it has stored nothing: the id is empty, the
+    /// producer is closed, the topic can't take the record, or a broker has refused it.
+    pub async fn publish_once(&self, id: impl AsRef<[u8]>, record: impl Into<Record>) -> Result<StoredOnce, Refusal> {
+        once::send_one(&self.handle.core, id.as_ref(), record.into()).await
+    }
+
+    /// Stores a list of records unless a call with the same `key` has stored it, in any process. The whole list must be
+    /// equal, the broker remembers a bounded number of keys, growing the topic can repeat a record, and only open nodes
+    /// allow the call: see [`Self::publish_once`].
+    ///
+    /// Each partition's records are one batch, so they must fit the topic's batch limit. They are stored together, or
+    /// not at all. **Check the outcome of each record**, because one partition may fail alone. Repeating the whole call
+    /// then stores only what is missing.
+    ///
+    /// # Errors
+    /// The producer is closed, or the topic can't take a record or a batch. Nothing was sent then.
+    pub async fn send_once(&self, key: &[u8], records: &[Record]) -> Result<Vec<Result<StoredOnce, Refusal>>, Refusal> {
         once::send(&self.handle.core, key, records).await
     }
 
@@ -305,18 +332,7 @@ impl Producer {
     /// may be another clone's. An earlier failure is reported by the first flush of any clone, and once by each clone
     /// that had sent a record before the failure.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
-        let began_at = self.cursor.position();
-        let mut flushed = Ok(());
-        let deliveries: Vec<_> = self.handle.router.cores().iter().flat_map(Core::expedite).collect();
-        for delivery in deliveries {
-            let outcome = delivery.into_future().await;
-            flushed = flushed.and(outcome.map(drop));
-        }
-
-        match self.handle.core.unseen.report(&self.cursor, began_at) {
-            Some(unread_failure) => Err(unread_failure),
-            None => flushed,
-        }
+        flush::flush(slice::from_ref(&self.handle.router), &self.handle.core.unseen, &self.cursor).await
     }
 
     /// Stops accepting records, delivers the queued ones, and stops the producer for all clones. If the call is
@@ -326,21 +342,7 @@ impl Producer {
     /// # Errors
     /// As [`Self::flush`].
     pub async fn close(&self) -> Result<(), DeliveryError> {
-        self.shut_down().await
-    }
-
-    fn shut_down(&self) -> BoxFuture<'_, Result<(), DeliveryError>> {
-        Box::pin(async move {
-            let router = &self.handle.router;
-            router.cores().iter().for_each(|core| core.refuse_records());
-            let flushed = self.flush().await;
-            self.flush_shadows().await;
-
-            for core in router.abandon(&AbortReason::Dropped) {
-                core.tasks.ended().await;
-            }
-            flushed
-        })
+        flush::close(slice::from_ref(&self.handle.router), &self.handle.core.unseen, &self.cursor).await
     }
 
     /// The producer's counters, including the targets of splits.
@@ -440,7 +442,7 @@ impl Producer {
     }
 
     /// Fails the records that have no outcome yet.
-    pub(crate) fn fail_unfinished(&self, refusal: crate::Refusal) {
+    pub(crate) fn fail_unfinished(&self, refusal: Refusal) {
         self.handle.core.abort_all(&AbortReason::Denied(refusal));
     }
 

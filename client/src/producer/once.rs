@@ -3,28 +3,31 @@
 //! The producer id is a hash of an idempotency key and the records, and each partition's records are that producer's
 //! only batch. So a partition takes a repetition for a retry, and responds with the offsets of the first copy.
 //!
-//! The HTTP gateway needs this for requests with an idempotency key, whose retries may reach another node.
+//! The HTTP gateway uses this for requests with an idempotency key. A node that is not open accepts such a producer id
+//! only from the gateway, which binds the key to the principal.
 //!
 //! Invariant: a batch always has epoch 0 and sequence 0. It is never split, routed to another topic or resealed.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_proto::{
-    PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
+    ErrorCode, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
     batch::{BatchBuilder, BatchOptions, ProducerState},
     compaction::KeyDigestBuilder,
-    filter::{DigestBuilder, DigestNames},
+    filter::DigestBuilder,
     limits, partition_of_key, v1,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 use twox_hash::XxHash3_128;
 
-use super::{core::Core, enqueue::check_delay, growth};
+use super::{batcher::BatcherOptions, core::Core, enqueue::check_delay, growth};
 use crate::{
     cluster::pool,
+    context::{metrics, spans::SendSpan},
     record::{Record, push_record},
+    time::{sleep, timeout_at},
 };
 
 /// The lowest producer id that is derived from a hash. The cluster never allocates such an id. A partition keeps these
@@ -35,8 +38,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Batches of one list that are in flight together.
 const IN_FLIGHT_MAX: usize = 16;
 
-/// Where a record of [`Producer::send_once`](super::Producer::send_once) is stored.
-#[doc(hidden)]
+/// Where a record of [`Producer::publish_once`](super::Producer::publish_once) is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredOnce {
@@ -50,6 +52,22 @@ pub struct StoredOnce {
 
 type Outcome = Result<StoredOnce, Refusal>;
 
+/// One partition's records.
+struct Batch {
+    request: v1::PublishRequest,
+    id: ProducerId,
+    records: u32,
+    deadline: Instant,
+}
+
+pub(super) async fn send_one(core: &Core, key: &[u8], record: Record) -> Outcome {
+    // An id that was left empty by mistake would drop every later record with the same content.
+    if key.is_empty() {
+        return Err(Refusal::new(Reason::InvalidArgument, "the id of a record that is published once is empty"));
+    }
+    send(core, key, &[record]).await?.remove(0)
+}
+
 /// The outcome of each record. An error of the whole list means that nothing was sent.
 pub(super) fn send<'a>(
     core: &'a Core,
@@ -57,37 +75,60 @@ pub(super) fn send<'a>(
     records: &'a [Record],
 ) -> BoxFuture<'a, Result<Vec<Outcome>, Refusal>> {
     Box::pin(async move {
-        // A record may name a partition that is too new for the producer to know.
-        let highest_named = records.iter().filter_map(|record| record.partition).max();
-        if let Some(highest) = highest_named
-            && highest >= core.partitions()
-        {
-            growth::find_partition(core, highest).await;
+        let mut records = records.to_vec();
+        let mut spans = Vec::new();
+        for record in &mut records {
+            record.write_schedule_headers(|| core.cluster.time_ms_unless_wrong());
+            spans.push(SendSpan::begin(&core.topic.name, record));
         }
 
-        let id = producer_id(key, records);
-        let count = core.partitions();
-        let by_partition = indexes_by_partition(records, id, count);
-
-        // All requests are built before any is sent, so that nothing of an invalid list is stored.
-        let mut requests = Vec::new();
-        for (&partition, indexes) in &by_partition {
-            if partition >= count {
-                let message = format!("topic {:?} has partitions 0 to {}, not {partition}", core.topic.name, count - 1);
-                return Err(Refusal::new(Reason::UnknownPartition, message));
-            }
-
-            let batch: Vec<&Record> = indexes.iter().map(|&index| &records[index]).collect();
-            requests.push(request(core, id, partition, &batch)?);
+        let outcomes = store(core, key, &records).await;
+        for (index, span) in spans.into_iter().enumerate() {
+            let outcome = outcomes.as_ref().and_then(|outcomes| outcomes[index].as_ref());
+            span.end(outcome.map(|stored| (stored.partition, stored.offset)));
         }
-
-        records.iter().for_each(|record| check_delay(core, record));
-
-        let deadline = core.cluster.env.now() + core.options.delivery_timeout;
-        let delivered = stream::iter(requests).map(|request| deliver(core, request, deadline)).buffered(IN_FLIGHT_MAX);
-        let batch_outcomes = delivered.collect::<Vec<_>>().await;
-        Ok(record_outcomes(by_partition, batch_outcomes))
+        outcomes
     })
+}
+
+async fn store(core: &Core, key: &[u8], records: &[Record]) -> Result<Vec<Outcome>, Refusal> {
+    if core.is_closed() || core.identity.is_fenced() {
+        return Err(Refusal::new(Reason::FailedPrecondition, core.identity.closed_error().to_string()));
+    }
+
+    // A record may name a partition that is too new for the producer to know.
+    let highest_named = records.iter().filter_map(|record| record.partition).max();
+    if let Some(highest) = highest_named
+        && highest >= core.partitions()
+    {
+        growth::find_partition(core, highest).await;
+    }
+
+    let id = producer_id(key, records);
+    let count = core.partitions();
+    let by_partition = indexes_by_partition(records, id, count);
+
+    // All requests are built before any is sent, so that nothing of an invalid list is stored.
+    let timeout_ends = core.cluster.env.now() + core.options.delivery_timeout;
+    let mut batches = Vec::new();
+    for (&partition, indexes) in &by_partition {
+        if partition >= count {
+            let message = format!("topic {:?} has partitions 0 to {}, not {partition}", core.topic.name, count - 1);
+            return Err(Refusal::new(Reason::UnknownPartition, message));
+        }
+
+        let batch: Vec<&Record> = indexes.iter().map(|&index| &records[index]).collect();
+        let own_deadline_ms = batch.iter().filter_map(|record| record.send_before_ms).min();
+        let deadline = own_deadline_ms.map_or(timeout_ends, |ms| timeout_ends.min(core.cluster.env.at_unix_ms(ms)));
+        let request = request(core, id, partition, &batch)?;
+        batches.push(Batch { request, id, records: batch.len() as u32, deadline });
+    }
+
+    records.iter().for_each(|record| check_delay(core, record));
+
+    let delivered = stream::iter(batches).map(|batch| deliver_and_count(core, batch)).buffered(IN_FLIGHT_MAX);
+    let batch_outcomes = delivered.collect::<Vec<_>>().await;
+    Ok(record_outcomes(by_partition, batch_outcomes))
 }
 
 /// The indexes of the records that go to each of `count` partitions. Keyless records use the producer id as their key,
@@ -149,8 +190,9 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
         Refusal::new(Reason::BatchTooLarge, message)
     };
 
-    let mut batch = BatchBuilder::large(BatchOptions { max_bytes, ..BatchOptions::default() }, 0);
-    let mut digest = DigestBuilder::new(DigestNames::new(DigestNames::EVENTS).unwrap_or_default());
+    let BatcherOptions { compression, digest, .. } = core.batching();
+    let mut batch = BatchBuilder::large(BatchOptions { max_bytes, compression }, 0);
+    let mut digest = DigestBuilder::new(digest);
     let mut keys = core.options.compacted.then(KeyDigestBuilder::new);
     let now_ms = core.cluster.env.unix_ms();
 
@@ -178,13 +220,40 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
     })
 }
 
+async fn deliver_and_count(core: &Core, batch: Batch) -> Outcome {
+    let begun = core.cluster.env.now();
+    let outcome = deliver(core, &batch.request, batch.deadline).await.map_err(|refusal| explain(refusal, batch.id));
+
+    core.counters.finished_once(batch.records, outcome.as_ref().ok().map(|stored| stored.duplicate));
+    let took = core.cluster.env.now().saturating_duration_since(begun);
+    metrics::sent(&core.topic.name, batch.records, took, outcome.as_ref().err().map(Refusal::label));
+    outcome
+}
+
+/// A node that is not open denies the producer id, which the application has never seen.
+fn explain(refusal: Refusal, id: ProducerId) -> Refusal {
+    if refusal.denies_access() && refusal.message.contains(&id.to_string()) {
+        return ErrorCode::PermissionDenied.refusal(
+            "publishing once needs nodes whose security.mode is \"open\": use HTTP's Idempotency-Key, or a named producer",
+        );
+    }
+    refusal
+}
+
 /// Retries until the deadline. The error is `OUTCOME_UNKNOWN` if any attempt may have stored the batch.
-async fn deliver(core: &Core, request: v1::PublishRequest, deadline: Instant) -> Outcome {
+async fn deliver(core: &Core, request: &v1::PublishRequest, deadline: Instant) -> Outcome {
+    if core.cluster.env.now() >= deadline {
+        return Err(Refusal::new(Reason::DeadlineExceeded, "the deadline has passed before the records were sent"));
+    }
+
     let mut delay = RETRY_DELAY_MIN;
     let mut may_be_stored = false;
+    let mut attempts = 0;
     loop {
+        attempts += 1;
+        core.counters.sent(attempts);
         let limit = deadline.min(core.cluster.env.now() + core.options.response_timeout);
-        let refusal = match timeout_at(limit, attempt(core, &request)).await {
+        let refusal = match timeout_at(limit, attempt(core, request)).await {
             Ok(Ok(stored)) => return Ok(stored),
             Ok(Err(refusal)) => refusal,
             Err(_timed_out) => Refusal::new(Reason::OutcomeUnknown, "the partition's leader did not respond"),

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     data_loss::{LongDelays, LossCounter},
-    producer::{completion::Stored, outcome::FinishedBatch},
+    producer::outcome::FinishedBatch,
     resilience::broker_health::BlockReason,
 };
 
@@ -105,15 +105,21 @@ impl Counters {
     }
 
     pub(crate) fn finished(&self, finished: &FinishedBatch) {
-        let records = u64::from(finished.records);
-        match finished.outcome {
-            Ok(Stored { duplicate, .. }) => {
-                self.acknowledged.fetch_add(records, Ordering::Relaxed);
-                self.duplicates.fetch_add(if duplicate { records } else { 0 }, Ordering::Relaxed);
-            }
-            Err(_) => {
-                self.failed.fetch_add(records, Ordering::Relaxed);
-            }
+        self.count_outcome(finished.records, finished.outcome.as_ref().ok().map(|stored| stored.duplicate));
+    }
+
+    /// Counts the records of a batch that has bypassed the buffer.
+    pub(crate) fn finished_once(&self, records: u32, duplicate: Option<bool>) {
+        self.records.fetch_add(records.into(), Ordering::Relaxed);
+        self.count_outcome(records, duplicate);
+    }
+
+    /// `duplicate` is `None` if the records have failed.
+    fn count_outcome(&self, records: u32, duplicate: Option<bool>) {
+        let counter = if duplicate.is_some() { &self.acknowledged } else { &self.failed };
+        counter.fetch_add(records.into(), Ordering::Relaxed);
+        if duplicate == Some(true) {
+            self.duplicates.fetch_add(records.into(), Ordering::Relaxed);
         }
     }
 

@@ -27,9 +27,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Some failed records.
 #[derive(Debug)]
-pub(super) struct Unseen {
-    pub(super) records: u64,
-    pub(super) first: DeliveryError,
+struct Unseen {
+    records: u64,
+    first: DeliveryError,
 }
 
 /// The number of the first failed batch that one clone of a producer has yet to be told of.
@@ -142,8 +142,10 @@ impl UnseenFailures {
         if *newest_number >= first_new_number { Some(newest_error.clone()) } else { None }
     }
 
-    /// The unread failures that no flush has reported.
-    pub(super) fn take(&self) -> Option<Unseen> {
-        self.state.lock().take()
+    /// Logs the unread failures that no flush has reported, when their producer is dropped.
+    pub(super) fn warn_of_drop(&self) {
+        let Some(Unseen { records, first }) = self.state.lock().take() else { return };
+        let topic = first.report().topic();
+        tracing::warn!(topic, records, %first, "a producer is dropped with records that are not acknowledged");
     }
 }

@@ -107,7 +107,7 @@ impl Queue {
         let channel = if let Some(node) = node { channel.only(node) } else { channel };
         let mut stub = QueuesClient::new(channel).max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX);
 
-        let source = match tokio::time::timeout(timeout, stub.lease(request)).await {
+        let source = match crate::time::timeout(timeout, stub.lease(request)).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => return Err(too_old()),
             Ok(Err(status)) => match Refusal::from_status(&status) {
@@ -200,7 +200,7 @@ impl Leases {
                     break views;
                 }
                 opener.check_wait(env.now())?;
-                tokio::time::sleep(opener.retry_after()).await;
+                crate::time::sleep(opener.retry_after()).await;
             };
 
             for view in views {

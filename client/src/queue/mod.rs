@@ -170,7 +170,7 @@ impl Queue {
             match self.open_partitions(watches, request, settle::FIRST_TIMEOUT).await {
                 Err(error) if exchange::is_transient(&error) && env.now() < deadline => {
                     watches.iter().for_each(|topic| topic.request_refresh());
-                    tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;
+                    crate::time::sleep(backoff.next_jittered(env.random(), None)).await;
                 }
                 done => return done,
             }

@@ -148,7 +148,7 @@ impl Pull<'_> {
             }
 
             let wake_at = self.wake_at(now);
-            if let Ok(Some(outcome)) = tokio::time::timeout_at(wake_at, outcomes.recv()).await
+            if let Ok(Some(outcome)) = crate::time::timeout_at(wake_at, outcomes.recv()).await
                 && let Some(leases) = self.note(outcome)?
             {
                 return leases.take(&self.topics).await;
@@ -264,5 +264,5 @@ fn has_single_leader(topics: &[Arc<TopicWatch>]) -> bool {
 /// The queue's start setting, if readable. A pull needs no right to read settings, and must not wait for a silent node.
 async fn start_setting(queue: &Queue) -> Option<String> {
     let reading = Staleness::allow(queue.setting(START_SETTING));
-    tokio::time::timeout(HEDGE_DELAY, reading).await.ok()?.ok()?
+    crate::time::timeout(HEDGE_DELAY, reading).await.ok()?.ok()?
 }

@@ -146,7 +146,7 @@ impl Queue {
             if !may_retry || now + delay >= deadline {
                 return Err(error);
             }
-            tokio::time::sleep(delay).await;
+            crate::time::sleep(delay).await;
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use super::background::with_runtime;
+
 /// Returns a future that completes at SIGTERM or Ctrl-C; on Windows, at Ctrl-C or a shutdown. Pass it to
 /// [`Worker::run`](crate::Worker::run).
 ///
@@ -13,10 +15,10 @@ use std::io;
 /// The operating system refuses the signal handler.
 ///
 /// # Panics
-/// The call is outside a tokio runtime, or the runtime has no I/O driver.
+/// The caller's tokio runtime has no I/O driver.
 pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
-    let mut interrupt = platform::interrupt()?;
-    let mut terminate = platform::terminate()?;
+    let mut interrupt = with_runtime(platform::interrupt)?;
+    let mut terminate = with_runtime(platform::terminate)?;
 
     Ok(async move {
         tokio::select! {

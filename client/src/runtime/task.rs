@@ -10,6 +10,8 @@ use tokio_util::{
     task::{AbortOnDropHandle, TaskTracker},
 };
 
+use super::background::with_runtime;
+
 /// What a task is for. Every kind may be cancelled at an await, because none holds state that must be saved.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
@@ -69,11 +71,11 @@ pub(crate) enum Kind {
 pub(crate) const RUNTIME_ENDED: &str =
     "the tokio runtime that created this client has ended; create a client in each runtime, such as in each test";
 
-/// Starts a handler of the application, on the caller's runtime.
+/// Starts a handler of the application, on the caller's runtime if there is one.
 pub(crate) fn spawn_handler<T: Send + 'static>(
     handler: impl Future<Output = T> + Send + 'static,
 ) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(Handle::current().spawn(handler))
+    AbortOnDropHandle::new(with_runtime(Handle::current).spawn(handler))
 }
 
 /// Calls a function if it is dropped before its tasks are stopped.
@@ -99,9 +101,9 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// Tasks on the current runtime. Must be called inside one.
+    /// Tasks on the caller's runtime, or else on the background runtime.
     pub(crate) fn new() -> Self {
-        Self { runtime: Handle::current(), tracker: TaskTracker::new(), stop: CancellationToken::new() }
+        Self { runtime: with_runtime(Handle::current), tracker: TaskTracker::new(), stop: CancellationToken::new() }
     }
 
     /// Tasks that stop with these, or earlier on their own.

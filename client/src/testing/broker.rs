@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use super::fake::{Clock, Cluster, PublishFault};
-use crate::{Client, ClientBuilder, Reason, env::IN_MEMORY_IDLE_INTERVAL};
+use crate::{Client, ClientBuilder, Reason, env::IN_MEMORY_IDLE_INTERVAL, runtime::background::with_runtime};
 
 /// The address only names the node; no socket is opened. A client sends a token in plaintext only to loopback.
 const ADDRESS: &str = "127.0.0.1:1";
@@ -36,13 +36,10 @@ pub struct TestBroker {
 
 impl TestBroker {
     /// Starts an empty broker. It runs until it and all its clients are dropped.
-    ///
-    /// # Panics
-    /// The caller is outside a tokio runtime.
     pub fn start() -> Self {
         let cluster = Cluster::new(vec![ADDRESS.to_owned()], Clock::default(), Duration::ZERO);
         cluster.shared.edit(|state| state.heartbeat_interval = Some(IN_MEMORY_IDLE_INTERVAL));
-        cluster.start_timeouts();
+        with_runtime(|| cluster.start_timeouts());
         Self { cluster }
     }
 

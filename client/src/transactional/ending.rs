@@ -85,7 +85,7 @@ impl Ending {
             if !needs_retry {
                 return;
             }
-            tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(env.random(), None)).await;
         }
     }
 
@@ -130,7 +130,7 @@ impl Ending {
 
             Ok::<(), TransactionError>(())
         };
-        let Ok(prepared) = tokio::time::timeout(waited, try_join(stored, sent)).await else {
+        let Ok(prepared) = crate::time::timeout(waited, try_join(stored, sent)).await else {
             let last = "a partition's leader or a group's coordinator did not respond".to_owned();
             return Err(ClientError::Timeout { what: "commit a transaction".to_owned(), waited, last }.into());
         };

@@ -131,7 +131,7 @@ impl TransactionalProducer {
 
     async fn idle_session(&self) -> Result<OwnedMutexGuard<Session>, ClientError> {
         let waited = self.options.cluster.request_timeout;
-        tokio::time::timeout(waited, self.session.clone().lock_owned()).await.map_err(|_| {
+        crate::time::timeout(waited, self.session.clone().lock_owned()).await.map_err(|_| {
             let what = format!("end the previous transaction of {:?}", self.id);
             ClientError::Timeout { what, waited, last: "its coordinator did not respond".to_owned() }
         })

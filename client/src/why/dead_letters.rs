@@ -35,7 +35,7 @@ impl Search {
         is_wanted: impl Fn(&DeadLetterMetadata) -> bool,
     ) -> Self {
         let mut search = Self { topic: topic.to_owned(), ..Self::default() };
-        let searched = tokio::time::timeout(TIMEOUT, search.read(cluster, topic, is_wanted)).await;
+        let searched = crate::time::timeout(TIMEOUT, search.read(cluster, topic, is_wanted)).await;
         search.incomplete = match searched {
             Ok(Ok(0)) => None,
             Ok(Ok(unread)) => Some(format!("the oldest {unread} records of {topic} were not searched")),

@@ -159,7 +159,7 @@ impl RecordQuery {
             return stored;
         }
 
-        let read = tokio::time::timeout(STEP_TIMEOUT, self.first_record()).await;
+        let read = crate::time::timeout(STEP_TIMEOUT, self.first_record()).await;
         match read.unwrap_or_else(|_| Err(format!("nothing arrived within {STEP_TIMEOUT:?}"))) {
             Ok((record, _)) if record.offset() == self.offset => {
                 stored.timestamp_ms = Some(record.timestamp_ms());
@@ -217,7 +217,7 @@ impl RecordQuery {
     /// Names the group's pause. Only the coordinator can tell, because a paused group may have no members.
     async fn add_pause(&self, delivery: &mut GroupDelivery) {
         let admin = self.admin();
-        let described = tokio::time::timeout(STEP_TIMEOUT, admin.describe_canary(delivery.group.clone())).await;
+        let described = crate::time::timeout(STEP_TIMEOUT, admin.describe_canary(delivery.group.clone())).await;
         let described = match described {
             Ok(Ok(described)) => described,
             // A broker that does not support the call, such as the in-memory one, has no pauses.

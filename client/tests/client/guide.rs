@@ -3,6 +3,8 @@
 //! Every Rust block of the guides must be an excerpt of a file that is compiled.
 
 mod excerpts;
+#[cfg(feature = "prost")]
+mod publishing;
 
 use std::{fs, path::Path, time::Duration};
 
@@ -20,8 +22,9 @@ use crate::{groups::next, until};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const GUIDES: [&str; 6] = ["CLIENT", "PUBLISHING", "CONSUMING", "TESTING", "PATTERNS", "TRANSACTIONS"];
-const COMPILED: [&str; 5] = [
+const COMPILED: [&str; 6] = [
     include_str!("guide.rs"),
+    include_str!("guide/publishing.rs"),
     include_str!("guide/excerpts.rs"),
     include_str!("../../examples/dead_letters.rs"),
     include_str!("../../examples/orders.rs"),

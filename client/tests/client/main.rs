@@ -4,6 +4,8 @@
 //! Time is paused: it advances only when every task waits, so a busy machine changes no result and a wait costs nothing.
 //! A loop that never sleeps stops the clock. Only tests of real sockets run on real time.
 
+#[cfg(feature = "testing")]
+mod blocking;
 mod broker_outage;
 #[cfg(feature = "testing")]
 mod broker_suite;
@@ -33,6 +35,7 @@ mod handler_outage;
 mod keyless_dedup;
 mod lingers;
 mod logged;
+mod multi_topic;
 mod named_producers;
 mod outbox;
 mod outbox_restore;
@@ -41,6 +44,7 @@ mod pipelining;
 mod policies;
 mod producer;
 mod producer_policies;
+mod publish_once;
 mod queue_outage;
 mod racks;
 mod readme;

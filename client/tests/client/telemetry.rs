@@ -209,6 +209,20 @@ async fn failures(telemetry: &Telemetry, cluster: &Cluster, client: &Client, pro
 }
 
 /// Settling a group's record has its own span, which is linked to the send span.
+async fn publishing_once(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
+    cluster.create("once", 1);
+    let producer = client.producer("once").build().await.expect("a producer");
+    producer.publish_once("id", "v").await.expect("stored");
+    let span = telemetry.span("send once");
+    assert_eq!(int(&span, "messaging.busbar.offset"), 0);
+    assert_eq!(telemetry.total("messaging.client.sent.messages", ("messaging.destination.name", "once")), 1);
+
+    let mut consumer = client.consumer("once").build().await.expect("a consumer");
+    let record = soon("a record", consumer.next()).await.expect("read").expect("open");
+    let traceparent = record.header("traceparent").expect("a trace context");
+    assert!(String::from_utf8_lossy(traceparent).contains(&span.span_context.span_id().to_string()));
+}
+
 async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
     cluster.create("g", 1);
     let producer = client.producer("g").build().await.expect("a producer");
@@ -322,6 +336,7 @@ async fn spans_are_linked_and_metrics_are_counted() {
     request_and_reply(&telemetry, &client).await;
     baggage_and_filters(&telemetry, &cluster, &client).await;
     policies(&telemetry, &cluster, &producer).await;
+    publishing_once(&telemetry, &cluster, &client).await;
     let topic = ("messaging.destination.name", "t");
     assert_eq!(telemetry.total("messaging.client.sent.messages", topic), 6);
     assert_eq!(telemetry.total("messaging.client.operation.duration", topic), 6);

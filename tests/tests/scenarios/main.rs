@@ -76,6 +76,7 @@ mod producer_policies;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;
+mod publishing;
 mod push;
 mod queue_dead_letters;
 mod queue_limits;

@@ -194,7 +194,7 @@ impl PolicyStore {
 pub(crate) async fn wait_loaded(cluster: &Cluster) -> Result<(), ClientError> {
     let mut phase = cluster.policies.phase.subscribe();
     let waited = cluster.request_timeout;
-    match tokio::time::timeout(waited, phase.wait_for(|phase| *phase != Phase::Loading)).await {
+    match crate::time::timeout(waited, phase.wait_for(|phase| *phase != Phase::Loading)).await {
         Ok(phase) => match phase.as_deref() {
             Ok(Phase::Denied(refusal)) => Err(ClientError::Refused(refusal.clone())),
             _ => Ok(()),

@@ -137,7 +137,7 @@ async fn first_metadata(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic,
     let mut backoff = RETRY_BACKOFF;
     for attempt in 0..cluster.candidates().len().max(2) {
         if attempt > 0 {
-            tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
         }
 
         let result = cluster.call(call, |channel| async move { pool::broker(channel).metadata(request()).await }).await;

@@ -44,7 +44,7 @@ impl MetadataRefresh {
             if self.state.suspect.load(Ordering::Acquire) {
                 self.state.refresh_requested.notify_one();
             }
-            tokio::time::sleep(backoff.delay()).await;
+            crate::time::sleep(backoff.delay()).await;
         }
     }
 
@@ -80,7 +80,7 @@ impl MetadataRefresh {
     async fn query(&self, address: &Address) -> Option<TopicLookup> {
         let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
         let mut broker = pool::broker(self.cluster.pool.metadata_channel(address).ok()?);
-        match tokio::time::timeout(RESPONSE_TIMEOUT, broker.metadata(request)).await.ok()? {
+        match crate::time::timeout(RESPONSE_TIMEOUT, broker.metadata(request)).await.ok()? {
             Ok(metadata) => {
                 self.cluster.learn_addresses(&metadata.get_ref().nodes);
                 Some(self.state.apply(metadata.get_ref()))

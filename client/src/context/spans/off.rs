@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use busbar_proto::{Offset, PartitionId};
+use busbar_proto::{Offset, PartitionId, Refusal};
 use bytes::Bytes;
 
 use crate::{
@@ -20,6 +20,8 @@ impl SendSpan {
     }
 
     pub(crate) fn undo(self, _record: &mut Record) {}
+
+    pub(crate) fn end(self, _stored: Result<(u32, u64), &Refusal>) {}
 
     pub(crate) fn refused(self, _error: &SendError) {}
 }

@@ -2,7 +2,7 @@
 
 use std::{any::type_name, fmt::Display, future::Future};
 
-use busbar_proto::{Offset, PartitionId, batch::BatchHeader};
+use busbar_proto::{Offset, PartitionId, Refusal, batch::BatchHeader};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tracing::{Instrument, Span, field::Empty};
@@ -78,6 +78,17 @@ impl SendSpan {
             record.headers[index].1 = own;
         }
         fail(&self.span, "full", &"the producer's buffer is full");
+    }
+
+    /// Ends the span of a record that has bypassed the buffer, with its partition and offset or with its error.
+    pub(crate) fn end(self, stored: Result<(u32, u64), &Refusal>) {
+        match stored {
+            Ok((partition, offset)) => {
+                self.span.record("messaging.destination.partition.id", tracing::field::display(partition));
+                self.span.record("messaging.busbar.offset", int(offset));
+            }
+            Err(refusal) => fail(&self.span, refusal.label(), refusal),
+        }
     }
 
     /// Ends the span of a record that was refused.

@@ -35,12 +35,12 @@ pub(in crate::group) async fn wait_until_committed(
             if count_committed(member).await? >= partitions {
                 return Ok(());
             }
-            tokio::time::sleep(backoff.next_jittered(member.cluster.env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(member.cluster.env.random(), None)).await;
         }
     };
 
     let waited = member.cluster.request_timeout;
-    tokio::time::timeout(waited, committed).await.unwrap_or_else(|_| {
+    crate::time::timeout(waited, committed).await.unwrap_or_else(|_| {
         let what = format!("commit the start offsets of group {:?}", member.options.group);
         let last =
             "a leader, the coordinator or another member did not respond; see `busbar group describe`".to_owned();

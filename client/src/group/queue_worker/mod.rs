@@ -207,8 +207,8 @@ impl QueueWorker {
         self.wait_until_settled(started).await;
         // A call in flight may still lease records, which must be released before the final commit.
         let has_no_calls = member.wait_until(|| self.with_state(|state| state.calls == 0));
-        drop(tokio::time::timeout(CALLS_TIMEOUT, has_no_calls).await);
-        let committed = tokio::time::timeout(member.cluster.request_timeout, self.commit()).await;
+        drop(crate::time::timeout(CALLS_TIMEOUT, has_no_calls).await);
+        let committed = crate::time::timeout(member.cluster.request_timeout, self.commit()).await;
 
         member.tasks.stop();
         member.tasks.ended().await;
@@ -224,7 +224,7 @@ impl QueueWorker {
         let timeouts = self.member.options.revoke_timeouts;
         let holds_nothing = || self.state.lock().holds_nothing();
         let mut deadline = started + timeouts.settle;
-        while tokio::time::timeout_at(deadline, self.member.wait_until(holds_nothing)).await.is_err() {
+        while crate::time::timeout_at(deadline, self.member.wait_until(holds_nothing)).await.is_err() {
             let Some(last_lease_end) = self.with_state(|state| state.extended_until()) else { break };
             let postponed = last_lease_end.min(started + timeouts.renewed);
             if postponed <= deadline {

@@ -32,7 +32,7 @@ pub(in crate::group) async fn collect(
     let mut batch = Collected(vec![first]);
     while batch.0.len() < records_max {
         let next = match consumer.try_next() {
-            Ok(None) => tokio::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None)),
+            Ok(None) => crate::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None)),
             ready => ready,
         };
         match next {

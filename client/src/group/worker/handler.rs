@@ -42,7 +42,8 @@ impl Deref for Job {
     }
 }
 
-/// A handler's argument: a [`Job`], `Json<T>` with the feature `serde`, a pair of those, or a type of your own.
+/// A handler's argument: a [`Job`], `Json<T>` with the feature `serde`, `Protobuf<T>` with the feature `prost`, a pair
+/// of those, or a type of your own.
 pub trait FromJob: Sized {
     /// Makes the argument.
     ///

@@ -293,7 +293,7 @@ async fn run_handler(
     };
 
     task.abort();
-    match tokio::time::timeout(CANCEL_TIMEOUT, task).await {
+    match crate::time::timeout(CANCEL_TIMEOUT, task).await {
         // The handler finished before the abort took effect.
         Ok(Ok(ended)) => return result_of(record, ended),
         Ok(Err(_aborted)) => {}

@@ -118,7 +118,7 @@ impl Renewal {
                     offset: self.record.offset(),
                 };
             }
-            tokio::time::sleep_until(until).await;
+            crate::time::sleep_until(until).await;
         }
         // The record is settled or its partition is gone, which the next extension reports.
         std::future::pending().await
@@ -147,7 +147,7 @@ impl Renewal {
         let extension = lease.max(EXTENSION_MIN);
 
         loop {
-            tokio::time::sleep_until(end.min(env.now() + wait)).await;
+            crate::time::sleep_until(end.min(env.now() + wait)).await;
             let left = end.saturating_duration_since(env.now());
             if left.is_zero() {
                 return LeaseEnd::Limit(limit);

@@ -68,7 +68,7 @@ pub(in crate::group) async fn work(
         }
         let next_record = async {
             if let Some(at) = resume_at {
-                tokio::time::sleep_until(at).await;
+                crate::time::sleep_until(at).await;
             }
             consumer.next().await
         };
@@ -98,7 +98,7 @@ pub(in crate::group) async fn work(
     member.stopping.cancel();
     // A queue's worker now releases its prefetched records, so that other workers get them during the drain.
     consumer.begin_closing();
-    if tokio::time::timeout(drain_timeout.min(FAR), running.finish()).await.is_err() {
+    if crate::time::timeout(drain_timeout.min(FAR), running.finish()).await.is_err() {
         let handlers = running.count();
         tracing::warn!(group = member.options.group, handlers, ?drain_timeout, "the stop cancels handlers");
         let handlers_end_by_themselves = runner.cancel();

@@ -312,7 +312,7 @@ impl<'a> BrokerRetry<'a> {
             return Err(error);
         }
         tracing::warn!(%error, "a broker call failed; the relay will retry");
-        tokio::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
+        crate::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
         Ok(())
     }
 }

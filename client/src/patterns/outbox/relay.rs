@@ -170,7 +170,7 @@ impl<S: OutboxStore> Relay<S> {
         async move {
             let stop_deadline = async {
                 stop.cancelled().await;
-                tokio::time::sleep(stop_timeout).await;
+                crate::time::sleep(stop_timeout).await;
             };
             tokio::select! {
                 biased;
@@ -315,7 +315,7 @@ async fn wait(shared: &Shared, poll_interval: Duration) {
     tokio::select! {
         () = shared.new_rows.notified() => {}
         () = shared.stop.cancelled() => {}
-        () = tokio::time::sleep(poll_interval) => {}
+        () = crate::time::sleep(poll_interval) => {}
     }
 }
 
@@ -345,7 +345,7 @@ impl<'a> StoreRetry<'a> {
                 return Err(RelayError::Store { what, source: error.into() });
             }
             tracing::warn!(%error, what, "the outbox store failed; retrying");
-            tokio::time::sleep(delay).await;
+            crate::time::sleep(delay).await;
             Ok(())
         }
     }

@@ -31,7 +31,7 @@ pub(super) async fn run(core: Arc<Core>, mut consumer: Consumer) {
             Err(error) => {
                 core.counters.read_errors.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%error, "cannot read replies; retrying");
-                tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
+                crate::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
             }
         }
     }

@@ -61,7 +61,7 @@ pub(super) async fn find_or_create(
     loop {
         match partitions(cluster, name).await {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) && cluster.env.now() < deadline => {
-                tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
+                crate::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
             }
             found => return found,
         }

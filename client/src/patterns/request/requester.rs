@@ -22,7 +22,7 @@ use busbar_proto::Reason;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, oneshot},
-    time::{Instant, timeout_at},
+    time::Instant,
 };
 
 use super::{
@@ -272,7 +272,7 @@ impl Requester {
         let deadline = started + within;
         core.counters.requests.fetch_add(1, Ordering::Relaxed);
 
-        let permit = match timeout_at(deadline, core.permits.acquire()).await {
+        let permit = match crate::time::timeout_at(deadline, core.permits.acquire()).await {
             Ok(Ok(permit)) => permit,
             Ok(Err(_closed)) => return Err(core.ended()),
             Err(_) => return Err(core.late(None, started, RequestStatus::TooManyPending)),
@@ -280,7 +280,8 @@ impl Requester {
         let waiting = core.begin(permit)?;
 
         self.address(&mut record, waiting.correlation, deadline, within);
-        let delivery = match timeout_at(deadline, self.handle.producer.send_before_deadline(record)).await {
+        let delivery = match crate::time::timeout_at(deadline, self.handle.producer.send_before_deadline(record)).await
+        {
             Ok(Ok(Some(delivery))) => delivery,
             Ok(Err(SendError::Closed)) => return Err(core.ended()),
             Ok(Err(refused)) => return Err(refused.into()),
@@ -364,7 +365,7 @@ async fn wait(
     // The outcome of publishing the request, kept for the report in case no reply comes.
     let mut outcome: Option<Result<Delivered, DeliveryError>> = None;
 
-    let waited = timeout_at(deadline, async {
+    let waited = crate::time::timeout_at(deadline, async {
         loop {
             // The loop runs at most twice: once the outcome is known, only the reply is awaited.
             let delivered = async {

@@ -252,7 +252,7 @@ impl Responder {
                 Err(error) => {
                     tracing::warn!(%error, "cannot read requests; retrying");
                     let env = &self.replier.cluster().env;
-                    let delay = tokio::time::sleep(backoff.next_jittered(env.random(), None));
+                    let delay = crate::time::sleep(backoff.next_jittered(env.random(), None));
                     tokio::pin!(delay);
                     // Keep polling the running handlers during the delay.
                     loop {

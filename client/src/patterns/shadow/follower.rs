@@ -72,7 +72,7 @@ impl ShadowFollower {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                () = tokio::time::sleep_until(save_at) => {
+                () = crate::time::sleep_until(save_at) => {
                     self.save().await?;
                     save_at = self.cluster.env.now() + CHECKPOINT_INTERVAL;
                 }

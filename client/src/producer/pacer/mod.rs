@@ -92,7 +92,7 @@ impl Pacer {
         {
             let check_at = core.cluster.env.now() + CHECK_INTERVAL;
             let until = if let Wait::Until(until) = wait { until.min(check_at) } else { check_at };
-            let _timed_out = tokio::time::timeout_at(until, self.changed.notified()).await;
+            let _timed_out = crate::time::timeout_at(until, self.changed.notified()).await;
         }
     }
 

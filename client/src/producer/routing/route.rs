@@ -89,7 +89,7 @@ impl<'a> Route<'a> {
                 biased;
                 opened = opener.open() => opened,
                 () = self.own.closed() => return,
-                () = tokio::time::sleep_until(deadline) => Err(opener.timeout_refusal()),
+                () = crate::time::sleep_until(deadline) => Err(opener.timeout_refusal()),
             };
             self.opened(opened, record);
         })

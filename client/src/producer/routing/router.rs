@@ -110,7 +110,7 @@ impl Router {
     /// Gives the shadow copies a limited time to be stored. Cancel safe.
     pub(in crate::producer) async fn flush_shadows(&self) {
         let queues: Vec<_> = self.targets.lock().shadows.values().cloned().collect();
-        let _ = tokio::time::timeout(SHADOW_CLOSE_TIMEOUT, join_all(queues.iter().map(|queue| queue.flush()))).await;
+        let _ = crate::time::timeout(SHADOW_CLOSE_TIMEOUT, join_all(queues.iter().map(|queue| queue.flush()))).await;
     }
 
     /// Stops all cores at once and fails their unfinished records. Returns the cores.
@@ -131,7 +131,7 @@ impl Router {
                     let current = policies.borrow_and_update().clone();
                     self.apply(&current);
                 }
-                () = tokio::time::sleep(RETIRE_INTERVAL), if has_targets => {}
+                () = crate::time::sleep(RETIRE_INTERVAL), if has_targets => {}
             }
         }
     }
@@ -165,7 +165,7 @@ impl Router {
         for split in entries {
             // The rule is made on demand, so that an ignored entry starts no target.
             let make_rule = || {
-                let start = || Arc::new(Target::start(self.builder.for_split(&split.topic), &self.own));
+                let start = || Arc::new(Target::start(self.builder.for_topic(&split.topic), &self.own));
                 let target = targets.splits.entry(split.topic.clone()).or_insert_with(start).clone();
                 Arc::new(SplitRule { policy: active.id.clone(), target })
             };

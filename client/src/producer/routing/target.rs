@@ -68,7 +68,7 @@ impl Target {
 
     /// Whether no record is unfinished.
     pub(super) fn is_drained(&self) -> bool {
-        self.opener.core().is_none_or(|core| core.queues.iter().all(|queue| queue.lock().is_empty()))
+        self.opener.core().is_none_or(|core| core.is_drained())
     }
 }
 
@@ -131,7 +131,7 @@ impl Opener {
     async fn keep_open(&self, builder: &ProducerBuilder, parent: &Core) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            match builder.clone().open(Some(parent)).await {
+            match builder.clone().open(Some(parent.as_parent())).await {
                 Ok(core) => {
                     backoff.reset();
                     self.core.store(Some(core.clone()));
@@ -145,14 +145,14 @@ impl Opener {
                 Err(ClientError::Refused(refusal)) if !refusal.reason.is_retryable() => {
                     tracing::warn!(topic = self.topic, %refusal, "a policy's target topic can't be used");
                     self.state.send_replace(State::Refused(refusal));
-                    tokio::time::sleep(REFUSAL_VALID_FOR).await;
+                    crate::time::sleep(REFUSAL_VALID_FOR).await;
                     self.state.send_replace(State::Idle);
                     self.wanted.notified().await;
                     self.state.send_replace(State::Opening(None));
                 }
                 Err(error) => {
                     self.state.send_replace(State::Opening(Some(error.to_string())));
-                    tokio::time::sleep(backoff.next_jittered(parent.cluster.env.random(), None)).await;
+                    crate::time::sleep(backoff.next_jittered(parent.cluster.env.random(), None)).await;
                 }
             }
         }

@@ -29,7 +29,7 @@ macro_rules! cases {
 pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let cases = cases! { client;
         topics: topics_are_checked_and_described, a_new_topic_inherits_nothing, records_keep_their_parts,
-            a_named_producer_fences_the_last, a_request_gets_its_reply;
+            a_named_producer_fences_the_last, an_id_is_published_once, a_request_gets_its_reply;
         groups: a_group_resumes_at_its_commit, members_share_the_topics_that_they_read, a_silent_member_is_replaced,
             dead_letters_are_stored_and_replayed;
         queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,

@@ -73,6 +73,16 @@ pub(super) async fn a_named_producer_fences_the_last(client: &Client, name: &str
     Ok(())
 }
 
+pub(super) async fn an_id_is_published_once(client: &Client, name: &str) -> anyhow::Result<()> {
+    client.admin().create_topic(name, options(1)).await?;
+    let calls = [("a", "1", 0, false), ("a", "1", 0, true), ("b", "1", 1, false), ("a", "2", 2, false)];
+    for (id, value, offset, duplicate) in calls {
+        let stored = client.producer(name).build().await?.publish_once(id, value).await?;
+        ensure!((stored.offset, stored.duplicate) == (offset, duplicate), "{id}, {value}: {stored:?}");
+    }
+    Ok(())
+}
+
 pub(super) async fn a_request_gets_its_reply(client: &Client, name: &str) -> anyhow::Result<()> {
     client.admin().create_topic(name, options(1)).await?;
     let mut responder = client.responder(name).build().await?;

@@ -1,0 +1,120 @@
+//! The Rust client's multi-topic producer, publishing once and its blocking API, under ACLs and while a topic grows.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{ErrorCode, Permission, Record, TopicOptions, blocking, partition_of_key};
+use busbar_tests::{process::ProcessCluster, secure::create_user};
+
+fn one_partition() -> TopicOptions {
+    TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denial_affects_only_its_topic_and_ends_with_a_grant() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let admin = cluster.client().await?;
+    for topic in ["allowed", "readable", "hidden"] {
+        admin.admin().create_topic(topic, one_partition()).await?;
+    }
+
+    let rights = [Permission::Publish("allowed".into()), Permission::Subscribe("readable".into())];
+    let credentials = cluster.certificates()?.token(&create_user(&admin, "shop", &rights).await?);
+    let shop = credentials.connect(&cluster.servers()).await?;
+    let producer = shop.multi_topic_producer().build().await?;
+    let denied = Some(ErrorCode::PermissionDenied);
+
+    for topic in ["readable", "hidden"] {
+        let error = producer.send_and_wait(topic, "a").await.err().context("stored without a right")?;
+        assert_eq!(error.error_code(), denied, "{error}");
+        producer.send_and_wait("allowed", "a").await?;
+
+        admin.admin().acls().allow("shop", vec![Permission::Publish(topic.into())]).await?;
+        assert_eq!(producer.send_and_wait(topic, "b").await?.offset, 0);
+    }
+    producer.close().await?;
+
+    let refusal = shop.producer("allowed").build().await?.publish_once("id", "c").await.err().context("stored")?;
+    assert_eq!(refusal.error_code(), denied);
+    ensure!(refusal.message.contains("security.mode"), "the cause is not named: {refusal}");
+
+    // The denial reaches a blocking reader as an item.
+    let read = move || blocking::Consumer::new(shop.consumer("allowed")).map(|mut records| records.next());
+    let item = tokio::task::spawn_blocking(read).await??.context("the iterator has ended")?;
+    assert_eq!(item.err().and_then(|error| error.error_code()), denied);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_partitions_are_used_and_may_repeat_a_record_that_is_published_once() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("t", one_partition()).await?;
+
+    let moves = |key: &String| partition_of_key(key.as_bytes(), 2).get() == 1;
+    let key = (0..100).map(|number| format!("key-{number}")).find(moves).context("no key moves")?;
+    let keyed = Record::new("keyed").key(key);
+    let pinned = Record::new("pinned").partition(0);
+
+    let many = client.multi_topic_producer().build().await?;
+    many.send_and_wait("t", "old").await?;
+    let before = client.producer("t").build().await?;
+    before.publish_once("id", keyed.clone()).await?;
+    before.publish_once("id", pinned.clone()).await?;
+    let reader = client.consumer("t");
+    let records = tokio::task::spawn_blocking(|| blocking::Consumer::new(reader)).await??;
+
+    client.admin().grow_topic("t", 2).await?;
+    assert_eq!(many.send_and_wait("t", Record::new("new").partition(1)).await?.partition, 1);
+    let after = cluster.client().await?.producer("t").build().await?;
+    let repeated = after.publish_once("id", keyed).await?;
+    assert_eq!((repeated.partition, repeated.duplicate), (1, false));
+    ensure!(after.publish_once("id", pinned).await?.duplicate, "a record that names its partition is stored again");
+
+    let mut values = Vec::new();
+    for record in tokio::task::spawn_blocking(|| records.take(5).collect::<Vec<_>>()).await? {
+        values.push(record?.value().clone());
+    }
+    values.sort();
+    assert_eq!(values, ["keyed", "keyed", "new", "old", "pinned"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_blocking_member_keeps_its_session() -> anyhow::Result<()> {
+    const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+    let cluster = ProcessCluster::start(1).await?;
+    cluster.client().await?.admin().create_topic("t", one_partition()).await?;
+    let servers = cluster.servers();
+
+    let program = move || {
+        let client = blocking::connect(servers)?;
+        blocking::Producer::new(client.producer("t"))?.send_and_wait("slow")?;
+        let group = client.group("g").topics(["t"]).session_timeout(SESSION_TIMEOUT).lease(Duration::from_secs(300));
+        let mut member = blocking::GroupConsumer::new(group)?;
+
+        let record = member.next().context("no record")??;
+        std::thread::sleep(2 * SESSION_TIMEOUT);
+        record.ack()?;
+        anyhow::Ok(member.close()?)
+    };
+    tokio::task::spawn_blocking(program).await??;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_thread_closes_the_producer_of_a_runtime() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("t", one_partition()).await?;
+
+    let producer = client.producer("t").build().await?;
+    let publish = async move {
+        producer.send_and_wait("x").await?;
+        anyhow::Ok(producer.close().await?)
+    };
+    let thread = std::thread::spawn(|| futures::executor::block_on(publish));
+    tokio::task::spawn_blocking(|| thread.join().expect("the call does not panic")).await??;
+    cluster.finish().await
+}
