@@ -32,6 +32,7 @@
 //! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
 //! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |
 //! | publish what a database transaction has written, if and only if it commits | [`Client::outbox_relay`] |
+//! | give each record its effect in a database exactly once | [`GroupBuilder::offsets_from`] |
 //! | inspect and replay a group's dead letters | [`Client::dead_letters`] |
 //! | create topics, inspect the cluster | [`Client::admin`] |
 //!
@@ -197,7 +198,8 @@ pub use self::{
     group::{
         AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,
         Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
-        GroupStats, HandlerError, Job, LeaseEnd, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
+        GroupStats, HandlerError, Job, LeaseEnd, OffsetUpdate, PartitionClaim, Received, RemovedRecords, Runner,
+        SettleError, Worker, WorkerBuilder,
     },
     patterns::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,

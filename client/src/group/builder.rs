@@ -16,6 +16,7 @@ use super::{
     consumer::GroupConsumer,
     control::{Controls, DeliveryEvent, GroupBreaker},
     dead_letter::{DeadLetterPolicy, DlqProducers, Expired, task::DlqTask},
+    hook::{Hook, PartitionClaim},
     member::{Member, Options, committer::Committer, session::Session, start_offsets},
     partition::{
         RevokeTimeouts,
@@ -25,7 +26,7 @@ use super::{
     removed::RemovedRecords,
     reports::{canary::Reporter, failures, inspector::Inspector},
     rules::Rules,
-    worker::WorkerBuilder,
+    worker::{WorkerBuilder, handler::HandlerError},
 };
 use crate::{
     cluster::{Cluster, connect, watch::TopicWatch},
@@ -88,6 +89,8 @@ impl GroupBuilder {
             is_queue: false,
             on_event: None,
             on_assignment: None,
+            offsets_from: None,
+            before_revoke: None,
             dedup: None,
             commit_interval: Duration::from_millis(100),
             revoke_timeouts: RevokeTimeouts { settle: Duration::from_secs(10), renewed: Duration::from_secs(300) },
@@ -232,6 +235,66 @@ impl GroupBuilder {
     pub fn key_order(mut self) -> Self {
         self.options.policy.by_key = true;
         self.for_groups("key_order")
+    }
+
+    /// Delivers a record only once all earlier ones of its partition are done. A record that waits for a retry, for its
+    /// delivery time or for its dead letter holds up its partition, and a batch has one record of each partition.
+    /// Default: off.
+    pub fn partition_order(mut self) -> Self {
+        self.options.rules.keeps_partition_order = true;
+        self.for_groups("partition_order")
+    }
+
+    /// Keeps the offsets in the application's database, so that each record has its effect there exactly once. The
+    /// handler stores the record's [`OffsetUpdate`](crate::OffsetUpdate) in the transaction that has the effect, and
+    /// `hook` returns what is stored under [`PartitionClaim::key`]. This turns on [`Self::partition_order`].
+    ///
+    /// The member calls `hook` before it reads a partition, and starts at that offset, whatever the group has
+    /// acknowledged. The counts of deliveries and crashes stay. `None` stands for the place where the group was when
+    /// it began to store offsets. After a failed delivery the member asks again, and restarts the partition if the
+    /// offset is not the expected one. While `hook` fails, or takes more than 30 s, the partition waits.
+    ///
+    /// Dead letters and skipped records stay finished, unless the database loses an acknowledged record. A reset of
+    /// the group is refused: change the stored offsets instead.
+    ///
+    /// ```no_run
+    /// # #[derive(Clone)] struct Database;
+    /// # impl Database {
+    /// #     async fn offset(self, _: busbar_client::PartitionClaim) -> anyhow::Result<Option<i64>> { Ok(None) }
+    /// #     async fn insert_and_update(&self, _: &[u8], _: busbar_client::OffsetUpdate) -> anyhow::Result<()> { Ok(()) }
+    /// # }
+    /// # async fn example(client: busbar_client::Client, database: Database) -> anyhow::Result<()> {
+    /// use busbar_client::{Job, OffsetUpdate, stop_signal};
+    ///
+    /// async fn save(database: Database, (update, order): (OffsetUpdate, Job)) -> anyhow::Result<()> {
+    ///     database.insert_and_update(order.value(), update).await // one transaction
+    /// }
+    ///
+    /// let offsets = database.clone();
+    /// let group = client.group("ledger").topics(["orders"]).offsets_from(move |it| offsets.clone().offset(it));
+    /// group.worker().build().await?.run_with_state(database, save, stop_signal()?).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn offsets_from<F, E>(mut self, hook: impl Fn(PartitionClaim) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Option<i64>, E>> + Send + 'static,
+        E: Into<HandlerError> + 'static,
+    {
+        self.options.offsets_from = Some(Hook::new(hook));
+        self.for_groups("offsets_from").partition_order()
+    }
+
+    /// Awaits `hook` before the member gives a partition up, in a rebalance or at a stop. The hook starts once the
+    /// partition's records are settled or the wait for them has ended, and the next owner starts after the hook. The
+    /// hook is cancelled after [`Self::rebalance_timeout`]. A failure is logged and counted, and the partition moves
+    /// all the same. A partition that is lost gets no call; see [`Self::on_assignment`].
+    pub fn before_revoke<F, E>(mut self, hook: impl Fn(PartitionClaim) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError> + 'static,
+    {
+        self.options.before_revoke = Some(Hook::new(hook));
+        self.for_groups("before_revoke")
     }
 
     /// For `busbar push`, whose handler is another process, and which tells an outage from a poison record itself.
@@ -504,6 +567,8 @@ impl GroupBuilder {
             require(is_valid, "breaker", format!("{breaker:?}"), "failures and open_for above 0")?;
         }
         if options.dedup.is_some() {
+            let rule = "a restored database would miss the records that the group remembers: use a unique index";
+            require(options.offsets_from.is_none(), "dedup", "set with offsets_from".to_owned(), rule)?;
             let ids = options.policy.ids_max;
             require((1..=IDS_MAX).contains(&ids), "dedup", format!("{ids} ids"), "1 to 4096 ids")?;
         }

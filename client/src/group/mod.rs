@@ -12,7 +12,8 @@
 // | `control/` | policies, the breaker and injected faults |
 // | `queue_worker/` | a consumer that is a worker of a queue, in place of a member's tasks |
 // | `rules` | the delivery rules in which `busbar push` differs |
-// | `callback` | functions of the application that a member calls |
+// | `callback`, `hook` | functions of the application that a member calls, or awaits |
+// | `stored_offsets/` | offsets in the application's database |
 //
 // The delivery state of a partition's records is in `busbar-delivery`.
 
@@ -24,6 +25,7 @@ mod control;
 mod dead_letter;
 mod error;
 mod handle;
+mod hook;
 mod member;
 mod partition;
 mod progress;
@@ -33,6 +35,7 @@ mod removed;
 mod reports;
 mod rules;
 mod stats;
+mod stored_offsets;
 #[cfg(feature = "testing")]
 pub(crate) mod test_delivery;
 mod worker;
@@ -45,11 +48,13 @@ pub use self::{
     dead_letter::{DeadLetterPolicy, Expired},
     error::{GroupError, SettleError},
     handle::GroupHandle,
+    hook::PartitionClaim,
     partition::dedup::Dedup,
     progress::GroupProgress,
     received::Received,
     removed::RemovedRecords,
     stats::GroupStats,
+    stored_offsets::OffsetUpdate,
     worker::{
         Worker, WorkerBuilder,
         handler::{FromJob, HandlerError, Job},
@@ -57,4 +62,4 @@ pub use self::{
         runner::Runner,
     },
 };
-pub(crate) use self::{member::pending_acks::PendingAcks, worker::contained::Contained};
+pub(crate) use self::{member::pending_acks::PendingAcks, stored_offsets::Mark, worker::contained::Contained};

@@ -24,6 +24,7 @@ use super::{
     partition::AssignedPartition,
     queue_worker::Lease,
     stats::Counter,
+    stored_offsets::OffsetUpdate,
     test_delivery::TestDelivery,
     worker::{
         handler::{HandlerError, Job, Remedy},
@@ -60,6 +61,7 @@ pub struct Received {
     settled: bool,
     /// Only if the member tracks its activity.
     delivered_at: Option<Instant>,
+    offset_update: Option<Arc<OffsetUpdate>>,
 }
 
 /// What holds the record's lease.
@@ -108,7 +110,9 @@ impl Received {
             activity.lock().delivered(now);
             now
         });
-        Self { record, member, source: Source::Window(owned, delivery_id), events, settled: false, delivered_at }
+        let offset_update = owned.tracker().map(|tracker| Arc::new(tracker.update_for(delivery_id.offset)));
+        let source = Source::Window(owned, delivery_id);
+        Self { record, member, source, events, settled: false, delivered_at, offset_update }
     }
 
     pub(super) fn leased(
@@ -118,12 +122,28 @@ impl Received {
         events: Vec<DeliveryEvent>,
     ) -> Self {
         metrics::consumed(record.topic(), Some(&member.options.group));
-        Self { record, member, source: Source::Queue(lease), events, settled: false, delivered_at: None }
+        Self {
+            record,
+            member,
+            source: Source::Queue(lease),
+            events,
+            settled: false,
+            delivered_at: None,
+            offset_update: None,
+        }
     }
 
     #[cfg(feature = "testing")]
     pub(super) fn for_test(record: Arc<ConsumedRecord>, member: Arc<Member>, delivery: TestDelivery) -> Self {
-        Self { record, member, source: Source::Test(delivery), events: Vec::new(), settled: false, delivered_at: None }
+        Self {
+            record,
+            member,
+            source: Source::Test(delivery),
+            events: Vec::new(),
+            settled: false,
+            delivered_at: None,
+            offset_update: None,
+        }
     }
 
     /// The record's partition and delivery; `None` for a record from a queue.
@@ -200,6 +220,11 @@ impl Received {
     /// former owner. In a queue no member owns a partition, and it is 0.
     pub fn claim(&self) -> u64 {
         self.in_window().map_or(0, |(owned, _)| owned.claim.number)
+    }
+
+    /// What to store with the record's effect, if the group has [`offsets_from`](crate::GroupBuilder::offsets_from).
+    pub fn offset_update(&self) -> Option<&OffsetUpdate> {
+        self.offset_update.as_deref()
     }
 
     /// [`ConsumedRecord::process`], with the group's name in the span and the metric, and the policies of
@@ -388,7 +413,9 @@ impl Received {
 
     pub(super) fn job(&self) -> Job {
         let last_failure = if self.deliveries() > 1 { self.last_failure() } else { None };
-        Job::new(self.record.clone(), self.attempt(), self.claim(), last_failure)
+        let mut job = Job::new(self.record.clone(), self.attempt(), self.claim(), last_failure);
+        job.offset_update.clone_from(&self.offset_update);
+        job
     }
 
     /// The topic, partition and offset, for logs.

@@ -1,4 +1,4 @@
-//! The delivery rules in which `busbar push` differs from an application's own consumer.
+//! The delivery rules in which `busbar push` differs from an application's own consumer, and partition order.
 //!
 //! Push forwards each record to an HTTP service. So no record can crash the member, and push itself decides whether a
 //! failure is the record's fault: only if the service accepts other records meanwhile.
@@ -26,6 +26,9 @@ pub(super) struct Rules {
     pub(super) keeps_lease_in_queue: bool,
     /// A queue's worker runs its own breaker. Otherwise only the partitions' leaders run one.
     pub(super) keeps_breaker_in_queue: bool,
+    /// A partition's next record is read only when all earlier ones are done. A fault policy injects no duplicates,
+    /// which would run beside later records.
+    pub(super) keeps_partition_order: bool,
 }
 
 impl Rules {
@@ -40,6 +43,7 @@ impl Rules {
         probes_beyond_window: false,
         keeps_lease_in_queue: false,
         keeps_breaker_in_queue: false,
+        keeps_partition_order: false,
     };
 
     /// For `busbar push`.
@@ -53,5 +57,6 @@ impl Rules {
         probes_beyond_window: true,
         keeps_lease_in_queue: true,
         keeps_breaker_in_queue: true,
+        keeps_partition_order: false,
     };
 }

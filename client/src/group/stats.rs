@@ -70,6 +70,11 @@ pub struct GroupStats {
     pub revoked: u64,
     /// Partitions lost without an orderly revocation. They also count in `revoked`.
     pub lost: u64,
+    /// Failed calls of [`offsets_from`](crate::GroupBuilder::offsets_from) and
+    /// [`before_revoke`](crate::GroupBuilder::before_revoke).
+    pub hook_failures: u64,
+    /// Partitions whose stored offset contradicted the group's commit, as after a restore of the database.
+    pub offset_overrides: u64,
     /// Commit requests that got a response.
     pub commits: u64,
     /// Partition commits refused although the member owns the partition, because the coordinator has no space for the
@@ -142,6 +147,8 @@ counters!(
     assigned,
     revoked,
     lost,
+    hook_failures,
+    offset_overrides,
     commits,
     commits_refused,
     joins,

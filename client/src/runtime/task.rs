@@ -47,6 +47,8 @@ pub(crate) enum Kind {
     GroupOutcomes,
     /// Opens the partitions that were assigned to a group member.
     GroupOpening,
+    /// Awaits a hook of the application for one partition.
+    GroupHook,
     /// Applies policies to a group member, or tells its application what they did.
     GroupPolicies,
     /// Answers questions about a group member's records.

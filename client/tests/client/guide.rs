@@ -22,12 +22,13 @@ use crate::{groups::next, until};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const GUIDES: [&str; 6] = ["CLIENT", "PUBLISHING", "CONSUMING", "TESTING", "PATTERNS", "TRANSACTIONS"];
-const COMPILED: [&str; 6] = [
+const COMPILED: &[&str] = &[
     include_str!("guide.rs"),
     include_str!("guide/publishing.rs"),
     include_str!("guide/excerpts.rs"),
     include_str!("../../examples/dead_letters.rs"),
     include_str!("../../examples/orders.rs"),
+    include_str!("../../examples/outbox/offsets_postgres.rs"),
     include_str!("../../examples/queue.rs"),
 ];
 
@@ -115,7 +116,7 @@ fn without_indentation(code: &str) -> String {
 
 #[test]
 fn every_rust_block_of_the_guides_is_compiled() -> anyhow::Result<()> {
-    let compiled = without_indentation(&COMPILED.concat());
+    let compiled = without_indentation(&COMPILED.concat().replace("pub(crate) ", ""));
     for guide in GUIDES {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/guides/{guide}.md"));
         let page = fs::read_to_string(path)?;

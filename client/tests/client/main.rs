@@ -57,6 +57,7 @@ mod slow_link;
 mod starting;
 #[cfg(unix)]
 mod stop_signal;
+mod stored_offsets;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
 #[cfg(feature = "testing")]

@@ -108,6 +108,7 @@ mod shared_groups_admin;
 mod shutdown;
 mod simulation;
 mod stock_grpc;
+mod stored_offsets;
 mod subscribe_command;
 mod tls;
 mod tls_peers;

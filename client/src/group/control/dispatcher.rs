@@ -321,6 +321,7 @@ impl<C> Dispatcher<C> {
             events.extend(self.held_events.extract_if(.., is_for_record));
             let may_repeat = id.delivery == 1 && !id.solo && !turn.is_probe();
             if may_repeat
+                && !self.settings.rules.keeps_partition_order
                 && !self.control.is_transactional.load(Ordering::Relaxed)
                 && faults::in_force(active, clock.shared_ms).is_some_and(|fault| fault.draw_duplicate(random()))
             {

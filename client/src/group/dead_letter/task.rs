@@ -69,6 +69,9 @@ impl DlqTask {
     /// A letter that is too large loses one part after another, and a letter for a compacted topic gets a key. Both are
     /// sent again at once. Other errors are retried with backoff, unless only an operator can fix them.
     async fn dead_letter(&self, owned: Arc<AssignedPartition>, offset: Offset) {
+        // The record is not at fault if its delivery has failed because the database has another offset.
+        owned.confirm_stored_offset().await;
+
         let settings = owned.control.settings();
         let Some(letter) = self.build_letter(&owned, offset, settings.max_deliveries_policy.as_ref()) else { return };
         let Letter { mut record, is_whole_batch, policy, reason } = letter;

@@ -24,6 +24,7 @@ use crate::{
     error::TransportError,
     group::{
         error::GroupError,
+        hook,
         partition::{AssignedPartition, DueCommit},
     },
 };
@@ -124,6 +125,7 @@ impl Committer {
         let mut planned = Vec::new();
         let mut bytes = 0;
         for owned in self.member.partitions() {
+            hook::start_before_revoke(&self.member, &owned);
             match owned.due(now) {
                 None => {}
                 Some(DueCommit { snapshot: None, .. }) => self.member.release(&owned),
@@ -289,6 +291,9 @@ impl Committer {
 
 pub(super) fn entry_of(owned: &AssignedPartition, snapshot: &Snapshot) -> Entry {
     let Snapshot { offset, state, record_time_ms, .. } = snapshot.clone();
-    let committed = v1::Committed { offset: offset.get(), state, record_time_ms };
+    let mut committed = v1::Committed { offset: offset.get(), state, record_time_ms };
+    if let Some(tracker) = owned.tracker() {
+        tracker.mark(&mut committed);
+    }
     Entry { claim: Some(owned.claim.to_wire()), committed: Some(committed) }
 }

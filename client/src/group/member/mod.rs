@@ -49,6 +49,7 @@ use super::{
     control::{Controls, DeliveryEvent, DeliverySettings, EventLog, GroupBreaker, Settlement},
     dead_letter::DlqProducers,
     error::{GroupError, SettleError},
+    hook::Hook,
     partition::{
         AssignedPartition, PartitionEvents, RevokeTimeouts, dedup::Dedup, keyless_warning::KeylessWarning,
         solo::SoloSlot,
@@ -82,6 +83,8 @@ pub(super) struct Options {
     pub(super) is_queue: bool,
     pub(super) on_event: Option<Callback<DeliveryEvent, ()>>,
     pub(super) on_assignment: Option<Callback<AssignmentEvent, ()>>,
+    pub(super) offsets_from: Option<Hook<Option<i64>>>,
+    pub(super) before_revoke: Option<Hook<()>>,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
     pub(super) revoke_timeouts: RevokeTimeouts,
@@ -342,7 +345,8 @@ impl Member {
         let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
         let topic = assigned.topic.as_str().into();
         let control = self.controls.get_or_add(&assigned.topic);
-        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control));
+        let has_revoke_hook = self.options.before_revoke.is_some();
+        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control, has_revoke_hook));
         self.partitions.lock().insert(assignment_epoch, owned.clone());
         self.announce(AssignmentChange::Assigned, &owned);
         (owned, assigned)

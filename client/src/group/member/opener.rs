@@ -24,10 +24,13 @@ use crate::{
     cluster::{Call, Repeat, pool, watch::TopicWatch},
     consumer::{Core, OnLoss, StartAt, subscription::Subscription},
     error::ClientError,
-    group::partition::{
-        AssignedPartition, PartitionEvents,
-        reader::{BufferedRecord, ReadOptions},
-        solo::SoloAccess,
+    group::{
+        partition::{
+            AssignedPartition, PartitionEvents,
+            reader::{BufferedRecord, ReadOptions},
+            solo::SoloAccess,
+        },
+        stored_offsets::Lookup,
     },
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
@@ -66,11 +69,14 @@ impl PartitionOpener {
     }
 
     async fn open_one(&self, owned: Arc<AssignedPartition>, assigned: Assigned) {
+        // Without a permit, so that a hook that hangs holds up only its own partition.
+        let lookup = Lookup::first(&self.member, &owned).await;
+
         let mut backoff = RETRY_BACKOFF;
         let mut timeouts = Backoff::new(FIRST_TIMEOUT, self.member.cluster.request_timeout);
         while !owned.is_closed() {
             let permit = self.permits.acquire().await;
-            let opened = self.try_open(&owned, &assigned, timeouts.next_delay()).await;
+            let opened = self.try_open(&owned, &assigned, lookup.as_ref(), timeouts.next_delay()).await;
             drop(permit);
 
             match opened {
@@ -93,24 +99,35 @@ impl PartitionOpener {
         &self,
         owned: &Arc<AssignedPartition>,
         assigned: &Assigned,
+        lookup: Option<&Lookup>,
         timeout: Duration,
     ) -> Result<(), ClientError> {
         let Claim { partition, .. } = owned.claim;
         let core = self.topic_core(assigned).await?;
-        let (offset, state, record_time_ms) = match &assigned.committed {
+        let (mut offset, mut state, record_time_ms) = match &assigned.committed {
             Some(committed) => decode_commit(owned, committed),
             None => {
                 let offset = self.start_offset(&core, partition, timeout).await?;
                 (offset, State::fresh(offset), 0)
             }
         };
+        if let Some(lookup) = lookup {
+            offset = lookup.resume(offset, &mut state, assigned.committed.is_some());
+        }
 
         let bytes_max = self.share.max(core.topic.view().credit_bytes_min() as u64);
         let by_key = self.member.by_key.load(Ordering::Acquire);
-        let policy = Policy { bytes_max: bytes_max as usize, by_key, ..self.member.options.policy };
+        let mut policy = Policy { bytes_max: bytes_max as usize, by_key, ..self.member.options.policy };
+        let in_order = self.member.options.rules.keeps_partition_order;
+        if in_order {
+            // The reader keeps the window at one record. A window that counts as full would spill that record while it
+            // waits, and later records would overtake it.
+            policy.records_max = usize::MAX;
+            policy.bytes_max = usize::MAX;
+        }
         let mut window = Window::new(policy, offset, state, record_time_ms);
         self.handle_earlier_crash(owned, &mut window, offset);
-        if assigned.committed.is_none() {
+        if assigned.committed.is_none() || lookup.is_some() {
             // Have the start offset committed, or the next owner could start later and skip records.
             window.begin();
         }
@@ -123,7 +140,7 @@ impl PartitionOpener {
         let dedup = self.member.options.dedup.clone();
         let stop = self.member.options.stop.clone();
         let keyless_warning = self.member.keyless_warning.clone();
-        let options = ReadOptions { dedup, keyless_warning, stop, dead_batch_bytes_max };
+        let options = ReadOptions { dedup, keyless_warning, stop, in_order, dead_batch_bytes_max };
         let group = self.member.options.group.clone();
         let solo = SoloAccess::new(self.member.solo_slot.clone(), group, owned.topic.clone(), partition);
 

@@ -15,12 +15,16 @@ pub(super) mod reader;
 pub(super) mod sample;
 pub(super) mod solo;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use busbar_delivery::window::{Clock, DeliveryId, Snapshot, Stale, Window};
 use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::{
     reader::{BufferedRecord, PartitionReader, ReadOptions},
@@ -31,6 +35,7 @@ use super::{
     error::SettleError,
     member::assignment_diff::Claim,
     removed::RemovedRecords,
+    stored_offsets::Tracker,
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
@@ -94,9 +99,19 @@ impl Stage {
     }
 }
 
+/// The application's hook `before_revoke`, which runs after the last settlement and before the partition is sealed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RevokeHook {
+    Absent,
+    NotStarted,
+    Running { until: Instant },
+    Ended,
+}
+
 #[derive(Debug)]
 struct Inner {
     stage: Stage,
+    revoke_hook: RevokeHook,
     reader: Option<PartitionReader>,
     /// Counts consecutive refused commits. `retry_at` is the earliest time for the next attempt.
     refused: Backoff,
@@ -104,9 +119,13 @@ struct Inner {
 }
 
 impl Inner {
-    /// When the partition is released at the latest, if its revocation waits for unsettled records.
+    /// When the partition is released at the latest, if its revocation waits for unsettled records or the hook.
     fn release_at(&self) -> Option<Instant> {
         let Stage::Revoking { since, timeouts, sealed: false } = self.stage else { return None };
+        if let RevokeHook::Running { until } = self.revoke_hook {
+            return Some(until);
+        }
+
         let PartitionReader { window, dispatcher, .. } = self.reader.as_ref()?;
         (window.unsettled() > 0 || dispatcher.duplicate_lease_end().is_some())
             .then(|| timeouts.deadline(since, window.renewed_until()))
@@ -126,6 +145,10 @@ pub(crate) struct AssignedPartition {
     pub(super) claim: Claim,
     pub(super) topic: Arc<str>,
     pub(super) control: Arc<TopicControl>,
+    /// Cancelled when the partition is released or lost.
+    pub(super) closed: CancellationToken,
+    /// Set before the partition opens, if the application stores its offset.
+    tracker: OnceLock<Arc<Tracker>>,
     inner: Mutex<Inner>,
 }
 
@@ -180,9 +203,33 @@ impl AssignedPartition {
         claim: Claim,
         topic: Arc<str>,
         control: Arc<TopicControl>,
+        has_revoke_hook: bool,
     ) -> Self {
-        let inner = Inner { stage: Stage::Active, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
-        Self { assignment_epoch, claim, topic, control, inner: Mutex::new(inner) }
+        let revoke_hook = if has_revoke_hook { RevokeHook::NotStarted } else { RevokeHook::Absent };
+        let inner = Inner { stage: Stage::Active, revoke_hook, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
+        let closed = CancellationToken::new();
+        Self { assignment_epoch, claim, topic, control, closed, tracker: OnceLock::new(), inner: Mutex::new(inner) }
+    }
+
+    pub(super) fn track(&self, tracker: Arc<Tracker>) {
+        self.tracker.get_or_init(|| tracker);
+    }
+
+    pub(super) fn tracker(&self) -> Option<&Tracker> {
+        self.tracker.get().map(Arc::as_ref)
+    }
+
+    /// After a failed delivery, waits until the stored offset is confirmed or the partition is closed.
+    pub(super) async fn confirm_stored_offset(&self) {
+        if let Some(tracker) = self.tracker()
+            && self.with_window(|window| self.doubts_stored_offset(window)) == Some(true)
+        {
+            self.closed.run_until_cancelled(tracker.confirmed()).await;
+        }
+    }
+
+    fn doubts_stored_offset(&self, window: &Window<BufferedRecord>) -> bool {
+        self.tracker().is_some_and(|tracker| tracker.is_in_doubt(|id| window.is_leased(id.offset, id.delivery)))
     }
 
     /// Installs the window and calls `begin` to start fetching at its offset. Returns false if the partition is already
@@ -237,14 +284,19 @@ impl AssignedPartition {
     /// Returns the next record for the application.
     pub(super) fn next(&self, turn: Turn, clock: &Clock) -> (Next, PartitionEvents) {
         let mut inner = self.inner.lock();
-        let active = inner.stage == Stage::Active;
+        // A hook may outlast a revocation that was cancelled.
+        let active = inner.stage == Stage::Active && !matches!(inner.revoke_hook, RevokeHook::Running { .. });
         let Some(reader) = &mut inner.reader else { return (Next::Nothing(None), PartitionEvents::default()) };
 
         let expired = reader.tick(clock);
-        if !active {
+        if !active || self.doubts_stored_offset(&reader.window) {
             return (Next::Nothing(reader.wake_at(clock)), reader.take_events(expired));
         }
+
         let next = reader.next(self, turn, clock);
+        if let (Some(tracker), Next::Record(delivery_id, ..)) = (self.tracker(), &next) {
+            tracker.delivered(*delivery_id);
+        }
         (next, reader.take_events(expired))
     }
 
@@ -261,8 +313,12 @@ impl AssignedPartition {
         };
 
         let expired = reader.tick(clock);
+        let is_ack = matches!(settlement, Settlement::Ack);
         let result = reader.dispatcher.settle(&mut reader.window, delivery_id, settlement, clock);
         let result = result.map_err(|Stale| self.expired(delivery_id));
+        if let Some(tracker) = self.tracker().filter(|_| is_ack && result.is_ok()) {
+            tracker.acked(delivery_id.offset);
+        }
 
         // A record that stays in the window may wait long, and so may the records with its key. They are copied out of
         // their batches, which would otherwise keep the broker from sending more.
@@ -336,6 +392,28 @@ impl AssignedPartition {
         if matches!(inner.stage, Stage::Revoking { .. }) {
             inner.stage = Stage::Active;
         }
+        if inner.revoke_hook == RevokeHook::Ended {
+            inner.revoke_hook = RevokeHook::NotStarted;
+        }
+    }
+
+    /// Notes that the hook `before_revoke` starts, if it is due, and returns the time that it has.
+    pub(super) fn begin_revoke_hook(&self, now: Instant) -> Option<Duration> {
+        let mut inner = self.inner.lock();
+        let Stage::Revoking { timeouts, .. } = inner.stage else { return None };
+        let is_waiting = inner.release_at().is_some_and(|at| at > now);
+        if is_waiting || inner.revoke_hook != RevokeHook::NotStarted || inner.reader.is_none() {
+            return None;
+        }
+
+        let timeout = timeouts.renewed.max(timeouts.settle);
+        inner.revoke_hook = RevokeHook::Running { until: now + timeout };
+        Some(timeout)
+    }
+
+    pub(super) fn end_revoke_hook(&self) {
+        let mut inner = self.inner.lock();
+        inner.revoke_hook = if inner.stage == Stage::Active { RevokeHook::NotStarted } else { RevokeHook::Ended };
     }
 
     /// Returns the commit that is due now, if any.
@@ -344,7 +422,7 @@ impl AssignedPartition {
     /// the wait has timed out, the partition is sealed, so that no settlement can follow the last snapshot and be lost.
     pub(super) fn due(&self, now: Instant) -> Option<DueCommit> {
         let mut inner = self.inner.lock();
-        let is_waiting = inner.release_at().is_some_and(|at| at > now);
+        let is_waiting = inner.release_at().is_some_and(|at| at > now) || inner.revoke_hook == RevokeHook::NotStarted;
         let Inner { stage, reader, retry_at, .. } = &mut *inner;
         if retry_at.is_some_and(|at| at > now) {
             return None;
@@ -426,6 +504,7 @@ impl AssignedPartition {
 
     fn clear(&self, inner: &mut Inner) {
         inner.stage = Stage::Closed;
+        self.closed.cancel();
         if let Some(reader) = inner.reader.take() {
             reader.core.remove(self.claim.partition, self.assignment_epoch);
         }

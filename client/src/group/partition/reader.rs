@@ -113,6 +113,8 @@ pub(in crate::group) struct ReadOptions {
     pub(in crate::group) dedup: Option<Dedup>,
     pub(in crate::group) keyless_warning: Arc<KeylessWarning>,
     pub(in crate::group) stop: Option<StopCondition>,
+    /// See [`GroupBuilder::partition_order`](crate::GroupBuilder::partition_order).
+    pub(in crate::group) in_order: bool,
     /// The largest batch that fits into a dead letter; 0 if dead letters are off.
     pub(in crate::group) dead_batch_bytes_max: usize,
 }
@@ -204,12 +206,22 @@ impl PartitionReader {
             inspection.set_obstacle(Obstacle::Isolation);
         }
 
+        if inspection.stage() == RecordStage::Unread && self.waits_for_earlier() {
+            inspection.set_obstacle(Obstacle::WindowFull);
+            inspection.blocking_offset = Some(self.window.done_up_to().get());
+        }
+
         let is_blocked = self.undecodable_at.is_some_and(|at| at >= self.window.next_offset());
         if inspection.stage() == RecordStage::Unread && is_blocked {
             inspection.set_obstacle(Obstacle::UndecodableBatch);
             inspection.blocking_offset = self.undecodable_at.map(Offset::get);
         }
         inspection
+    }
+
+    /// Whether partition order keeps the next record unread, because an earlier one is not done.
+    fn waits_for_earlier(&self) -> bool {
+        self.options.in_order && self.window.done_up_to() < self.window.next_offset()
     }
 
     /// Returns the events since the last call. `leases` is the number of leases that expired. Every change of the window
@@ -321,6 +333,10 @@ impl PartitionReader {
     /// Takes one step towards the next record. Returns something if reading cannot go on or there is news for the
     /// application.
     fn read(&mut self, owned: &AssignedPartition, clock: &Clock) -> Option<Next> {
+        if self.waits_for_earlier() {
+            return Some(self.nothing(clock));
+        }
+
         let partition = owned.claim.partition;
         // Rescans take turns with new records, so the window asks whether new records may be readable at an offset.
         let has_backlog = |offset: Offset| {

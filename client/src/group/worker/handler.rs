@@ -2,7 +2,7 @@
 
 use std::{any::Any, error::Error, fmt, ops::Deref, sync::Arc, time::Duration};
 
-use crate::consumer::ConsumedRecord;
+use crate::{consumer::ConsumedRecord, group::OffsetUpdate};
 
 /// One delivery of a record to a handler. The handler's result settles it. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -11,11 +11,12 @@ pub struct Job {
     attempt: u32,
     claim: u64,
     last_failure: Option<Arc<str>>,
+    pub(in crate::group) offset_update: Option<Arc<OffsetUpdate>>,
 }
 
 impl Job {
     pub(crate) fn new(record: Arc<ConsumedRecord>, attempt: u32, claim: u64, last_failure: Option<Arc<str>>) -> Self {
-        Self { record, attempt, claim, last_failure }
+        Self { record, attempt, claim, last_failure, offset_update: None }
     }
 
     /// See [`Received::attempt`](crate::Received::attempt).
@@ -26,6 +27,11 @@ impl Job {
     /// See [`Received::claim`](crate::Received::claim).
     pub fn claim(&self) -> u64 {
         self.claim
+    }
+
+    /// See [`Received::offset_update`](crate::Received::offset_update).
+    pub fn offset_update(&self) -> Option<&OffsetUpdate> {
+        self.offset_update.as_deref()
     }
 
     /// See [`Received::last_failure`](crate::Received::last_failure).

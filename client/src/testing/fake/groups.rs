@@ -359,10 +359,13 @@ impl State {
             return None;
         }
 
-        group.numbers.insert(partition_key.clone(), (claim.claim, number));
+        let last = group.numbers.insert(partition_key.clone(), (claim.claim, number));
+        let is_new_claim = last.is_none_or(|(last_claim, _)| last_claim != claim.claim);
         let former = group.committed.insert(partition_key, committed.clone());
         let back = former.is_some_and(|former| former.offset > committed.offset);
-        assert!(!back, "a commit goes back");
+        // Only a stored offset moves a partition back, and such a member tags its commits.
+        let has_stored_offset = committed.state.windows(8).any(|bytes| bytes == b"external");
+        assert!(!back || (is_new_claim && has_stored_offset), "a commit goes back");
         assert!(committed.state.len() <= limits::COMMIT_STATE_BYTES_MAX);
         None
     }

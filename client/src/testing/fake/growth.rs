@@ -45,12 +45,13 @@ impl Topics for Service {
         Ok(Response::new(self.shared.edit(|state| trim(state, request.get_ref()))?))
     }
 
-    /// The fake restores nothing, so no topic has an earlier id.
     async fn list_topic_ancestors(
         &self,
         _: Request<ListTopicAncestorsRequest>,
     ) -> Result<Response<ListTopicAncestorsResponse>, Status> {
-        Ok(Response::new(ListTopicAncestorsResponse::default()))
+        let mut response = ListTopicAncestorsResponse::default();
+        response.ancestors.clone_from(&self.shared.state.lock().ancestors);
+        Ok(Response::new(response))
     }
 
     /// The fake has no audit log.

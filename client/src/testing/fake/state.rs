@@ -80,6 +80,8 @@ pub(crate) struct State {
     /// The response to every request for a new topic.
     pub(crate) creation_refusal: Option<Refusal>,
     pub(crate) topics: BTreeMap<String, Topic>,
+    /// The earlier ids of every topic. The fake restores nothing, so only a test sets them.
+    pub(crate) ancestors: Vec<busbar_proto::ops::TopicAncestor>,
     /// Numbers the topics, so that no id is used twice.
     topics_created: u128,
     pub(super) next_producer: i64,

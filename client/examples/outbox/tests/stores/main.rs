@@ -4,6 +4,10 @@
 #[allow(dead_code, unused_imports)]
 #[path = "../../../../tests/client/fake.rs"]
 mod fake;
+mod offsets;
+#[allow(dead_code, reason = "its main function")]
+#[path = "../../offsets_postgres.rs"]
+mod offsets_example;
 mod postgres;
 #[allow(dead_code, reason = "its main function")]
 #[path = "../../outbox_postgres.rs"]
