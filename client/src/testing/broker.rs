@@ -37,7 +37,7 @@ pub struct TestBroker {
 impl TestBroker {
     /// Starts an empty broker. It runs until it and all its clients are dropped.
     pub fn start() -> Self {
-        let cluster = Cluster::new(vec![ADDRESS.to_owned()], Clock::default(), Duration::ZERO);
+        let cluster = with_runtime(|| Cluster::new(vec![ADDRESS.to_owned()], Clock::default(), Duration::ZERO));
         cluster.shared.edit(|state| state.heartbeat_interval = Some(IN_MEMORY_IDLE_INTERVAL));
         with_runtime(|| cluster.start_timeouts());
         Self { cluster }
