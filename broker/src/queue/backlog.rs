@@ -231,7 +231,8 @@ impl Backlog {
         let timers = [&index.leases, &index.backoffs].map(|timers| timers.first().map(|(at, _)| *at));
         let due_at = index.not_due.first().map(|(due_ms, _)| clock.at_shared_ms(*due_ms));
         let rescan_at = self.intake.rescan_at(clock).filter(|at| *at > clock.now);
-        timers.into_iter().chain([due_at, rescan_at]).flatten().min()
+        let probe_at = self.jobs.unavailable.wake_at(clock.now);
+        timers.into_iter().chain([due_at, rescan_at, probe_at]).flatten().min()
     }
 
     /// The job of that kind which is leased next, if the window and the state have room for its lease.
@@ -260,6 +261,7 @@ impl Backlog {
     }
 
     pub(super) fn give_up(&mut self, offset: Offset, reason: Arc<str>, is_exhausted: bool, clock: &Clock) {
+        self.jobs.unavailable.forget(offset);
         self.jobs.change(offset, |job| {
             job.phase = Phase::GivenUp { is_exhausted, is_set_aside: false };
             job.failure = Some((reason, clock.unix_ms));
@@ -369,6 +371,11 @@ impl Backlog {
         let in_memory = (index.backoffs.len() + index.not_due.len()) as u64;
         let delayed = in_memory + in_log.map(|range| range.waiting).sum::<u64>();
         Counts { leased: index.leases.len() as u64, delayed, given_up: index.given_up as u64 }
+    }
+
+    /// How many jobs wait for an unavailable dependency, and the latest reason.
+    pub(crate) fn unavailable(&self) -> Option<(u64, Arc<str>)> {
+        self.jobs.unavailable.status()
     }
 
     pub(crate) fn is_dirty(&self) -> bool {

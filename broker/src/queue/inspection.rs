@@ -107,6 +107,9 @@ fn of_job(partition: &QueuePartition, job: &Job, clock: &Clock) -> RecordInspect
         RecordStage::BehindKey => {
             inspection.blocking_offset = partition.backlog.jobs.first_of_key(job).map(Offset::get)
         }
+        RecordStage::Backoff if matches!(job.phase, Phase::Backoff { cause: Pause::Unavailable, .. }) => {
+            inspection.set_obstacle(Obstacle::Dependency);
+        }
         RecordStage::Queued if job.is_suspect => inspection.set_obstacle(Obstacle::Isolation),
         RecordStage::Queued if job.is_tried && !partition.gate.has_budget(clock.now) => {
             inspection.set_obstacle(Obstacle::RetryBudget);

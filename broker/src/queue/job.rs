@@ -68,6 +68,8 @@ pub(super) enum Pause {
     /// The worker has asked for a long delay. Meanwhile the job does not count against the user's limit on jobs.
     Postponed,
     InjectedDelay,
+    /// A dependency of the worker is down. Its recovery ends the backoff.
+    Unavailable,
 }
 
 #[derive(Clone, Debug)]
@@ -204,8 +206,8 @@ impl Job {
         let mut holder = if self.losses > 0 { self.holder } else { None };
         let stage = match &self.phase {
             Phase::NotDue { .. } | Phase::Due { .. } => SavedStage::Due,
-            // The next leader could not tell a saved delay from a backoff, so the delay would outlast its policy.
-            Phase::Backoff { cause: Pause::InjectedDelay, .. } => SavedStage::Due,
+            // The next leader could not tell a saved delay from a backoff, so the delay would outlast its cause.
+            Phase::Backoff { cause: Pause::InjectedDelay | Pause::Unavailable, .. } => SavedStage::Due,
             Phase::Backoff { until, cause } => {
                 SavedStage::Backoff { until_ms: unix_ms(*until), is_postponed: *cause == Pause::Postponed }
             }

@@ -14,7 +14,7 @@ use std::{
     ops::Range,
 };
 
-use busbar_delivery::{ranges::Ranges, window::Clock};
+use busbar_delivery::{dependency::Unavailable, ranges::Ranges, window::Clock};
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
@@ -151,6 +151,7 @@ pub(super) struct Jobs {
     counter: u64,
     /// The timestamp of the newest record that is done.
     pub(super) newest_ms: i64,
+    pub(super) unavailable: Unavailable,
 }
 
 impl Jobs {
@@ -170,6 +171,7 @@ impl Jobs {
             keys: BTreeSet::new(),
             counter: TURN_HANDED_BACK,
             newest_ms: 0,
+            unavailable: Unavailable::default(),
         }
     }
 
@@ -286,6 +288,12 @@ impl Jobs {
 
     /// Ends the backoffs and delays that are over.
     pub(super) fn wake(&mut self, clock: &Clock) {
+        for offset in self.unavailable.take_due(clock.now) {
+            // A late rejection by a canary may have ended the backoff already.
+            if self.get(offset).is_some_and(|job| matches!(job.phase, Phase::Backoff { .. })) {
+                self.make_due(offset);
+            }
+        }
         while let Some(&(_, offset)) = self.index.backoffs.first().filter(|(until, _)| *until <= clock.now) {
             self.make_due(offset);
         }
@@ -318,6 +326,7 @@ impl Jobs {
     /// Marks a job as done.
     pub(super) fn finish(&mut self, offset: Offset) {
         self.leave_key(offset);
+        self.unavailable.forget(offset);
         let Some(job) = self.by_offset.remove(&offset) else { return };
         self.index.remove(offset, &job, self.by_key);
         self.newest_ms = self.newest_ms.max(job.record.map_or(0, |record| record.timestamp_ms));

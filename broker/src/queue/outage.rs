@@ -48,6 +48,8 @@ impl Detectors {
 pub(crate) struct OutageReport {
     pub(crate) has_begun: bool,
     pub(crate) spared_failures: u64,
+    /// The latest reason with which a worker has reported a dependency as unavailable.
+    pub(crate) unavailable: Option<Arc<str>>,
 }
 
 #[derive(Debug)]

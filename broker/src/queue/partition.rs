@@ -351,6 +351,7 @@ impl QueuePartition {
             Action::Ack | Action::Gap => {
                 self.gate.succeeded(offset, job, clock.now);
                 self.outage.succeeded(job.first_ms, clock);
+                self.backlog.jobs.unavailable.succeeded(offset);
                 if self.gate.injects_duplicate(offset, clock) {
                     self.backlog.jobs.duplicate(offset);
                 } else {
@@ -368,6 +369,15 @@ impl QueuePartition {
                     Failure { reason: reason.clone(), after: *after, counts, deliveries_max, backoff, outage },
                     clock,
                 );
+            }
+            Action::Unavailable { reason } => {
+                self.gate.failed(offset, job, workers, clock.now);
+                self.backlog.jobs.update(offset, |job| job.is_suspect = false);
+                self.outage.report.unavailable = Some(reason.clone());
+
+                let delay =
+                    self.backlog.jobs.unavailable.failed(offset, reason.clone(), self.gate.rules.backoff, clock);
+                self.retry(offset, delay, Pause::Unavailable, Attempt::Uncounted, Some(reason.clone()), clock);
             }
             Action::Release { after, reason } => {
                 // A reason means that the worker tried. A refund would let a throttling service get more than the limit.
@@ -442,6 +452,8 @@ impl QueuePartition {
 
     /// Gives a leased job up, or has it delivered again.
     fn fail(&mut self, offset: Offset, failure: Failure, clock: &Clock) {
+        self.backlog.jobs.unavailable.forget(offset);
+
         let spared_backoff = if failure.counts { self.spare(offset, &failure, clock) } else { None };
         let Failure { reason, after, counts, deliveries_max, backoff, .. } = failure;
         let Some(&Job { attempts, .. }) = self.backlog.jobs.get(offset) else { return };

@@ -32,6 +32,10 @@ pub enum Action {
         reason: Arc<str>,
         counts: bool,
     },
+    /// A dependency of the worker is down. That uses up no delivery.
+    Unavailable {
+        reason: Arc<str>,
+    },
     /// The worker did not try. Neither the limit on deliveries nor the breaker counts it.
     Release {
         after: Duration,

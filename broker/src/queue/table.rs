@@ -9,6 +9,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+use busbar_delivery::dependency::OutageLog;
 use busbar_machine::{catalog::EntityConfigs, group::PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, policy::PolicySet};
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ pub(crate) struct LocalQueue {
     pub(crate) name: GroupName,
     pub(crate) state: Mutex<QueueState>,
     detectors: Mutex<Detectors>,
+    pub(crate) dependency_log: Mutex<OutageLog>,
 }
 
 impl LocalQueue {
@@ -141,7 +143,12 @@ impl QueueTable {
         if queues.len().is_power_of_two() {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }
-        let queue = Arc::new(LocalQueue { name: name.clone(), state: Mutex::default(), detectors: Mutex::default() });
+        let queue = Arc::new(LocalQueue {
+            name: name.clone(),
+            state: Mutex::default(),
+            detectors: Mutex::default(),
+            dependency_log: Mutex::default(),
+        });
         queues.insert(name.clone(), queue.clone());
         queue
     }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use busbar_client::{Client, ClientError, ClusterTraffic, ops};
 
-use super::groups::{Group, GroupSummary};
+use super::{
+    groups::{Group, GroupSummary, Unavailable},
+    some_unless_empty,
+};
 
 /// Sets the lag, the age of the oldest unfinished record, the last commit and the pause of each group.
 ///
@@ -34,7 +37,8 @@ pub async fn add_to_list(client: &Client, groups: &mut [GroupSummary]) -> Result
     Ok(())
 }
 
-/// Sets the age of the oldest unfinished record, for the group and for each partition.
+/// Sets the age of the oldest unfinished record, for the group and for each partition, and the records that wait for a
+/// dependency.
 ///
 /// # Errors
 /// No node has reported its traffic. The group is unchanged.
@@ -53,6 +57,11 @@ pub async fn add_to_description(client: &Client, group: &mut Group) -> Result<()
     }
     let lagging = group.partitions.iter().filter(|partition| partition.lag != Some(0));
     group.behind_seconds = behind(group.lag, lagging.filter_map(|partition| partition.behind_seconds));
+
+    let mut waiting = traffic.nodes.iter().flat_map(|node| &node.unavailable);
+    let records = waiting.clone().map(|it| it.records).fold(0, u64::saturating_add);
+    let reason = waiting.find_map(|it| some_unless_empty(it.reason.clone()));
+    group.unavailable = (records > 0).then_some(Unavailable { records, reason });
     Ok(())
 }
 

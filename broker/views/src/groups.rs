@@ -129,11 +129,23 @@ pub struct Group {
     /// Null unless a policy pauses the group.
     #[schema(required)]
     pub pause: Option<GroupPause>,
+    /// Null unless records wait because their handlers have reported a dependency as unavailable.
+    #[schema(required)]
+    pub unavailable: Option<Unavailable>,
     /// Null for a native group.
     pub kafka: Option<KafkaGroup>,
     /// Null unless the group is a queue.
     #[schema(required)]
     pub queue: Option<Queue>,
+}
+
+/// The records that wait for a dependency of their handlers.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Unavailable {
+    pub records: u64,
+    /// What one of the handlers has said; null unless the caller may read the topic.
+    #[schema(required)]
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -243,6 +255,7 @@ impl Group {
             members,
             lag: total_lag(&partitions),
             behind_seconds: None,
+            unavailable: None,
             removed_records: removed.fold(0, |sum, gone| gone.records.saturating_add(sum)),
             canary: versions.canary.map(|status| Canary::new(&wire.group, status)),
             pause: versions.pause.map(|pause| GroupPause::new(pause, kafka)),

@@ -10,6 +10,7 @@
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
+//! | [`dependency`] | paces the records whose handler says that a dependency is down |
 //! | [`outage`] | which failures use up no delivery while nothing succeeds |
 //! | [`dead_letter`] | the format of a dead letter |
 //! | [`budget`], [`sliding_window`] | limits retries to a share of the recent first attempts |
@@ -23,6 +24,7 @@ pub mod breaker;
 pub mod budget;
 pub mod dead_letter;
 pub mod delayed_ranges;
+pub mod dependency;
 pub mod faults;
 pub mod outage;
 #[doc(hidden)]

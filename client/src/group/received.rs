@@ -250,7 +250,10 @@ impl Received {
 
     /// Settles the record by the result of its handling, and logs a failure. Like [`Self::done`], it does not fail.
     pub fn finish(self, result: Result<(), HandlerError>) {
-        if let Err(error) = &result {
+        // An unavailable dependency is logged once, instead of for each record.
+        if let Err(error) = &result
+            && !error.is_unavailable()
+        {
             let group = &self.member.options.group;
             tracing::warn!(group, record = self.position(), attempt = self.attempt(), %error, "a delivery has failed");
         }
@@ -259,6 +262,7 @@ impl Received {
             Ok(()) => self.ack(),
             Err(HandlerError { remedy: Remedy::Retry(after), reason }) => self.nack_because(after, reason),
             Err(HandlerError { remedy: Remedy::Reject, reason }) => self.reject(reason),
+            Err(HandlerError { remedy: Remedy::Unavailable, reason }) => self.nack_unavailable(reason),
         };
         if let Err(late) = settled {
             tracing::info!(%late, "a record was settled too late, and is delivered again");
@@ -318,6 +322,23 @@ impl Received {
         self.settled = true;
         let settlement = Settlement::NackUncounted { after: after.into(), reason: reason.into() };
         self.settle("nack", settlement, &self.member.counters.nacked)
+    }
+
+    /// Reports that a dependency, such as a database, is down. That uses up no delivery, whatever the limit, and however
+    /// long the outage lasts. The record keeps its place in its key's order, and can still expire.
+    ///
+    /// Such records are retried with a growing backoff, and in each partition one of them at least every 3 s. When one
+    /// succeeds, the others follow. The failure counts for the breaker, and the first of an outage is logged.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub fn nack_unavailable(mut self, reason: impl Into<Arc<str>>) -> Result<(), SettleError> {
+        self.settled = true;
+        let reason = reason.into();
+        self.settle("nack", Settlement::Unavailable { reason: reason.clone() }, &self.member.counters.nacked)?;
+
+        self.member.controls.get_or_add(self.topic()).report_unavailable(reason, self.member.cluster.env.now());
+        Ok(())
     }
 
     /// For `busbar push`: a failure that is no sign of an outage, so the breaker ignores it. If it was a probe, the next

@@ -32,6 +32,8 @@ pub struct GroupStats {
     /// Nacks that used up no delivery because of an [outage](crate::GroupBuilder::outage_grace). They also count in
     /// `nacked`. For a queue, the brokers count them instead.
     pub spared: u64,
+    /// Nacks that reported a dependency as [unavailable](crate::Received::nack_unavailable). They also count in `nacked`.
+    pub unavailable: u64,
     /// Records rejected.
     pub rejected: u64,
     /// Deliveries whose lease expired.
@@ -131,6 +133,7 @@ counters!(
     acked,
     nacked,
     spared,
+    unavailable,
     rejected,
     expired,
     cancelled,

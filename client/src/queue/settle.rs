@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use busbar_delivery::dependency::PROBE_INTERVAL;
 use busbar_proto::{
     NodeId, Reason,
     ops::{self, SettlementKind, SettlementResult},
@@ -29,6 +30,8 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
         Settle::Ack => (SettlementKind::Ack, None, ""),
         Settle::Nack { after, reason } => (SettlementKind::Nack, *after, &**reason),
         Settle::NackUncounted { after, reason } => (SettlementKind::NackUncounted, *after, &**reason),
+        // The delay is for a node up to 0.5.0, which would otherwise retry without a growing backoff.
+        Settle::Unavailable { reason } => (SettlementKind::NackUncounted, Some(PROBE_INTERVAL), &**reason),
         Settle::Release { after } => (SettlementKind::Release, Some(*after), ""),
         Settle::Throttled { after } => (SettlementKind::Release, Some(*after), "the worker's service is throttling"),
         Settle::Reject { reason } => (SettlementKind::Reject, None, &**reason),
@@ -39,6 +42,7 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
     wire.offset = receipt.offset;
     wire.lease_id = receipt.lease_id;
     wire.kind = kind as i32;
+    wire.is_unavailable = matches!(settle, Settle::Unavailable { .. });
     wire.duration_ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].clone_into(&mut wire.reason);
     wire

@@ -101,6 +101,11 @@ pub enum Settle {
         /// The delay before the next delivery.
         after: Duration,
     },
+    /// A dependency of the worker is down; see [`Received::nack_unavailable`](crate::Received::nack_unavailable).
+    Unavailable {
+        /// What is down.
+        reason: String,
+    },
 }
 
 /// The durable result of a [`Settle`].

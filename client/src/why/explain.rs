@@ -59,6 +59,8 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     } else if !is_in_memory && record.due_in().is_some() {
         delivery.wait = record.due_in();
         describe(RecordStage::NotDue)
+    } else if inspection.obstacle() == Obstacle::Dependency {
+        (DeliveryState::Waiting, "its handler has reported a dependency as unavailable, which uses up no delivery")
     } else if delivery.is_queue {
         let (state, _) = describe(stage);
         (state, describe_in_queue(stage, inspection.obstacle(), delivery.is_live))

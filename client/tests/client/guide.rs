@@ -38,9 +38,17 @@ struct Order {
     cents: u64,
 }
 
-mod bank {
-    pub(super) async fn charge(_order: &super::Order) -> std::io::Result<()> {
-        Ok(())
+mod database {
+    pub(super) struct Connection;
+
+    pub(super) async fn connect() -> std::io::Result<Connection> {
+        Ok(Connection)
+    }
+
+    impl Connection {
+        pub(super) async fn insert_payment(&self, _order: &super::Order) -> std::io::Result<()> {
+            Ok(())
+        }
     }
 }
 
@@ -48,7 +56,8 @@ async fn charge(Json(order): Json<Order>) -> Result<(), HandlerError> {
     if order.cents == 0 {
         return Err(HandlerError::reject("there is nothing to pay"));
     }
-    bank::charge(&order).await?;
+    let connection = database::connect().await.map_err(HandlerError::unavailable)?;
+    connection.insert_payment(&order).await?;
     Ok(())
 }
 

@@ -32,6 +32,8 @@ mod growth;
 mod guide;
 #[cfg(feature = "testing")]
 mod handler_outage;
+#[cfg(feature = "testing")]
+mod handler_unavailable;
 mod keyless_dedup;
 mod lingers;
 mod logged;

@@ -23,7 +23,7 @@ use serde::Serialize;
 
 use crate::{
     canary,
-    output::{OutputArgs, Table, count, diagnose, list},
+    output::{OutputArgs, Table, count, diagnose, list, printable},
     server::ServerArgs,
     units::{age_text, duration_text},
 };
@@ -236,7 +236,15 @@ fn heading_text(group: &Group) -> String {
     let canary = group.canary.as_ref().map(|canary| format!("\n{canary}")).unwrap_or_default();
     let kafka = group.kafka.as_ref().map(kafka_text).unwrap_or_default();
     let pause = group.pause.as_ref().map(|pause| format!("\n{pause}")).unwrap_or_default();
-    format!("{head}{kafka}{canary}{pause}")
+    let unavailable = unavailable_text(group).unwrap_or_default();
+    format!("{head}{kafka}{canary}{pause}{unavailable}")
+}
+
+/// A further line of the heading, if records wait for a dependency.
+fn unavailable_text(group: &Group) -> Option<String> {
+    let unavailable = group.unavailable.as_ref()?;
+    let reason = unavailable.reason.as_deref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default();
+    Some(format!("\na dependency is unavailable for {}{reason}", count(unavailable.records, "record")))
 }
 
 fn kafka_text(KafkaGroup { protocol, protocol_type, state, assignor }: &KafkaGroup) -> String {

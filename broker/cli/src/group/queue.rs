@@ -5,7 +5,7 @@ use busbar_views::{
     queues::{Queue, QueueCounts},
 };
 
-use super::number;
+use super::{number, unavailable_text};
 use crate::{
     output::{Table, count, list, printable},
     units::age_text,
@@ -31,6 +31,7 @@ fn heading_text(group: &Group, Queue { workers, counts }: &Queue) -> String {
     }
     head.extend(group.canary.as_ref().map(|canary| format!("\n{canary}")));
     head.extend(group.pause.as_ref().map(|pause| format!("\n{pause}")));
+    head.extend(unavailable_text(group));
     head
 }
 

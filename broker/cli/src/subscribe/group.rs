@@ -7,12 +7,13 @@ use anyhow::Context;
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, RemovedRecords, Worker};
 use busbar_proto::TopicName;
 use busbar_views::groups::Removed;
+use clap::value_parser;
 use futures::future::{join_all, try_join_all};
 use serde::Serialize;
 
 use super::{Args, handler::Handler, idle::IdleCheck, mistakes, notices::Notices, until::Limit};
 use crate::{
-    output::{Format, OutputArgs, diagnose},
+    output::{Format, OutputArgs, UsageError, diagnose},
     signals::ShutdownSignals,
     units,
 };
@@ -53,9 +54,15 @@ pub(super) struct GroupArgs {
     #[arg(long, value_name = "TOPIC", requires = "group")]
     dead_letter: Option<TopicName>,
     /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*
-    /// variables. Exit code 0 acknowledges the record; any other causes a redelivery
+    /// variables. Exit code 0 acknowledges the record; by default, any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with_all = ["raw", "template"])]
     pub(super) exec: Option<String>,
+    /// Exit codes with which the command says that a dependency is down: the record waits, and uses up no delivery
+    #[arg(long, value_name = "CODES", requires = "exec", value_delimiter = ',', value_parser = value_parser!(i32).range(1..=255))]
+    pub(super) unavailable_exit_code: Vec<i32>,
+    /// Exit codes with which the command rejects a record, which becomes a dead letter at once
+    #[arg(long, value_name = "CODES", requires = "exec", value_delimiter = ',', value_parser = value_parser!(i32).range(1..=255))]
+    pub(super) reject_exit_code: Vec<i32>,
     /// How long a rebalance waits for a running command before that is killed and its record moves [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
     rebalance_timeout: Option<Duration>,
@@ -119,6 +126,11 @@ fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
 /// Joins the group, and handles records until `--count`, `--until`, a signal or an error.
 pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<ExitCode> {
     let group = args.group.group.as_ref().context("--group is missing")?;
+    if let Some(code) = args.group.reject_exit_code.iter().find(|code| args.group.unavailable_exit_code.contains(code))
+    {
+        anyhow::bail!(UsageError::new(format!("{code} is in both --reject-exit-code and --unavailable-exit-code")));
+    }
+
     let client = args.connect().await?;
     let builder = member_builder(&client, &args, group.as_str());
 

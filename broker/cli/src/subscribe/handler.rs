@@ -11,7 +11,7 @@ use std::{
 use busbar_client::{ConsumeError, GroupHandle, LeaseEnd, Received, Runner};
 use tokio::sync::Notify;
 
-use super::Args;
+use super::{Args, group::GroupArgs};
 use crate::{exec::Exec, output::diagnose};
 
 pub(super) struct Handler<'a> {
@@ -82,7 +82,7 @@ impl<'a> Handler<'a> {
     /// started is an error, because it would fail for every record.
     async fn process(&self, record: Received) -> anyhow::Result<bool> {
         let outcome = match &self.exec {
-            Some(exec) => run_command(exec, &record).await?,
+            Some(exec) => run_command(exec, &self.args.group, &record).await?,
             None => {
                 self.args.printing.print(&record, self.args.output)?;
                 Outcome::Succeeded
@@ -96,6 +96,8 @@ impl<'a> Handler<'a> {
                 self.explain_count(&record, &reason);
                 record.nack_because(None, reason)
             }
+            Outcome::Unavailable(reason) => record.nack_unavailable(reason),
+            Outcome::Rejected(reason) => record.reject(reason),
             Outcome::Lost => {
                 // The loss is reported already, and the record is delivered again even if the release is too late.
                 let _ = record.release(Duration::ZERO, "its command was killed, because its lease was lost");
@@ -143,6 +145,8 @@ impl Runner for Handler<'_> {
 enum Outcome {
     Succeeded,
     Failed(String),
+    Unavailable(String),
+    Rejected(String),
     /// The lease was lost through no fault of the record, which another member may have by now.
     Lost,
 }
@@ -152,15 +156,17 @@ enum Outcome {
 ///
 /// `keep_leased` renews the lease without a limit, unless an operator's policy sets the lease as a timeout. Only then
 /// can the result be `LeaseEnd::Limit`.
-async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Outcome> {
+async fn run_command(exec: &Exec, args: &GroupArgs, record: &Received) -> anyhow::Result<Outcome> {
     let policy = record.settings().lease_policy.clone();
     match record.keep_leased(Duration::MAX, exec.run(record, Some(record.attempt()))).await {
         Ok(exited) => {
             let status = exited?.status;
-            Ok(if status.success() {
-                Outcome::Succeeded
-            } else {
-                Outcome::Failed(format!("its command ended with {status}"))
+            let reason = format!("its command ended with {status}");
+            Ok(match status.code() {
+                Some(0) => Outcome::Succeeded,
+                Some(code) if args.unavailable_exit_code.contains(&code) => Outcome::Unavailable(reason),
+                Some(code) if args.reject_exit_code.contains(&code) => Outcome::Rejected(reason),
+                _ => Outcome::Failed(reason),
             })
         }
         Err(LeaseEnd::Limit(lease)) => {

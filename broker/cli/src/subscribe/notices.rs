@@ -49,6 +49,7 @@ impl Notices {
             DeliveryAction::BreakerOpened
             | DeliveryAction::BreakerClosed
             | DeliveryAction::OutageDetected
+            | DeliveryAction::DependencyUnavailable(_)
             | DeliveryAction::DeadLettered => event.to_string(),
             // The other actions can happen to every record, and would flood stderr.
             _ => {

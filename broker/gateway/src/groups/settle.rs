@@ -45,6 +45,11 @@ pub(super) struct Nack {
     delay_ms: Option<u64>,
     /// For the dead letter, if the record becomes one. At most 1 KiB.
     reason: Option<String>,
+    /// A dependency of the worker is down. The records use up no delivery, and are retried slowly until one of them
+    /// succeeds. Not with `delay_ms`.
+    // Left out if false, because the request may be forwarded to a node that does not know the key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    unavailable: bool,
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
@@ -69,6 +74,7 @@ pub(super) struct Extend {
 enum Action<'a> {
     Ack,
     Nack(Option<Duration>, &'a str),
+    Unavailable(&'a str),
     Reject(&'a str),
     Extend(Duration),
 }
@@ -172,6 +178,7 @@ impl Action<'_> {
         match *self {
             Self::Ack => Settle::Ack,
             Self::Nack(after, reason) => Settle::Nack { after, reason: reason.to_owned() },
+            Self::Unavailable(reason) => Settle::Unavailable { reason: reason.to_owned() },
             Self::Reject(reason) => Settle::Reject { reason: reason.to_owned() },
             Self::Extend(by) => Settle::Extend { by: Some(by) },
         }
@@ -183,6 +190,7 @@ impl Action<'_> {
             Self::Nack(delay, reason) => {
                 member.settle(numbers, |record| record.nack_because(delay, reason).is_ok()).await
             }
+            Self::Unavailable(reason) => member.settle(numbers, |record| record.nack_unavailable(reason).is_ok()).await,
             Self::Reject(reason) => member.settle(numbers, |record| record.reject(reason).is_ok()).await,
             Self::Extend(by) => numbers.iter().map(|number| member.extend(*number, by)).collect(),
         }
@@ -229,7 +237,14 @@ pub(super) async fn ack(request: Settlement<Ack>) -> Result<Response, Problem> {
 pub(super) async fn nack(request: Settlement<Nack>) -> Result<Response, Problem> {
     let delay_ms = request.body.delay_ms.map(|ms| within("delay_ms", ms, 0..=86_400_000)).transpose()?;
     let reason = reason(request.body.reason.as_deref(), "not acknowledged")?;
-    request.apply(&request.body.receipts, Action::Nack(delay_ms.map(Duration::from_millis), reason)).await
+    if request.body.unavailable && delay_ms.is_some() {
+        let detail = "delay_ms can't be combined with unavailable, which chooses the delays itself";
+        return Err(Problem::new(Reason::InvalidArgument, detail));
+    }
+
+    let delay = delay_ms.map(Duration::from_millis);
+    let action = if request.body.unavailable { Action::Unavailable(reason) } else { Action::Nack(delay, reason) };
+    request.apply(&request.body.receipts, action).await
 }
 
 /// Give up records

@@ -256,6 +256,7 @@ fn settlement(wire: &ops::Settlement) -> Result<Settlement, Refusal> {
     let action = match wire.kind() {
         SettlementKind::Ack => Action::Ack,
         SettlementKind::Nack => Action::Nack { after, reason: reason("not acknowledged"), counts: true },
+        SettlementKind::NackUncounted if wire.is_unavailable => Action::Unavailable { reason: reason("unavailable") },
         SettlementKind::NackUncounted => Action::Nack { after, reason: reason("not acknowledged"), counts: false },
         SettlementKind::Release => {
             Action::Release { after: after.unwrap_or_default(), reason: (!text.is_empty()).then(|| text.into()) }

@@ -89,6 +89,7 @@ impl MonitoringHandler {
         backup_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
         self.queues.export(&self.node, out);
+        self.traffic.export(out);
         transaction_metrics::export(&self.node, out);
         table_metrics::export(&self.node, out);
         remote_metrics::export(&self.node, out);

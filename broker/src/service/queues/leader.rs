@@ -323,6 +323,17 @@ impl Leader {
             self.shared.node.queues.spared_failures.fetch_add(report.spared_failures, Relaxed);
         }
 
+        if let Some(reason) = &report.unavailable
+            && self.queue.dependency_log.lock().note(clock(&self.shared.node).now)
+        {
+            tracing::warn!(
+                group = %self.queue.name,
+                topic = %self.topic,
+                ?reason,
+                "a dependency is unavailable; jobs wait, and use up no deliveries"
+            );
+        }
+
         if report.has_begun && self.shared.outage_log.note(self.shared.node.clock.now()).is_some() {
             tracing::warn!(
                 group = %self.queue.name,

@@ -84,6 +84,7 @@ pub use self::{
 };
 use crate::{
     delayed_ranges::DelayedRanges,
+    dependency::Unavailable,
     ranges::Ranges,
     shares::RedeliveryStreak,
     state::{DeliveryHistory, MARKER_BYTES_MAX, STATE_BYTES_MAX, State, WAIT_MAX},
@@ -143,6 +144,7 @@ pub struct Window<R> {
     ranges: DelayedRanges,
     turns: Turns,
     postponed: Postponed,
+    unavailable: Unavailable,
     /// The last rescan takes back the records that are due by this time.
     cutoff_ms: i64,
     /// The version whose commit includes the last record that a rescan took back.
@@ -203,6 +205,7 @@ impl<R> Window<R> {
             ranges: DelayedRanges::new(delayed),
             turns: Turns::default(),
             postponed: Postponed::new(runs, &mut history),
+            unavailable: Unavailable::default(),
             cutoff_ms: i64::MIN,
             taken_back: Version::default(),
             released_before_ms: 0,
@@ -337,6 +340,7 @@ impl<R> Window<R> {
     /// Fires the timers that are due. Returns the records whose lease expired.
     pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
         self.postponed.runs.advance(self.stop, clock.now);
+        self.wake_unavailable(clock.now);
 
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
@@ -612,7 +616,8 @@ impl<R> Window<R> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
         let held = self.redeliveries_held.filter(|at| *at > clock.now);
         let pass = self.postponed.runs.wake_at();
-        [self.timers.first().map(|&(at, _)| at), due, held, pass].into_iter().flatten().min()
+        let probe = self.unavailable.wake_at(clock.now);
+        [self.timers.first().map(|&(at, _)| at), due, held, pass, probe].into_iter().flatten().min()
     }
 
     /// The end of the longest lease that the application has extended.

@@ -26,7 +26,10 @@ use super::{
     inspection::{done, millis, of_history, of_run, reason_of},
     postponed,
 };
-use crate::outage::{Nack, Spared, spared_delay};
+use crate::{
+    dependency::PROBE_INTERVAL,
+    outage::{Nack, Spared, spared_delay},
+};
 
 /// How a record became done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +57,7 @@ impl<R> Window<R> {
     /// Marks the record as done. This also works after the lease expired, until the record is redelivered.
     pub fn ack(&mut self, offset: Offset, delivery: u32) -> Result<(), Stale> {
         self.latest(offset, delivery)?;
+        self.unavailable.succeeded(offset);
         self.finish(offset, Completion::Acked);
         Ok(())
     }
@@ -85,6 +89,35 @@ impl<R> Window<R> {
         self.entries.entry(offset).and_modify(|entry| entry.deliveries.uncounted += 1);
         self.back_off(offset, after, reason, clock);
         Ok(())
+    }
+
+    /// Like [`Self::nack_uncounted`], for a dependency that is down. [`crate::dependency`] times the redelivery.
+    pub fn nack_unavailable(&mut self, id: DeliveryId, reason: Arc<str>, clock: &Clock) -> Result<(), Stale> {
+        let Phase::Leased { .. } = self.latest(id.offset, id.delivery)? else { return Err(Stale) };
+        self.unschedule(id.offset);
+        self.entries.entry(id.offset).and_modify(|entry| entry.deliveries.uncounted += 1);
+
+        let wait = self.unavailable.failed(id.offset, reason.clone(), self.policy.backoff, clock);
+        self.schedule_redelivery(id.offset, clock.now + wait, reason, clock);
+        Ok(())
+    }
+
+    /// Queues the records that have waited long enough for their dependency.
+    pub(super) fn wake_unavailable(&mut self, now: Instant) {
+        for offset in self.unavailable.take_due(now) {
+            if let Some(entry) = self.entries.get_mut(&offset)
+                && let Phase::Backoff { until } = entry.phase
+            {
+                entry.phase = Phase::Queued;
+                self.timers.remove(&(until, offset));
+                self.queue(offset);
+            }
+        }
+    }
+
+    /// How many records wait for an unavailable dependency, and the latest reason.
+    pub fn unavailable(&self) -> Option<(u64, Arc<str>)> {
+        self.unavailable.status()
     }
 
     /// Like [`Self::nack_uncounted`], with the backoff of an outage.
@@ -218,26 +251,32 @@ impl<R> Window<R> {
 
     /// Schedules the redelivery of a failed record, and returns its time.
     fn back_off(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> Instant {
-        let since = self.change();
         let deliveries = self.entries.get(&offset).map_or(1, Entry::attempts);
         let wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
         let until = clock.now + wait;
 
+        self.unavailable.forget(offset);
+        self.schedule_redelivery(offset, until, reason, clock);
+        if after.is_some_and(|requested| requested >= postponed::DELAY_MIN) && self.entries.contains_key(&offset) {
+            self.postponed.in_window.insert(offset);
+        }
+        until
+    }
+
+    fn schedule_redelivery(&mut self, offset: Offset, until: Instant, reason: Arc<str>, clock: &Clock) {
+        let since = self.change();
         if let Some(entry) = self.entries.get_mut(&offset) {
             entry.suspicion = Suspicion::None;
             entry.since = since;
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::Backoff { until };
             self.timers.insert((until, offset));
-            if after.is_some_and(|requested| requested >= postponed::DELAY_MIN) {
-                self.postponed.in_window.insert(offset);
-            }
         }
-        until
     }
 
     fn route_to_dlq(&mut self, offset: Offset, reason: Arc<str>, clock: &Clock) {
         self.change();
+        self.unavailable.forget(offset);
         if let Some(entry) = self.entries.get_mut(&offset) {
             entry.suspicion = Suspicion::None;
             entry.failure = Some((reason, clock.unix_ms));
@@ -324,6 +363,7 @@ impl<R> Window<R> {
     /// Removes an entry and marks its offset as done.
     fn remove(&mut self, offset: Offset) -> Option<Entry<R>> {
         self.unschedule(offset);
+        self.unavailable.forget(offset);
         let entry = self.entries.remove(&offset)?;
         self.bytes -= entry.bytes;
         self.newest_ms = self.newest_ms.max(entry.timestamp_ms);
@@ -503,7 +543,11 @@ impl<R> Window<R> {
         }
 
         for (&offset, entry) in &self.entries {
-            if let Some(history) = entry.history(now) {
+            if let Some(mut history) = entry.history(now) {
+                // The next owner would not know that a recovery ends this wait.
+                if self.unavailable.contains(offset) {
+                    history.wait = history.wait.min(PROBE_INTERVAL);
+                }
                 histories.insert(offset, history);
             }
         }
@@ -556,6 +600,7 @@ impl<R> Window<R> {
         let entry = self.entries.get(&offset);
         let (obstacle, blocking) = match inspection.stage() {
             RecordStage::Unread | RecordStage::Queued => self.obstacle(offset),
+            RecordStage::Backoff if self.unavailable.contains(offset) => (Obstacle::Dependency, None),
             RecordStage::InFlight if self.solo_offset == Some(offset) => (Obstacle::Isolation, None),
             RecordStage::GivenUp if self.withheld.contains(&offset) => (Obstacle::Canary, None),
             RecordStage::BehindKey => {

@@ -78,6 +78,10 @@ pub(in crate::group) enum Settlement {
         after: Option<Duration>,
         reason: Arc<str>,
     },
+    /// Like `NackUncounted`, with retries that are paced for a dependency that is down.
+    Unavailable {
+        reason: Arc<str>,
+    },
     /// A failure that the breaker does not see.
     NackPastBreaker {
         after: Option<Duration>,
@@ -402,6 +406,10 @@ impl<C> Dispatcher<C> {
             Settlement::NackUncounted { after, reason } => {
                 self.tell_breaker(window, offset, delivery, clock);
                 window.nack_uncounted(offset, delivery, after, reason, clock)?;
+            }
+            Settlement::Unavailable { reason } => {
+                self.tell_breaker(window, offset, delivery, clock);
+                window.nack_unavailable(id, reason, clock)?;
             }
             Settlement::NackPastBreaker { after, reason, counts } => {
                 if counts {

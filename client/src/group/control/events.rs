@@ -42,6 +42,9 @@ pub enum DeliveryAction {
     /// Several records failed with no success between them, so failures use up no deliveries for a while; see
     /// [`GroupBuilder::outage_grace`](crate::GroupBuilder::outage_grace).
     OutageDetected,
+    /// A handler has reported a dependency as [unavailable](crate::Received::nack_unavailable), with this reason. Each
+    /// outage has one such event.
+    DependencyUnavailable(Arc<str>),
 }
 
 impl DeliveryAction {
@@ -58,6 +61,7 @@ impl DeliveryAction {
             Self::FaultAbort => "abort",
             Self::FaultDuplicate => "duplicate",
             Self::OutageDetected => "outage_detected",
+            Self::DependencyUnavailable(_) => "dependency_unavailable",
         }
     }
 }
@@ -86,6 +90,9 @@ impl fmt::Display for DeliveryEvent {
         }
         let text = match &self.action {
             DeliveryAction::SettingsChanged(settings) => return write!(f, ": {settings}"),
+            DeliveryAction::DependencyUnavailable(reason) => {
+                return write!(f, ": a dependency is unavailable; records wait, and use up no deliveries: {reason:?}");
+            }
             DeliveryAction::BreakerOpened => "the breaker opened; deliveries pause until a probe succeeds",
             DeliveryAction::BreakerClosed => "the breaker closed; deliveries resume",
             DeliveryAction::Probe => "delivered as a probe",
@@ -140,7 +147,9 @@ impl EventLog {
         }
 
         match event.action {
-            DeliveryAction::BreakerOpened | DeliveryAction::OutageDetected => tracing::warn!(group, "{event}"),
+            DeliveryAction::BreakerOpened
+            | DeliveryAction::OutageDetected
+            | DeliveryAction::DependencyUnavailable(_) => tracing::warn!(group, "{event}"),
             DeliveryAction::BreakerClosed | DeliveryAction::SettingsChanged(_) => tracing::info!(group, "{event}"),
             _ => tracing::debug!(group, "{event}"),
         }
@@ -160,6 +169,10 @@ impl EventLog {
 
     pub(super) fn count_spared(&self) {
         self.counters.spared.add(1);
+    }
+
+    pub(super) fn count_unavailable(&self) {
+        self.counters.unavailable.add(1);
     }
 
     /// Passes the queued events to the callback.

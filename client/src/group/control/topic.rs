@@ -10,6 +10,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
     budget::Budget,
+    dependency::OutageLog,
     outage::{Sampling, Spared},
 };
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
@@ -30,6 +31,7 @@ struct Inner {
     breaker: Breaker,
     /// Created at its first use.
     budget: Option<Budget>,
+    dependency_log: OutageLog,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,12 @@ pub(in crate::group) struct TopicControl {
 
 impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
-        let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default(), budget: None });
+        let inner = Mutex::new(Inner {
+            settings: Arc::new(settings),
+            breaker: Breaker::default(),
+            budget: None,
+            dependency_log: OutageLog::default(),
+        });
         Self {
             topic,
             events,
@@ -155,6 +162,16 @@ impl TopicControl {
         self.events.count_spared();
         if spared.is_first {
             self.report(None, DeliveryAction::OutageDetected, None);
+        }
+    }
+
+    pub(in crate::group) fn report_unavailable(&self, reason: Arc<str>, now: Instant) {
+        self.events.count_unavailable();
+        self.unreported.note_unavailable();
+
+        let is_first = self.inner.lock().dependency_log.note(now);
+        if is_first {
+            self.report(None, DeliveryAction::DependencyUnavailable(reason), None);
         }
     }
 

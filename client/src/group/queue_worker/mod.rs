@@ -259,7 +259,9 @@ impl Lease {
             let record = (self.receipt.partition, Offset::new(self.receipt.offset));
             match settlement {
                 Settlement::Ack => breaker.succeeded(record),
-                Settlement::Nack { .. } | Settlement::NackUncounted { .. } => _ = breaker.failed(record, now),
+                Settlement::Nack { .. } | Settlement::NackUncounted { .. } | Settlement::Unavailable { .. } => {
+                    _ = breaker.failed(record, now)
+                }
                 _ => breaker.cancel_probe(|probe| probe == record),
             }
         }
@@ -330,6 +332,7 @@ impl From<Settlement> for Settle {
             | Settlement::NackPastBreaker { after, reason, counts: false } => {
                 Self::NackUncounted { after, reason: reason.to_string() }
             }
+            Settlement::Unavailable { reason } => Self::Unavailable { reason: reason.to_string() },
             Settlement::Release { after, .. } => Self::Release { after },
             Settlement::Throttled { after, .. } => Self::Throttled { after },
             Settlement::Reject { reason } => Self::Reject { reason: reason.to_string() },

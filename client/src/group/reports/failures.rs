@@ -4,7 +4,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -14,12 +14,15 @@ use busbar_proto::ops::{ReportFailuresRequest, TopicFailures, traffic_client::Tr
 use crate::group::member::Member;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const REASON_BYTES_MAX: usize = 1 << 10;
 
 /// The failures in one topic since the last report.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Unreported {
     failed: AtomicU32,
     dead_letters: AtomicU32,
+    /// Records may wait for a dependency. Stays set until a report has said that none does.
+    has_unavailable: AtomicBool,
 }
 
 impl Unreported {
@@ -27,6 +30,10 @@ impl Unreported {
         if deliveries > 0 {
             self.failed.fetch_add(deliveries.try_into().unwrap_or(u32::MAX), Relaxed);
         }
+    }
+
+    pub(in crate::group) fn note_unavailable(&self) {
+        self.has_unavailable.store(true, Relaxed);
     }
 
     pub(in crate::group) fn add_dead_letter(&self) {
@@ -64,7 +71,8 @@ fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
     let failed = control.unreported.failed.swap(0, Relaxed);
     let dead_letters = control.unreported.dead_letters.swap(0, Relaxed);
     let push = member.push_status.lock().clone();
-    if failed == 0 && dead_letters == 0 && push.is_none() {
+    let has_unavailable = control.unreported.has_unavailable.swap(false, Relaxed);
+    if failed == 0 && dead_letters == 0 && push.is_none() && !has_unavailable {
         return None;
     }
 
@@ -78,5 +86,23 @@ fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
     {
         failures.dead_letter_topic = producer.topic().to_owned();
     }
+
+    if has_unavailable {
+        add_unavailable(member, &mut failures);
+    }
+    if failures.unavailable_records > 0 {
+        control.unreported.note_unavailable();
+    }
     Some(failures)
+}
+
+fn add_unavailable(member: &Member, failures: &mut TopicFailures) {
+    for owned in member.partitions() {
+        if *owned.topic == *failures.topic
+            && let Some((records, reason)) = owned.with_window(|window| window.unavailable()).flatten()
+        {
+            failures.unavailable_records += records;
+            reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].clone_into(&mut failures.unavailable_reason);
+        }
+    }
 }

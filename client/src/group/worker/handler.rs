@@ -99,6 +99,8 @@ pub(in crate::group) enum Remedy {
     Retry(Option<Duration>),
     #[error("the handler rejects the record")]
     Reject,
+    #[error("a dependency of the handler is unavailable")]
+    Unavailable,
 }
 
 impl HandlerError {
@@ -117,6 +119,12 @@ impl HandlerError {
         Self { remedy: Remedy::Reject, reason: reason.to_string().into() }
     }
 
+    /// A dependency of the handler, such as its database, is down. The record waits for as long as that lasts, and uses
+    /// up no delivery; see [`Received::nack_unavailable`](crate::Received::nack_unavailable).
+    pub fn unavailable(reason: impl fmt::Display) -> Self {
+        Self { remedy: Remedy::Unavailable, reason: reason.to_string().into() }
+    }
+
     pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
         let formatted = panic.downcast_ref::<String>().map(String::as_str);
         let text = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message");
@@ -126,6 +134,11 @@ impl HandlerError {
     /// Whether the error is from [`Self::reject`].
     pub fn is_reject(&self) -> bool {
         self.remedy == Remedy::Reject
+    }
+
+    /// Whether the error is from [`Self::unavailable`].
+    pub fn is_unavailable(&self) -> bool {
+        self.remedy == Remedy::Unavailable
     }
 
     /// The text that a dead letter would have.

@@ -11,6 +11,7 @@ use std::{
 
 use busbar_delivery::{
     dead_letter::{Metadata, stored_name},
+    dependency::Unavailable,
     outage::{Detector, Nack, spared_delay},
     state::WAIT_MAX,
     times::Times,
@@ -35,6 +36,7 @@ pub(super) struct Leases {
     /// The offset to read next.
     next: u64,
     jobs: BTreeMap<u64, Job>,
+    unavailable: Unavailable,
     pub(super) dead_letters: u64,
     pub(super) dropped: u64,
 }
@@ -81,23 +83,38 @@ pub(super) struct DeadLetter {
 
 impl Leases {
     pub(super) fn new(rules: Rules, start: u64) -> Self {
-        Self { rules, next: start, jobs: BTreeMap::new(), dead_letters: 0, dropped: 0 }
+        Self {
+            rules,
+            next: start,
+            jobs: BTreeMap::new(),
+            unavailable: Unavailable::default(),
+            dead_letters: 0,
+            dropped: 0,
+        }
     }
 
     /// Reads the new records, and ends the leases, delays and lifetimes that are over.
     pub(super) fn advance(&mut self, log: &Log, clock: &Clock) {
         self.read_new_jobs(log, clock);
 
+        for offset in self.unavailable.take_due(clock.now) {
+            self.jobs.entry(offset.get()).and_modify(|job| job.phase = Phase::Ready);
+        }
+
         let mut dropped_offsets = Vec::new();
         for (&offset, job) in &mut self.jobs {
             match job.phase {
-                Phase::Leased { until } if until <= clock.now => job.fail(None, LEASE_EXPIRED, &self.rules, clock),
+                Phase::Leased { until } if until <= clock.now => {
+                    self.unavailable.forget(job.record.offset);
+                    job.fail(None, LEASE_EXPIRED, &self.rules, clock);
+                }
                 Phase::Delayed { until } if until <= clock.now => job.phase = Phase::Ready,
                 _ => {}
             }
 
             let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
             if is_waiting && job.times.is_expired(clock.shared_ms) {
+                self.unavailable.forget(job.record.offset);
                 job.give_up_as_expired(clock);
                 if !self.rules.keeps_expired {
                     dropped_offsets.push(offset);
@@ -132,7 +149,7 @@ impl Leases {
             Phase::Delayed { until } | Phase::Leased { until } => Some(until),
             Phase::Ready | Phase::GivenUp => None,
         };
-        self.jobs.values().filter_map(until).min()
+        self.jobs.values().filter_map(until).chain(self.unavailable.wake_at(Instant::now())).min()
     }
 
     /// The jobs that may be leased now, in offset order.
@@ -230,10 +247,22 @@ impl Leases {
             // An ack or a reject still applies after the lease has ended, until the job is leased again.
             (SettlementKind::Ack, _) => {
                 detector.succeeded(job.first_ms, clock);
+                self.unavailable.succeeded(job.record.offset);
                 self.jobs.remove(&settlement.offset);
             }
-            (SettlementKind::Reject, _) => job.give_up(reason, clock),
+            (SettlementKind::Reject, _) => {
+                self.unavailable.forget(job.record.offset);
+                job.give_up(reason, clock);
+            }
+            (SettlementKind::NackUncounted, Phase::Leased { .. }) if settlement.is_unavailable => {
+                let delay =
+                    self.unavailable.failed(job.record.offset, reason.as_str().into(), self.rules.backoff, clock);
+                job.last_failure.clone_from(reason);
+                job.attempts -= 1;
+                job.retry(Some(delay), &self.rules, clock);
+            }
             (SettlementKind::Nack, Phase::Leased { .. }) => {
+                self.unavailable.forget(job.record.offset);
                 let nack = job.describe_nack(partition, &self.rules);
                 // During an outage, a failure says nothing about the job, so the delivery does not count.
                 let spared = self.rules.outage.and_then(|rule| detector.failed(&nack, rule, clock));

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `bad` | always fails |
 //! | `invalid` | rejects the record, also during an outage |
+//! | `ignored` | succeeds, also while the dependency is unavailable |
 //! | `flaky`, `busy`, `panic` | fails, reports an overload or panics at the first call, and then succeeds |
 //! | `long` | runs until [`App::finish`] |
 //! | any other | succeeds |
@@ -24,6 +25,7 @@ pub(super) enum Outcome {
     Done,
     Failed,
     Overloaded,
+    Unavailable,
     Rejected,
     Panicked,
 }
@@ -41,6 +43,8 @@ pub(super) enum Health {
     Up,
     /// Every call fails.
     Down,
+    /// The calls say that a dependency is down.
+    Unavailable,
     /// No call returns.
     Hung,
 }
@@ -131,6 +135,8 @@ impl App {
         call.end(match kind {
             "invalid" => Outcome::Rejected,
             _ if health == Health::Down => Outcome::Failed,
+            "ignored" => Outcome::Done,
+            _ if health == Health::Unavailable => Outcome::Unavailable,
             "bad" => Outcome::Failed,
             "flaky" if is_first => Outcome::Failed,
             "busy" if is_first => Outcome::Overloaded,

@@ -44,11 +44,18 @@ table! {
         reason: "The requester is waiting, and decides whether to retry.",
     };
 
-    CANNOT_REJECT = Difference {
+    CANNOT_SAY_UNAVAILABLE = Difference {
         rules: "1",
-        ways: &[ExecGroup, ExecQueue],
-        behaviour: "A command can't reject a record.",
-        reason: "Every exit code but 0 means a retry, because programs agree on no other.",
+        ways: &[KafkaShare],
+        behaviour: "A worker can't report a dependency as unavailable.",
+        reason: "Kafka's protocol has no such acknowledgement.",
+    };
+
+    SLOWS_DOWN_ITSELF = Difference {
+        rules: "1",
+        ways: &[PushGroup, PushQueue],
+        behaviour: "A 503 slows down all requests, and shows as a pause of the sidecar instead of as unavailable records.",
+        reason: "A 503 may also mean an overload.",
     };
 
     FIXED_GRACE = Difference {

@@ -2,11 +2,16 @@
 
 use anyhow::ensure;
 use busbar_client::Record;
+use busbar_tests::http::{self, Scrape};
+use serde_json::Value;
 
 use super::{
     SECOND,
     app::{App, Calls, Health},
-    differences::{CANNOT_REJECT, FIXED_GRACE, IGNORES_CRASHES, NEEDS_A_SUCCESS, REPLIES_WITH_ERRORS},
+    differences::{
+        CANNOT_SAY_UNAVAILABLE, FIXED_GRACE, IGNORES_CRASHES, NEEDS_A_SUCCESS, NO_KEY_ORDER, REPLIES_WITH_ERRORS,
+        SLOWS_DOWN_ITSELF,
+    },
     fixture::{Fixture, QUICK_RETRIES, Scenario, delivery_limit, numbered, poll_until},
 };
 
@@ -26,6 +31,62 @@ async fn outlast(fixture: &Fixture<'_>, app: &App, deliveries: usize) -> anyhow:
     app.set_health(Health::Up);
     app.wait_until_done(&JOBS).await?;
     fixture.expect_dead_letters(0).await
+}
+
+/// The records that wait for a dependency, as the group's description and the metric show them.
+async fn unavailable_records(fixture: &Fixture<'_>) -> anyhow::Result<(Value, f64)> {
+    let name = &fixture.name;
+    let address = fixture.options().http_address;
+    let (_, description) = http::get(&address, &format!("/v1/groups/{name}")).await?;
+    let scrape = Scrape::of(&[address]).await?;
+
+    let series = format!("busbar_group_unavailable_records{{group=\"{name}\",topic=\"{name}\"}}");
+    Ok((serde_json::from_str::<Value>(&description)?["unavailable"].take(), scrape.sum(&series)))
+}
+
+/// Waits until the description, the metric and `why` show that the first record waits for a dependency.
+async fn expect_shown_as_unavailable(fixture: &Fixture<'_>) -> anyhow::Result<()> {
+    poll_until("the description and the metric show the outage", async || {
+        let (described, metric) = unavailable_records(fixture).await?;
+        Ok(described["reason"].is_string() && metric >= 1.0)
+    })
+    .await?;
+
+    poll_until("why shows the outage", async || {
+        let report = fixture.client.admin().why(&fixture.name, 0, 0).run().await?;
+        Ok(report.groups.iter().any(|group| group.detail.contains("unavailable") && group.last_reason.is_some()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unavailable_dependency_uses_up_no_delivery_while_other_records_succeed() -> anyhow::Result<()> {
+    let steps = async |fixture: &mut Fixture<'_>| {
+        fixture.apply(&[&delivery_limit(1)]).await?;
+        fixture.configure_queue("busbar.key.order", "true").await?;
+        fixture.publish_records(["first", "second"].map(|value| Record::new(value).key("k")).into()).await?;
+        let app = App::new(Health::Unavailable);
+        let _consumer = fixture.start(&app)?;
+
+        for ignored in numbered("ignored", 3) {
+            let calls_before = app.calls().count("first");
+            fixture.publish(&[&ignored]).await?;
+            app.wait_until_done(&[&ignored]).await?;
+            app.wait_until("a retry", |calls| calls.count("first") > calls_before).await?;
+        }
+        if !fixture.has(&SLOWS_DOWN_ITSELF) {
+            expect_shown_as_unavailable(fixture).await?;
+        }
+        if !fixture.has(&NO_KEY_ORDER) {
+            ensure!(app.calls().count("second") == 0, "a record has overtaken its key's first: {:?}", app.calls());
+        }
+
+        app.set_health(Health::Up);
+        app.wait_until_done(&["first", "second"]).await?;
+        poll_until("the outage is shown no more", async || Ok(unavailable_records(fixture).await?.0.is_null())).await?;
+        fixture.expect_dead_letters(0).await
+    };
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).except(&CANNOT_SAY_UNAVAILABLE).run(steps).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +196,7 @@ async fn a_rejection_acts_at_once_during_an_outage() -> anyhow::Result<()> {
         ensure!(app.calls().count("invalid") == 1, "the rejected record came again");
         Ok(())
     };
-    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).except(&CANNOT_REJECT).run(steps).await
+    Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).run(steps).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use busbar_client::Record;
 
 use super::{
     app::{App, Health, Status},
-    differences::{CANNOT_REJECT, NO_KEY_ORDER, OWN_LOOP, REPLIES_WITH_ERRORS},
+    differences::{NO_KEY_ORDER, OWN_LOOP, REPLIES_WITH_ERRORS},
     fixture::{Fixture, QUICK_RETRIES, Scenario},
 };
 
@@ -60,8 +60,7 @@ async fn a_deleted_dead_letter_topic_is_created_again() -> anyhow::Result<()> {
         let _consumer = fixture.start(&app)?;
         fixture.expect_dead_letters(1).await?;
 
-        let deliveries = if fixture.has(&CANNOT_REJECT) { 5 } else { 1 };
-        ensure!(app.calls().total() == deliveries, "wrong number of deliveries: {:?}", app.calls());
+        ensure!(app.calls().total() == 1, "wrong number of deliveries: {:?}", app.calls());
 
         // A dead letter whose acknowledgement is still on its way would be stored again in the new topic.
         fixture.wait_for_commit(1).await?;
@@ -71,7 +70,7 @@ async fn a_deleted_dead_letter_topic_is_created_again() -> anyhow::Result<()> {
 
         fixture.publish(&["last"]).await?;
         app.wait_until_done(&["last"]).await?;
-        ensure!(app.calls().count("invalid-2") == deliveries, "the consumer has started again: {:?}", app.calls());
+        ensure!(app.calls().count("invalid-2") == 1, "the consumer has started again: {:?}", app.calls());
         Ok(())
     };
     Scenario::for_all_ways().except(&REPLIES_WITH_ERRORS).run(steps).await

@@ -8,6 +8,7 @@
 //! | `throughput` | the rates of topics and of the node, and the node's history |
 //! | `groups` | the rates and the history of the groups that this node coordinates |
 //! | `push` | the state of a group's `busbar push` members |
+//! | `unavailable` | the records that wait for a dependency of their handlers |
 //! | `policies` | the policies that act on a producer or a group |
 //! | `stored` | the sizes of topics, and their open transactions |
 //! | `status` | the summary of the cluster and of this node |
@@ -19,6 +20,7 @@ mod push;
 mod status;
 pub(super) mod stored;
 mod throughput;
+mod unavailable;
 mod window;
 
 use std::{
@@ -32,7 +34,10 @@ use busbar_proto::{GroupId, GroupName, MemberId, Reason, Refusal, TopicId, ops};
 use parking_lot::Mutex;
 
 pub use self::producers::{BatchCount, PublishMeter};
-use self::{groups::GroupRates, policies::Policies, producers::Producers, throughput::Throughput};
+use self::{
+    groups::GroupRates, policies::Policies, producers::Producers, throughput::Throughput,
+    unavailable::UnavailableReports,
+};
 use super::{Readiness, group_metrics::GroupMetrics};
 use crate::{
     cluster::LocalNode,
@@ -42,6 +47,7 @@ use crate::{
         diagnostics::{ClientDirectory, ProducerRegistrations},
         groups::router::ShardRouter,
     },
+    telemetry::exposition::Exposition,
 };
 
 const HISTORY_SECONDS: u32 = 300;
@@ -57,6 +63,7 @@ pub struct TrafficHandler {
     pub(crate) clients: Arc<ClientDirectory>,
     throughput: Mutex<Throughput>,
     groups: Mutex<GroupRates>,
+    unavailable: UnavailableReports,
     http_address: OnceLock<String>,
 }
 
@@ -82,10 +89,18 @@ struct Selection<'a> {
 impl TrafficHandler {
     /// Starts the task that samples.
     pub(super) fn start(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, lags: GroupMetrics) -> Arc<Self> {
-        let (producers, throughput, http_address) = Default::default();
+        let (producers, throughput, unavailable, http_address) = Default::default();
         let groups = Mutex::new(GroupRates::new(lags));
-        let handler =
-            Arc::new(Self { node, authorizer, producers, clients: Arc::default(), throughput, groups, http_address });
+        let handler = Arc::new(Self {
+            node,
+            authorizer,
+            producers,
+            clients: Arc::default(),
+            throughput,
+            groups,
+            unavailable,
+            http_address,
+        });
         handler.node.tasks.spawn("sample traffic", handler.clone().sample());
         handler
     }
@@ -125,7 +140,12 @@ impl TrafficHandler {
             let published = self.producers.sample(seconds);
             self.throughput.lock().sample(&self.node.metrics, &published, time_ms, seconds);
             self.groups.lock().sample(&self.node, time_ms, seconds);
+            self.unavailable.remove_old(now);
         }
+    }
+
+    pub(super) fn export(&self, out: &mut Exposition) {
+        self.unavailable.export(&self.node, out);
     }
 
     /// This node's part of the traffic. Takes time in proportion to the number of partitions.
@@ -215,6 +235,17 @@ impl TrafficHandler {
         let (groups, omitted_groups) = self.groups.lock().list(&self.node, &selection, may_see_group);
         response.groups = groups;
 
+        let is_selected = |it: &ops::UnavailableRecords| {
+            may_see_group(&it.group) && is_asked(&request.topic, &it.topic) && may_see_topic(&it.topic)
+        };
+        for mut waiting in self.unavailable.list(&self.node).into_iter().filter(is_selected).take(LISTED_MAX) {
+            // A reason often quotes the record.
+            if !self.authorizer.allows(context, Access::Subscribe(&waiting.topic)) {
+                waiting.reason.clear();
+            }
+            response.unavailable.push(waiting);
+        }
+
         let omitted_topics =
             keep_busiest(&mut response.topics, |topic| topic.records_per_second + topic.read_records_per_second);
         let omitted_producers =
@@ -255,6 +286,7 @@ impl TrafficHandler {
         for failures in topics.iter().filter(|it| subscribed.iter().any(|name| name.as_str() == it.topic)) {
             if let Some(topic) = self.node.catalog.read(|catalog| Some(catalog.topics().by_name(&failures.topic)?.id)) {
                 self.groups.lock().add_failures(group, member, topic, failures);
+                self.unavailable.insert((group.clone(), topic, member), failures, self.node.clock.now());
             }
         }
         Ok(())

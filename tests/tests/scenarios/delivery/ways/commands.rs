@@ -46,7 +46,8 @@ pub(super) async fn exec(adapter: &Adapter) -> anyhow::Result<()> {
     socket.set_nonblocking(true)?;
     tokio::spawn(serve_commands(UnixStream::from_std(socket)?, adapter.app.clone()));
 
-    let mut command = cli::command(&["sub", "--exec", SCRIPT]);
+    let mut command =
+        cli::command(&["sub", "--exec", SCRIPT, "--reject-exit-code", "65", "--unavailable-exit-code", "69,75"]);
     command.stdout(OwnedFd::from(stdout));
     if let Some(grace) = adapter.options.outage_grace {
         command.args(["--outage-grace", &format!("{}ms", grace.as_millis())]);
@@ -104,6 +105,7 @@ async fn serve_requests(stream: TcpStream, app: App) -> anyhow::Result<()> {
             Outcome::Done => "200 OK",
             Outcome::Failed => "500 Internal Server Error",
             Outcome::Overloaded => "429 Too Many Requests\r\nretry-after: 1",
+            Outcome::Unavailable => "503 Service Unavailable",
             Outcome::Rejected => "422 Unprocessable Entity",
             Outcome::Panicked => return Ok(()),
         };
@@ -138,7 +140,9 @@ async fn serve_commands(mut socket: UnixStream, app: App) -> anyhow::Result<()> 
 
         let statement = match outcome {
             Outcome::Done => "exit 0",
-            Outcome::Failed | Outcome::Overloaded | Outcome::Rejected => "exit 1",
+            Outcome::Failed | Outcome::Overloaded => "exit 1",
+            Outcome::Rejected => "exit 65",
+            Outcome::Unavailable => "exit 75",
             Outcome::Panicked => &format!("kill -KILL {id}"),
         };
         writer.write_all(format!("{id} {statement}\n").as_bytes()).await?;

@@ -50,10 +50,15 @@ async fn handle(adapter: &Adapter, delivery: &Value) -> anyhow::Result<()> {
 
     let action = match outcome {
         Outcome::Done => "ack",
-        Outcome::Failed | Outcome::Overloaded | Outcome::Panicked => "nack",
+        Outcome::Failed | Outcome::Overloaded | Outcome::Unavailable | Outcome::Panicked => "nack",
         Outcome::Rejected => "reject",
     };
-    call(&adapter.options, action, &json!({"receipts": receipts})).await?;
+    let mut request = json!({"receipts": receipts});
+    if outcome == Outcome::Unavailable {
+        request["unavailable"] = json!(true);
+        request["reason"] = json!("no database");
+    }
+    call(&adapter.options, action, &request).await?;
     Ok(())
 }
 

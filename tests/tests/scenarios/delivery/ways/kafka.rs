@@ -94,7 +94,7 @@ async fn handle(
 
     let kind = match outcome {
         Outcome::Done => ACCEPT,
-        Outcome::Failed | Outcome::Overloaded | Outcome::Panicked => RELEASE,
+        Outcome::Failed | Outcome::Overloaded | Outcome::Unavailable | Outcome::Panicked => RELEASE,
         Outcome::Rejected => REJECT,
     };
     session.acknowledge(record, kind).await

@@ -75,6 +75,7 @@ async fn handle(app: &App, value: &[u8]) -> Result<(), HandlerError> {
     match app.handle(value).await {
         Outcome::Done => Ok(()),
         Outcome::Failed | Outcome::Overloaded => Err(HandlerError::retry("the handler has failed")),
+        Outcome::Unavailable => Err(HandlerError::unavailable("no database")),
         Outcome::Rejected => Err(HandlerError::reject("the record is invalid")),
         Outcome::Panicked => panic!("the scenario asks for this panic"),
     }
