@@ -217,6 +217,11 @@ impl Jobs {
         }
     }
 
+    /// The jobs that could be leased now, apart from those that may have crashed a worker.
+    pub(super) fn due(&self) -> impl Iterator<Item = Offset> {
+        self.index.new.iter().chain(self.index.redeliveries.iter().map(|(_, offset)| offset)).copied()
+    }
+
     /// Sets [`Index::suspended_below`]. A suspended job keeps its turn and its key.
     pub(super) fn suspend_below(&mut self, end: Offset) {
         let before = self.index.suspended_below;

@@ -14,10 +14,11 @@ use std::{
 };
 
 use busbar_delivery::{
-    outage::{Detector, Nack, Rule, Sampling},
+    breaker::RecordId,
+    outage::{Detector, Nack, Rule},
     window::Clock,
 };
-use busbar_proto::{Offset, PartitionId, TopicId};
+use busbar_proto::{PartitionId, TopicId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -74,12 +75,12 @@ impl Outage {
         }
     }
 
-    pub(super) fn prefers_new_jobs(&self, now: Instant) -> bool {
-        self.detector.lock().sampling(now) == Sampling::BeforeRedeliveries
+    pub(super) fn note_waiting(&self, jobs: impl Iterator<Item = RecordId>) {
+        self.detector.lock().note_waiting(jobs);
     }
 
-    pub(super) fn defers(&self, offset: Offset, now: Instant) -> bool {
-        self.detector.lock().defers((self.partition, offset), now)
+    pub(super) fn set_paused(&self, is_paused: bool, clock: &Clock) {
+        self.detector.lock().set_paused(is_paused, clock);
     }
 
     pub(super) fn succeeded(&mut self, first_delivery_ms: i64, clock: &Clock) {

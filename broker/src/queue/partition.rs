@@ -16,6 +16,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
+    breaker::RecordId,
     outage::{self, Nack},
     state::WAIT_MAX,
     window::{BackoffPolicy, Clock, LEASE_EXPIRED, POSTPONEMENT_MIN},
@@ -89,6 +90,7 @@ impl QueuePartition {
             self.lose(offset, Loss::Crash, LEASE_EXPIRED.into(), workers, clock);
         }
         self.backlog.tick(clock);
+        self.outage.set_paused(self.gate.rules.is_group_paused, clock);
     }
 
     /// When something is to be done without a request.
@@ -106,22 +108,9 @@ impl QueuePartition {
         }
     }
 
-    /// Puts new jobs before redeliveries while the outage detector needs their results.
-    fn offer_for_outage(&self, offer: Offer, now: Instant) -> Offer {
-        let is_held = offer.new && offer.redelivery && self.outage.prefers_new_jobs(now);
-        if is_held { Offer { redelivery: false, ..offer } } else { offer }
-    }
-
-    /// Whether the next job is a retry that the outage detector puts after the topic's other jobs.
-    pub(super) fn is_next_job_deferred(&self, now: Instant) -> bool {
-        let Some(retry) = self.backlog.first(Pick::Redelivery) else { return false };
-        self.outage.defers(retry, now) && !self.offer(Pick::Redelivery).new
-    }
-
-    /// Whether the worker would get a *sample*: a job that the outage detector does not defer.
-    pub(super) fn has_sample_for(&self, want: &Want, workers: &Workers, now: Instant) -> bool {
-        let offer = Offer { suspect: false, ..self.offer(Pick::SafeRedelivery) };
-        !self.is_next_job_deferred(now) && self.gate.pick(offer, want, workers, now).is_some()
+    /// The jobs that wait only for a worker.
+    pub(super) fn waiting_jobs(&self) -> impl Iterator<Item = RecordId> {
+        self.backlog.jobs.due().map(|offset| (self.outage.partition, offset))
     }
 
     /// Whether some worker might get a record now.
@@ -152,7 +141,7 @@ impl QueuePartition {
 
         while leases.records.len() < room.records && leases.isolation.is_none() {
             let redelivery_kind = if risky < risky_max { Pick::Redelivery } else { Pick::SafeRedelivery };
-            let mut offer = self.offer_for_outage(self.offer(redelivery_kind), clock.now);
+            let mut offer = self.offer(redelivery_kind);
             let can_run_alone = room.takes_suspect && leases.records.is_empty() && workers.is_idle(want.worker);
             offer.suspect &= can_run_alone;
 

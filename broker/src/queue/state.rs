@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    Batches, Grant, Payer, QueuePartition, Settled, Settlement, Snapshot, Version, Want, WorkerKind,
+    Action, Batches, Grant, Payer, QueuePartition, Settled, Settlement, Snapshot, Version, Want, WorkerKind,
     request::Room,
     settings::Rules,
     suspects::{self, Choice},
@@ -202,6 +202,12 @@ impl QueueState {
         rules: Option<&Arc<Rules>>,
         clock: &Clock,
     ) -> Option<(Vec<Settled>, Version)> {
+        if settlements.iter().any(|settlement| matches!(settlement.action, Action::Nack { .. })) {
+            let of_topic = self.slots.values().filter(|slot| slot.handle.key.topic == key.topic);
+            let waiting = of_topic.flat_map(|slot| &slot.partition).flat_map(QueuePartition::waiting_jobs);
+            self.slots.get(&key)?.partition.as_ref()?.outage.note_waiting(waiting);
+        }
+
         self.change(key, |partition, workers| {
             rules.into_iter().for_each(|rules| partition.follow(rules));
             partition.tick(workers, clock);
@@ -409,10 +415,8 @@ fn serve(
     let mut grants = Vec::new();
     let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true, takes_suspect };
     let rotated = want.partitions.iter().skip(first).chain(want.partitions.iter().take(first));
-    let yields = |key| !takes_suspect && yields_to_sample(slots, key, workers, want, clock.now);
-    let (yielding, others): (Vec<_>, Vec<_>) = rotated.partition(|&(key, _)| yields(key));
 
-    for (key, rules) in others.into_iter().chain(yielding) {
+    for (key, rules) in rotated {
         let Some(LedPartition { partition: Some(partition), handle, .. }) = slots.get_mut(key) else { continue };
         let debtor = payer_of(want, key, rules);
         if debtor.as_ref().is_some_and(|payer| debts.contains_key(payer)) {
@@ -450,24 +454,6 @@ fn serve(
         *debts.entry(payer).or_default() += 1;
     }
     grants
-}
-
-/// Whether a partition is served last, because the outage detector needs the result of a job in another partition.
-/// Otherwise one job could use up its deliveries before enough others have failed to show an outage.
-fn yields_to_sample(
-    slots: &BTreeMap<PartitionKey, LedPartition>,
-    key: &PartitionKey,
-    workers: &Workers,
-    want: &Want,
-    now: Instant,
-) -> bool {
-    let partition_of = |key: &PartitionKey| slots.get(key)?.partition.as_ref();
-    if !partition_of(key).is_some_and(|partition| partition.is_next_job_deferred(now)) {
-        return false;
-    }
-
-    let keys_of_topic = want.partitions.keys().filter(|other| other.topic == key.topic);
-    keys_of_topic.filter_map(partition_of).any(|other| other.has_sample_for(want, workers, now))
 }
 
 /// Who pays for a request's leases in a partition, if a rate limit applies.

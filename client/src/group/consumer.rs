@@ -22,7 +22,7 @@ use super::{
     error::GroupError,
     handle::GroupHandle,
     member::{Member, session},
-    partition::{AssignedPartition, Next, probe, reader::BufferedRecord, sample::SampleSearch},
+    partition::{AssignedPartition, Next, probe, reader::BufferedRecord},
     queue_worker::QueueWorker,
     received::Received,
     stats::GroupStats,
@@ -416,11 +416,10 @@ impl GroupConsumer {
     }
 
     /// Asks the partitions in turn for a record. A partition keeps its turn for `RECORDS_PER_ROUND` records, for
-    /// `TURN_TIME_MAX`, or until it has no record. A sample for the outage detector may come out of turn.
+    /// `TURN_TIME_MAX`, or until it has no record.
     fn poll_round_robin(&mut self, clock: &Clock) -> Polled {
         let mut wake_at: Option<Instant> = None;
         let mut topics_without_probe = Vec::new();
-        let mut samples = SampleSearch::default();
         // Each poll that finds nothing counts, so the loop ends once it is back at the partition where it began.
         let mut polls_left = self.partitions.len() + 1;
         while polls_left > 0 {
@@ -431,10 +430,7 @@ impl GroupConsumer {
             }
 
             let Some(owned) = self.partitions.get(self.current) else { break };
-            let (owned, next) = match samples.next(&self.member, &self.partitions, self.current, clock) {
-                Some(sample) => sample,
-                None => poll_or_probe(&self.member, &self.partitions, owned, &mut topics_without_probe, clock),
-            };
+            let (owned, next) = poll_or_probe(&self.member, &self.partitions, owned, &mut topics_without_probe, clock);
 
             match next {
                 Next::Record(delivery_id, record, events) => {

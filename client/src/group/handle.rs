@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use busbar_proto::ops;
 use futures::future::BoxFuture;
 
-use super::{member::Member, progress::GroupProgress, queue_worker::QueueWorker, stats::GroupStats};
+use super::{control::Controls, member::Member, progress::GroupProgress, queue_worker::QueueWorker, stats::GroupStats};
 use crate::{admin::Admin, error::ClientError, queue::Queue, resilience::breaker::BreakerState};
 
 /// A handle to a [`Worker`](crate::Worker) or a [`GroupConsumer`](crate::GroupConsumer), as for a health endpoint. Cheap
@@ -65,12 +65,14 @@ impl GroupHandle {
     /// A queue's worker leases nothing meanwhile, and releases the records that it has leased ahead.
     pub fn pause(&self) {
         self.member.is_paused.store(true, Ordering::Release);
+        Controls::note_pause(&self.member);
         self.worker.iter().for_each(|worker| worker.pause_changed());
     }
 
     /// Ends a pause.
     pub fn resume(&self) {
         self.member.is_paused.store(false, Ordering::Release);
+        Controls::note_pause(&self.member);
         self.worker.iter().for_each(|worker| worker.pause_changed());
         self.member.inbox.wake();
     }

@@ -149,3 +149,43 @@ async fn bad_records_that_fill_the_window_do_not_stop_the_good_ones() {
     assert_eq!(stats.acked, 195);
     assert_eq!(stats.dead_lettered, 5);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_record_with_good_ones_behind_its_key_gets_no_extra_delivery() {
+    let client = client_with(&[0]).await;
+    let producer = client.producer("t").build().await.expect("a producer");
+    for _ in 0..10 {
+        drop(producer.send(Record::new("order").key("k")).await.expect("room"));
+    }
+    producer.close().await.expect("stored");
+
+    let stats = work(client.group("g").topics(["t"]), SECOND, |offset| offset == 0).await;
+    assert_eq!(stats.dead_lettered, 1);
+    assert_eq!(stats.nacked, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_slow_bad_records_let_the_backlog_pass() {
+    let stats = work(group_with(10).await, 5 * SECOND, |offset| offset < 2).await;
+    assert_eq!(stats.dead_lettered, 2);
+    assert!(stats.nacked <= 12, "{stats:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_uses_up_no_grace_period() {
+    let group = group_with(10).await.outage_grace(30 * SECOND);
+    let worker = group.worker().build().await.expect("a worker");
+    let handle = worker.handle();
+    let steps = async {
+        sleep(2 * SECOND).await;
+        handle.pause();
+        sleep(600 * SECOND).await;
+        handle.resume();
+        sleep(25 * SECOND).await;
+        assert_eq!(handle.stats().dead_lettered, 0);
+        sleep(120 * SECOND).await;
+    };
+
+    worker.run(async |_: Job| Err(HandlerError::retry("no database")), steps).await.expect("an orderly stop");
+    assert_eq!(handle.stats().dead_lettered, 10);
+}

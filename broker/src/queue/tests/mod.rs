@@ -184,6 +184,7 @@ impl Fixture {
             action: action.clone(),
         };
         let settlements: Vec<_> = offsets.iter().map(settlement).collect();
+        self.partition.outage.note_waiting(self.partition.waiting_jobs());
         let results = self.partition.settle(&settlements, (worker, self.rules.kind), &mut self.workers, &self.clock);
         self.commit();
         results

@@ -133,3 +133,45 @@ fn jobs_that_wait_for_a_dependency_wake_at_its_recovery_and_after_an_election() 
     assert_eq!(queue.lease(1, 1_000).len(), 1_000 - probes.len());
     assert_eq!(queue.given_up(), []);
 }
+
+#[test]
+fn a_short_delay_is_only_the_least_in_an_outage() {
+    let mut queue = with_default_rule(100);
+    for _ in 0..300 {
+        round(&mut queue, 100, &nack_after(SECOND / 10), SECOND / 10);
+    }
+
+    assert!(queue.inspect(0).uncounted_attempts < 15, "{:?}", queue.inspect(0));
+    assert_eq!(queue.given_up(), []);
+}
+
+#[test]
+fn a_pause_uses_up_no_grace_period() {
+    let mut queue = with_default_rule(10);
+    round(&mut queue, 10, &nack(), SECOND);
+
+    queue.rules.is_group_paused = true;
+    round(&mut queue, 10, &nack(), 2 * DEFAULT_GRACE);
+    queue.rules.is_group_paused = false;
+    for _ in 0..290 {
+        round(&mut queue, 10, &nack(), SECOND);
+    }
+    assert_eq!(queue.given_up(), []);
+
+    for _ in 0..60 {
+        round(&mut queue, 10, &nack(), SECOND);
+    }
+    assert_eq!(queue.given_up().len(), 10);
+}
+
+#[test]
+fn a_bad_job_with_good_ones_behind_its_key_gets_no_extra_delivery() {
+    let mut queue = Fixture::new([Some(1); 10], true);
+    queue.rules.outage = Choices::default().rule();
+
+    for _ in 0..5 {
+        round(&mut queue, 10, &nack(), Duration::ZERO);
+    }
+
+    assert_eq!(queue.given_up().len(), 1);
+}

@@ -9,7 +9,10 @@
 //! During an outage a nack is *spared*: the delivery does not count towards the record's limit. Callers report only
 //! nacks that would otherwise count. Rejections, lost leases and crashes are never spared.
 //!
-//! Invariant: without a success, no failure is spared for longer than the grace period.
+//! The order of delivery does not matter: a record that runs out of deliveries before enough others have had their turn
+//! is spared until they have.
+//!
+//! Invariant: without a success, no failure is spared for longer than the grace period, apart from pauses.
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +29,7 @@ use crate::{
 /// Long enough for a database to restart or fail over.
 pub const DEFAULT_GRACE: Duration = Duration::from_secs(300);
 /// This many different records must fail with no success between them.
-const RECORDS_MIN: usize = 3;
+pub const RECORDS_MIN: usize = 3;
 /// A breaker states that outages are expected, so only a lone record is taken for a bad one.
 const RECORDS_MIN_WITH_BREAKER: usize = 2;
 /// Keeps a worker without a backoff from retrying in a tight loop for the whole outage.
@@ -101,28 +104,15 @@ impl Nack {
 /// A nack that uses up no delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spared {
-    /// The delay before the redelivery, unless the handler has asked for another.
+    /// The delay before the redelivery, unless the handler has asked for a longer one.
     pub backoff: Duration,
     /// No earlier nack of this outage was spared, so the caller reports the outage.
     pub is_first: bool,
 }
 
-/// The delay after a spared nack. No delivery limit ends these retries, so a `requested` delay has a minimum too.
+/// The delay after a spared nack. No delivery limit ends these retries, so a `requested` delay is only the least.
 pub fn spared_delay(requested: Option<Duration>, backoff: Duration) -> Duration {
-    requested.map_or(backoff, |delay| delay.max(BACKOFF_MIN))
-}
-
-/// Whether the detector needs the result of a record outside the current streak of failures.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Sampling {
-    #[default]
-    None,
-    /// Other records of the topic go before the [deferred](Detector::defers) retries. Otherwise a slow handler, or one
-    /// without a backoff, would use up the first record's deliveries before enough others have failed.
-    BeforeRedeliveries,
-    /// A full window reads on. Otherwise bad records that fill the window would keep out the good record that ends the
-    /// supposed outage.
-    BeyondWindow,
+    requested.map_or(backoff, |delay| delay.max(backoff).max(BACKOFF_MIN))
 }
 
 /// The latest times of the acknowledged records, in milliseconds since the Unix epoch.
@@ -138,9 +128,10 @@ struct Streak {
     /// The different records that have failed, up to the number that makes an outage.
     records: Vec<RecordId>,
     outage_since: Option<Instant>,
-    has_spared: bool,
-    /// The kind of sampling that is needed, and until when.
-    sampling: Option<(Sampling, Instant)>,
+    /// The end of the grace period, once the outage has spared a nack.
+    spares_until: Option<Instant>,
+    /// Some of the records that could be delivered now.
+    waiting: Vec<RecordId>,
 }
 
 /// Tells an outage from bad records.
@@ -151,6 +142,8 @@ pub struct Detector {
     last_failure_ms: i64,
     /// The time of the last failure during any outage.
     last_outage_ms: i64,
+    paused_at: Option<Instant>,
+    resumed_ms: i64,
 }
 
 impl Detector {
@@ -160,14 +153,25 @@ impl Detector {
         self.successes.is_some_and(|successes| successes.first_delivery_ms > self.last_failure_ms)
     }
 
-    pub fn sampling(&self, now: Instant) -> Sampling {
-        self.streak.sampling.filter(|(_, until)| now < *until).map_or(Sampling::None, |(sampling, _)| sampling)
+    /// Whether an outage spares nacks. A full window then reads on, or bad records that fill the window would keep out
+    /// the good record that ends the supposed outage.
+    pub fn is_sparing(&self, now: Instant) -> bool {
+        self.streak.spares_until.is_some_and(|until| now < until)
     }
 
-    /// Whether the record's retry goes after the topic's other records, in any partition. Another failure of the same
-    /// record would use up a delivery, and tell nothing about an outage.
-    pub fn defers(&self, record: RecordId, now: Instant) -> bool {
-        self.sampling(now) == Sampling::BeforeRedeliveries && self.streak.records.contains(&record)
+    /// Notes which of the topic's records could be delivered now. Call it before a record's last delivery fails.
+    pub fn note_waiting(&mut self, records: impl IntoIterator<Item = RecordId>) {
+        self.streak.waiting = records.into_iter().take(RECORDS_MIN).collect();
+    }
+
+    /// Notes whether the deliveries are paused, which uses up no grace period.
+    pub fn set_paused(&mut self, is_paused: bool, clock: &Clock) {
+        if is_paused {
+            self.paused_at.get_or_insert(clock.now);
+        } else if let Some(paused_at) = self.paused_at.take() {
+            self.streak.outage_since = self.streak.outage_since.map(|since| since + (clock.now - paused_at));
+            self.resumed_ms = clock.unix_ms;
+        }
     }
 
     /// Notes the acknowledgement of a record that was first delivered at `first_delivery_ms`.
@@ -196,8 +200,7 @@ impl Detector {
         if self.streak.outage_since.is_none() {
             self.extend_streak(nack, rule, clock.now);
         }
-        // Until enough different records have failed, there is no outage and the nack counts.
-        let outage_since = self.streak.outage_since?;
+        let Some(outage_since) = self.streak.outage_since else { return self.spare_for_others(nack, rule, clock) };
         let grace_end = outage_since + rule.grace;
         self.last_outage_ms = clock.unix_ms;
 
@@ -210,7 +213,20 @@ impl Detector {
         Some(self.spare(nack, rule, grace_end, clock))
     }
 
-    /// Chooses the backoff of a spared nack, and asks for untried records, whose success would end the outage.
+    /// Spares a record's last delivery if the records that wait for their turn may still show an outage.
+    fn spare_for_others(&self, nack: &Nack, rule: Rule, clock: &Clock) -> Option<Spared> {
+        let Streak { records, waiting, .. } = &self.streak;
+        let untried = waiting.iter().filter(|record| !records.contains(record)).count();
+        let may_be_outage = records.contains(&nack.record) && records.len() + untried >= rule.records_min;
+        if nack.attempt < nack.deliveries_max || !may_be_outage || self.age(nack, clock) >= rule.grace {
+            return None;
+        }
+
+        // Retries go first, so the others get their turn only if the record sits out a whole round of retries.
+        let round = nack.previous_failure_ms.map_or(Duration::ZERO, |failure_ms| elapsed(failure_ms, clock));
+        Some(Spared { backoff: round + BACKOFF_MIN, is_first: false })
+    }
+
     fn spare(&mut self, nack: &Nack, rule: Rule, grace_end: Instant, clock: &Clock) -> Spared {
         // A breaker paces the retries itself, and a long backoff would delay the probe that finds the recovery.
         let backoff = if rule.has_breaker {
@@ -218,9 +234,7 @@ impl Detector {
         } else {
             nack.uncounted_backoff(clock.random)
         };
-        let is_first = !self.streak.has_spared;
-        self.streak.has_spared = true;
-        self.streak.sampling = Some((Sampling::BeyondWindow, grace_end));
+        let is_first = self.streak.spares_until.replace(grace_end).is_none();
 
         Spared { backoff, is_first }
     }
@@ -234,8 +248,7 @@ impl Detector {
     /// Whether the record has been failing for a whole grace period, across restarts or successes. Both reset the
     /// streak, and could otherwise keep a bad record alive for ever.
     fn has_had_its_grace(&self, nack: &Nack, rule: Rule, clock: &Clock) -> bool {
-        let age_ms = u64::try_from(clock.unix_ms.saturating_sub(nack.first_delivery_ms)).unwrap_or(0);
-        let is_old = nack.attempt > 1 && Duration::from_millis(age_ms) >= rule.grace;
+        let is_old = nack.attempt > 1 && self.age(nack, clock) >= rule.grace;
 
         let was_streak_reset = match self.successes {
             // A detector that has seen no success may be new, after a restart.
@@ -243,6 +256,11 @@ impl Detector {
             Some(successes) => nack.failed_before(successes.acknowledged_ms),
         };
         is_old && was_streak_reset
+    }
+
+    /// For how long the record has been failing since the last pause.
+    fn age(&self, nack: &Nack, clock: &Clock) -> Duration {
+        elapsed(nack.first_delivery_ms.max(self.resumed_ms), clock)
     }
 
     /// Adds the record to the streak, and declares an outage once enough different records have failed.
@@ -265,10 +283,10 @@ impl Detector {
 
         if streak.records.len() >= rule.records_min {
             streak.outage_since = Some(now);
-            streak.sampling = None;
-        } else if nack.attempt >= nack.deliveries_max.div_ceil(2) {
-            // The record has used half of its deliveries. Try other records before it uses the rest.
-            streak.sampling = Some((Sampling::BeforeRedeliveries, now + rule.grace));
         }
     }
+}
+
+fn elapsed(since_ms: i64, clock: &Clock) -> Duration {
+    Duration::from_millis(clock.unix_ms.saturating_sub(since_ms).try_into().unwrap_or(0))
 }

@@ -186,3 +186,29 @@ fn restarts_do_not_keep_bad_records_alive() {
 
     assert_eq!(fixture.dead_letters(), 10);
 }
+
+#[test]
+fn a_last_delivery_is_spared_while_enough_others_wait_but_not_beyond_the_grace_period() {
+    for (others, time, dead_letters) in [(1, SECOND, 1), (2, SECOND, 0), (2, DEFAULT_GRACE, 1)] {
+        let mut fixture = Fixture::new(Choices::default());
+        fixture.fail_rounds(0..1, DELIVERIES_MAX - 1);
+        fixture.advance(time);
+
+        fixture.detector.note_waiting((1..=others).map(|offset| (PartitionId::new(0), Offset::new(offset))));
+        fixture.fail(0);
+
+        assert_eq!(fixture.dead_letters(), dead_letters, "{others} others, after {time:?}");
+    }
+}
+
+/// This is why failures are spared from the detection on, and not only at a record's last delivery.
+#[test]
+fn deliveries_that_were_running_at_the_recovery_make_no_dead_letters() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.fail_rounds(0..10, 20);
+
+    fixture.succeed();
+    fixture.fail_rounds(0..10, 1);
+
+    assert_eq!(fixture.dead_letters(), 0);
+}

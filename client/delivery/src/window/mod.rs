@@ -531,9 +531,13 @@ impl<R> Window<R> {
         self.prefers_first_deliveries = prefers;
     }
 
-    /// The record that is redelivered next. The record may still wait for a commit.
-    pub fn next_redelivery(&self) -> Option<Offset> {
-        self.redeliveries.first().map(|&(_, offset)| offset)
+    /// The records that wait only for their turn or for a commit.
+    pub fn queued(&self) -> impl Iterator<Item = Offset> {
+        self.ready.iter().chain(self.redeliveries.iter().map(|(_, offset)| offset)).copied()
+    }
+
+    pub fn has_redeliveries(&self) -> bool {
+        !self.redeliveries.is_empty()
     }
 
     /// Holds back the redeliveries until a call with `None`. The window asks to be woken at `check_at`.

@@ -132,7 +132,7 @@ impl<R> Window<R> {
         self.nack_uncounted(id.offset, id.delivery, Some(spared_delay(after, spared.backoff)), reason, clock)?;
 
         // Only the application postpones a record. A backoff keeps its place, so that the window bounds the retries.
-        if after.is_none() {
+        if after.is_none_or(|requested| requested < postponed::DELAY_MIN) {
             self.postponed.in_window.remove(&id.offset);
         }
         Ok(())

@@ -18,7 +18,6 @@ use busbar_delivery::{
     breaker::Admission,
     budget::Budget,
     faults,
-    outage::Sampling,
     state::WAIT_MAX,
     window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
 };
@@ -39,8 +38,6 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::group) enum Turn {
     Regular,
-    /// For the outage detector, which needs any record but the retries that it defers.
-    Sample,
     /// For the breaker's probe. `has_alternative` says that another partition has a record that a probe could get.
     Probe {
         has_alternative: bool,
@@ -179,16 +176,18 @@ impl<C> Dispatcher<C> {
         expired
     }
 
-    /// Decides by the group's pause and the breaker whether the window may deliver, and by the retry budget and the
-    /// outage detector whether it may redeliver.
+    /// Decides by the group's pause and the breaker whether the window may deliver, and by the retry budget whether it
+    /// may redeliver.
     pub(in crate::group) fn gate<R>(&mut self, window: &mut Window<R>, turn: Turn, clock: &Clock) -> Gate<C> {
         if self.settings.pause_policy.is_some() {
             return Gate::Paused(None);
         }
 
         let is_probe = turn.is_probe();
-        window.prefer_first_deliveries(self.prefers_new_record(turn, clock));
-        window.hold_redeliveries(self.redeliveries_held_until(window, turn, clock));
+        // A record that has not failed yet says more about the handlers.
+        window.prefer_first_deliveries(is_probe);
+        let needs_budget = !is_probe && window.has_redeliveries();
+        window.hold_redeliveries(if needs_budget { self.budget_spent_until(clock) } else { None });
 
         let admission =
             if self.settings.breaker.is_some() { self.control.admission(clock.now) } else { Admission::All };
@@ -218,24 +217,9 @@ impl<C> Dispatcher<C> {
         }
     }
 
-    /// When to check again, if the window must not redeliver in this turn.
-    fn redeliveries_held_until<R>(&self, window: &Window<R>, turn: Turn, clock: &Clock) -> Option<Instant> {
-        let record = (self.partition, window.next_redelivery()?);
-        match turn {
-            Turn::Probe { .. } => None,
-            Turn::Sample if self.control.outage.defers(record, clock.now) => Some(clock.now),
-            Turn::Sample | Turn::Regular => self.budget_spent_until(clock),
-        }
-    }
-
-    /// Whether a record that has not failed yet goes first, because its result says more about the handlers.
-    fn prefers_new_record(&self, turn: Turn, clock: &Clock) -> bool {
-        turn.is_probe() || self.control.needs_sample(clock.now)
-    }
-
     /// Whether a full window reads on, to find a record whose success disproves an outage.
     pub(in crate::group) fn reads_beyond<R>(&self, window: &Window<R>, clock: &Clock) -> bool {
-        self.control.outage.sampling(clock.now) == Sampling::BeyondWindow && window.may_read_in_outage()
+        self.control.outage.is_sparing(clock.now) && window.may_read_in_outage()
     }
 
     fn with_budget<T>(&self, clock: &Clock, access: impl FnOnce(&mut Budget, Instant) -> T) -> Option<T> {

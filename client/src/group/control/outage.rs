@@ -1,22 +1,19 @@
 //! The outage detector that the partitions of one topic share within a member.
 //!
-//! The detector tells an outage of the handlers from bad records. During an outage a nack is spared. *Sampling* asks
-//! for other records, whose results show whether there is an outage.
-//!
 //! Invariant: while handlers succeed, neither a delivery nor an acknowledgement takes the lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use busbar_delivery::{
     breaker::RecordId,
-    outage::{Detector, Nack, Rule, Sampling, Spared},
+    outage::{Detector, Nack, RECORDS_MIN, Rule, Spared},
     window::Clock,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 #[derive(Debug, Default)]
-pub(super) struct SharedDetector {
+pub(in crate::group) struct SharedDetector {
     detector: Mutex<Detector>,
     /// Written only under the lock.
     is_idle: AtomicBool,
@@ -28,12 +25,18 @@ impl SharedDetector {
         self.is_idle.load(Ordering::Relaxed)
     }
 
-    pub(super) fn sampling(&self, now: Instant) -> Sampling {
-        if self.is_idle() { Sampling::None } else { self.detector.lock().sampling(now) }
+    pub(super) fn is_sparing(&self, now: Instant) -> bool {
+        !self.is_idle() && self.detector.lock().is_sparing(now)
     }
 
-    pub(super) fn defers(&self, record: RecordId, now: Instant) -> bool {
-        self.detector.lock().defers(record, now)
+    pub(in crate::group) fn note_waiting(&self, records: impl Iterator<Item = RecordId>) {
+        // The iterator locks partitions, and a locked partition calls in here.
+        let records: Vec<_> = records.take(RECORDS_MIN).collect();
+        self.detector.lock().note_waiting(records);
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool, clock: &Clock) {
+        self.detector.lock().set_paused(is_paused, clock);
     }
 
     pub(super) fn succeeded(&self, first_delivery_ms: i64, clock: &Clock) {

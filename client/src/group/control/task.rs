@@ -88,11 +88,19 @@ impl Controls {
             let is_paused = policies.set.pause_of(&member.options.group).is_some();
             let was_paused = member.controls.is_group_paused.swap(is_paused, Ordering::AcqRel);
             if was_paused != is_paused {
+                Self::note_pause(member);
                 member.controls.pause_changed.notify_one();
             }
             member.inbox.wake();
         }
         repeat_after.map(|left| left.min(EXPIRY_CHECK_INTERVAL))
+    }
+
+    /// Tells the outage detectors whether a policy or the application has paused the member.
+    pub(in crate::group) fn note_pause(member: &Member) {
+        let is_paused = member.controls.is_group_paused() || member.is_paused.load(Ordering::Acquire);
+        let clock = member.clock();
+        member.controls.topics.lock().values().for_each(|control| control.outage.set_paused(is_paused, &clock));
     }
 
     /// Applies each change until the member stops.

@@ -11,7 +11,7 @@ use busbar_delivery::{
     breaker::{Admission, Breaker, RecordId},
     budget::Budget,
     dependency::OutageLog,
-    outage::{Sampling, Spared},
+    outage::Spared,
 };
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ pub(in crate::group) struct TopicControl {
     topic: Arc<str>,
     events: Arc<EventLog>,
     inner: Mutex<Inner>,
-    pub(super) outage: SharedDetector,
+    pub(in crate::group) outage: SharedDetector,
     pub(in crate::group) unreported: Unreported,
     /// The member leaves dead letters to the stable members. After a change, the partitions must be refreshed.
     pub(in crate::group) is_canary: AtomicBool,
@@ -153,9 +153,8 @@ impl TopicControl {
         failure.counts
     }
 
-    /// Whether the outage detector needs the result of another record than the retries that it defers.
-    pub(in crate::group) fn needs_sample(&self, now: Instant) -> bool {
-        self.outage.sampling(now) == Sampling::BeforeRedeliveries
+    pub(in crate::group) fn is_last_delivery(&self, attempt: u32) -> bool {
+        (1..=attempt).contains(&self.inner.lock().settings.max_deliveries)
     }
 
     pub(super) fn report_spared(&self, spared: Spared) {

@@ -181,9 +181,9 @@ impl Leases {
         self.rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })))
     }
 
-    /// Leases these available jobs, as far as there is room. The caller fills in the response's partition. The last
+    /// Leases the available jobs, as far as there is room. The caller fills in the response's partition. The last
     /// record may exceed the room for bytes.
-    pub(super) fn lease(&mut self, offsets: &[Offset], room: &mut Room, clock: &Clock) -> ops::LeasedPartition {
+    pub(super) fn lease(&mut self, room: &mut Room, clock: &Clock) -> ops::LeasedPartition {
         let rules = self.rules;
         let mut leased = ops::LeasedPartition::default();
         leased.lease_id = clock.random;
@@ -191,7 +191,7 @@ impl Leases {
         leased.max_deliveries = rules.deliveries_max;
 
         let free = self.free_leases();
-        for offset in offsets.iter().map(|offset| offset.get()) {
+        for offset in self.available().into_iter().map(Offset::get) {
             if room.records == 0 || room.bytes == 0 || leased.records.len() as u64 == free {
                 break;
             }

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use busbar_delivery::{outage::Detector, window::Clock};
+use busbar_delivery::{breaker::RecordId, outage::Detector, window::Clock};
 use busbar_proto::{
-    NodeId, Offset, PartitionId, Reason, Refusal,
+    NodeId, PartitionId, Reason, Refusal,
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
 };
@@ -64,20 +64,13 @@ impl Queue {
         !self.workers.is_empty() || !self.partitions.is_empty()
     }
 
-    /// A partition's available jobs. The retries that the outage detector defers are left out while the `requested`
-    /// partitions of the topic have another job.
-    fn offer(&self, key: &TopicPartition, requested: &[TopicPartition], now: Instant) -> Vec<Offset> {
-        let available = |key: &TopicPartition| self.partitions.get(key).map(Leases::available).unwrap_or_default();
-        let is_deferred = |(topic, partition): &TopicPartition, offset: Offset| {
-            self.outages.get(topic).is_some_and(|detector| detector.defers((PartitionId::new(*partition), offset), now))
-        };
-        let has_sample = |other: &TopicPartition| {
-            other.0 == key.0 && available(other).into_iter().any(|offset| !is_deferred(other, offset))
-        };
-
-        let mut offer = available(key);
-        offer.retain(|&offset| !is_deferred(key, offset) || !requested.iter().any(has_sample));
-        offer
+    /// The topic's jobs that could be leased now.
+    fn waiting_jobs(&self, topic: &str) -> Vec<RecordId> {
+        let of_topic = self.partitions.iter().filter(|((name, _), _)| name == topic);
+        let jobs = of_topic.flat_map(|((_, partition), leases)| {
+            leases.available().into_iter().map(|offset| (PartitionId::new(*partition), offset))
+        });
+        jobs.collect()
     }
 }
 
@@ -210,9 +203,11 @@ impl State {
         self.advance(&request.group, &key).ok();
         let clock = self.queue_clock(&request.group);
         let queue = self.queue(&request.group);
+        let waiting = queue.waiting_jobs(&key.0);
 
         if let Some(leases) = queue.partitions.get_mut(&key) {
             let detector = queue.outages.entry(key.0.clone()).or_default();
+            detector.note_waiting(waiting);
             let partition = PartitionId::new(key.1);
             settled.results =
                 all.settlements.iter().map(|it| leases.settle(it, partition, detector, &clock).into()).collect();
@@ -233,8 +228,7 @@ impl State {
         partitions.rotate_left(first);
 
         let opened: Vec<_> = partitions.iter().map(|wire| self.open(node, request, wire)).collect();
-        let requested: Vec<_> = opened.iter().flatten().cloned().collect();
-        for key in &requested {
+        for key in opened.iter().flatten() {
             self.advance(&request.group, key).ok();
         }
 
@@ -243,9 +237,8 @@ impl State {
             match opened {
                 Ok(key) => {
                     let clock = self.queue_clock(&request.group);
-                    let offer = self.queue(&request.group).offer(&key, &requested, clock.now);
                     let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
-                    leased = leases.lease(&offer, &mut room, &clock);
+                    leased = leases.lease(&mut room, &clock);
                     round.wake_at = round.wake_at.into_iter().chain(leases.wake_at()).min();
                 }
                 Err(refusal) => leased.error = Some(partition_error(refusal)),

@@ -147,11 +147,13 @@ pub(super) async fn an_outage_is_detected_wherever_the_jobs_are(client: &Client,
             settle_three_jobs(&queue, Settle::Release { after: Duration::ZERO }).await?;
         }
 
-        for _ in 0..10 {
-            let job = pull(&queue, LIMIT).await?.context("no job")?;
-            ensure!(job.attempt < job.max_deliveries, "{case}: the outage has used up the deliveries of {job:?}");
+        for _ in 0..16 {
+            let job = pull(&queue, LIMIT).await?.with_context(|| format!("{case}: all jobs are dead letters"))?;
             settle(&queue, &job, nack(Duration::ZERO)).await?;
         }
+
+        // Only a job that was not given up comes again.
+        settle_three_jobs(&queue, Settle::Ack).await.with_context(|| format!("{case}: a job is a dead letter"))?;
     }
     Ok(())
 }
