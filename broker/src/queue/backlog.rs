@@ -238,7 +238,9 @@ impl Backlog {
     /// The job of that kind which is leased next, if the window and the state have room for its lease.
     pub(super) fn first(&self, pick: Pick) -> Option<Offset> {
         let has_place = self.jobs.index().leases.len() < self.settings.leases_max();
-        self.jobs.first(pick).filter(|_| has_place && self.saver.has_room_for_lease(self.source(), pick == Pick::New))
+        let offset = self.jobs.first(pick).filter(|_| has_place)?;
+        let is_untried = pick == Pick::New && !self.jobs.is_handed_back(offset);
+        self.saver.has_room_for_lease(self.source(), is_untried).then_some(offset)
     }
 
     /// Drops a job or gives it up, if it has expired. Returns whether it has.

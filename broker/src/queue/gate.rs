@@ -176,7 +176,6 @@ impl Gate {
         let cost = if self.is_canary(&want.version) { ONE_RECORD } else { 0 };
         self.canary_credit = credit.saturating_sub(cost).min(CANARY_BURST * ONE_RECORD);
         self.aborts_in_a_row = 0;
-        self.count_for_budget(pick, now);
         if pick == Pick::New {
             self.streak.delivered_new(offer.redelivery);
         } else if offer.new {
@@ -257,13 +256,13 @@ impl Gate {
         active.map_or(Percent::default(), |canary| canary.rule.percent).per_million().into()
     }
 
-    fn count_for_budget(&mut self, pick: Pick, now: Instant) {
+    pub(super) fn count_for_budget(&mut self, is_first_lease: bool, now: Instant) {
         if self.budget.is_none() && self.rules.retry_budget.is_none() {
             return;
         }
 
         let budget = self.budget.get_or_insert_with(|| Budget::new(BudgetSettings::default(), now));
-        if pick == Pick::New { budget.deposit(now) } else { budget.withdraw(now) }
+        if is_first_lease { budget.deposit(now) } else { budget.withdraw(now) }
     }
 
     /// When to check again, if the retry budget allows no redelivery now.

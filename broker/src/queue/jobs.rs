@@ -25,7 +25,8 @@ use super::job::{Job, Pause, Phase, Record};
 const RANK_LEASED: i64 = -2;
 const RANK_TRIED: i64 = -1;
 
-/// The turn of all jobs that were handed back untried. They go before later redeliveries, in offset order.
+/// The turn of all jobs that were handed back untried. They are no redeliveries, but the first new jobs, in offset
+/// order. Otherwise a worker that leases ahead and hands back would keep the redeliveries from ever being first.
 const TURN_HANDED_BACK: u64 = 1;
 /// A job that is handed back more often loses its place, or the job could starve all others.
 const HAND_BACKS_MAX: u32 = 32;
@@ -44,6 +45,7 @@ pub(super) enum Pick {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) new: BTreeSet<Offset>,
+    handed_back: BTreeSet<Offset>,
     redeliveries: BTreeSet<(u64, Offset)>,
     /// The redeliveries of risky jobs, which `redeliveries` does not have.
     risky: BTreeSet<(u64, Offset)>,
@@ -120,6 +122,8 @@ impl Index {
             set(&mut self.suspects, offset, is_present);
         } else if job.is_risky() {
             set(&mut self.risky, (turn, offset), is_present);
+        } else if turn == TURN_HANDED_BACK {
+            set(&mut self.handed_back, offset, is_present);
         } else if job.is_tried {
             set(&mut self.redeliveries, (turn, offset), is_present);
         } else {
@@ -207,7 +211,7 @@ impl Jobs {
         }
 
         match pick {
-            Pick::New => self.index.new.first().copied(),
+            Pick::New => self.index.handed_back.first().or(self.index.new.first()).copied(),
             Pick::Redelivery => {
                 let oldest = self.index.redeliveries.first().into_iter().chain(self.index.risky.first()).min();
                 oldest.map(|(_, offset)| *offset)
@@ -219,7 +223,8 @@ impl Jobs {
 
     /// The jobs that could be leased now, apart from those that may have crashed a worker.
     pub(super) fn due(&self) -> impl Iterator<Item = Offset> {
-        self.index.new.iter().chain(self.index.redeliveries.iter().map(|(_, offset)| offset)).copied()
+        let Index { handed_back, new, redeliveries, .. } = &self.index;
+        handed_back.iter().chain(new).chain(redeliveries.iter().map(|(_, offset)| offset)).copied()
     }
 
     /// Sets [`Index::suspended_below`]. A suspended job keeps its turn and its key.
@@ -238,8 +243,14 @@ impl Jobs {
 
     /// The number of jobs that are leased, or that wait for nothing but a backoff or a worker.
     pub(super) fn deliverable(&self) -> usize {
-        let Index { new, redeliveries, risky, suspects, leases, backoffs, .. } = &self.index;
-        new.len() + redeliveries.len() + risky.len() + suspects.len() + leases.len() + backoffs.len()
+        let Index { handed_back, new, redeliveries, risky, suspects, leases, backoffs, .. } = &self.index;
+        handed_back.len()
+            + new.len()
+            + redeliveries.len()
+            + risky.len()
+            + suspects.len()
+            + leases.len()
+            + backoffs.len()
     }
 
     /// The first offset from `from` on that is neither done nor a job.
@@ -318,7 +329,7 @@ impl Jobs {
     /// ahead and release the surplus, which would otherwise send the same job to the back again and again.
     pub(super) fn hand_back(&mut self, offset: Offset) {
         self.update(offset, |job| {
-            if job.failure.is_none() && job.deliveries <= HAND_BACKS_MAX {
+            if job.failure.is_none() && job.attempts == 0 && job.deliveries <= HAND_BACKS_MAX {
                 job.phase = Phase::Due { turn: TURN_HANDED_BACK };
             }
         });

@@ -102,7 +102,7 @@ impl QueuePartition {
     fn offer(&self, redelivery: Pick) -> Offer {
         let may_grow = !self.is_shard_full || self.backlog.jobs.index().tried < TRIED_WHEN_FULL;
         Offer {
-            new: may_grow && self.backlog.first(Pick::New).is_some(),
+            new: self.backlog.first(Pick::New).is_some_and(|job| may_grow || self.backlog.jobs.is_handed_back(job)),
             redelivery: self.backlog.first(redelivery).is_some(),
             suspect: self.backlog.first(Pick::Suspect).is_some(),
         }
@@ -166,13 +166,11 @@ impl QueuePartition {
                 break;
             }
 
-            // The gate lets new jobs take turns with redeliveries. A job that a worker has handed back untried earns
-            // them no turn, or the jobs that are leased ahead would pile up.
-            if self.backlog.jobs.is_handed_back(offset) {
-                offer.new = false;
-            }
             let is_only_job = self.backlog.jobs.deliverable() <= 1;
             self.gate.leased(offset, offer, pick, want, is_only_job, clock.now);
+            // The budget has earned its share at the first lease of a job that was handed back.
+            let is_first_lease = pick == Pick::New && !self.backlog.jobs.is_handed_back(offset);
+            self.gate.count_for_budget(is_first_lease, clock.now);
 
             leases.bytes = bytes;
             risky += usize::from(self.backlog.jobs.get(offset).is_some_and(Job::is_risky));

@@ -121,6 +121,35 @@ fn jobs_that_are_leased_ahead_and_handed_back_keep_their_place() {
 }
 
 #[test]
+fn a_throttled_job_goes_before_the_jobs_that_were_handed_back() {
+    let mut queue = Fixture::plain(500);
+    let leased = queue.lease(WORKER, 100);
+
+    queue.settle(WORKER, 0, &Action::Release { after: SECOND, reason: Some("throttled".into()) });
+    queue.settle_all(WORKER, &leased[1..], &Action::Release { after: Duration::ZERO, reason: None });
+    queue.advance(SECOND);
+
+    assert_eq!(queue.lease(WORKER, 3), [0, 1, 2]);
+}
+
+#[test]
+fn endless_retries_do_not_starve_a_job_that_was_handed_back() {
+    let mut queue = Fixture::plain(500);
+    queue.rules.deliveries_max = u32::MAX;
+    assert_eq!(queue.lease(WORKER, 2), [0, 1]);
+    queue.settle(WORKER, 0, &nack());
+    queue.settle(WORKER, 1, &Action::Release { after: Duration::ZERO, reason: None });
+
+    let mut leased = Vec::new();
+    for _ in 0..33 {
+        leased = queue.lease(WORKER, 1);
+        queue.settle_all(WORKER, &leased, &nack());
+    }
+
+    assert_eq!(leased, [1]);
+}
+
+#[test]
 fn a_job_that_is_always_handed_back_does_not_starve_the_others() {
     let mut queue = Fixture::plain(2);
     let release = Action::Release { after: Duration::ZERO, reason: None };
