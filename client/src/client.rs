@@ -2,7 +2,7 @@
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use busbar_proto::ops;
+use busbar_proto::{TopicSelection, ops};
 use futures::future::BoxFuture;
 
 use crate::{
@@ -16,8 +16,9 @@ use crate::{
         tls::{Pem, TlsOptions},
         token_source::TokenSource,
         tokens::Tokens,
+        watch::TopicSet,
     },
-    consumer::ConsumerBuilder,
+    consumer::{ConsumerBuilder, MultiConsumerBuilder},
     error::ClientError,
     group::GroupBuilder,
     missing_topic,
@@ -125,6 +126,26 @@ impl Client {
     /// A consumer of a topic.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::new(self.cluster.clone(), topic.into()).preferring_rack()
+    }
+
+    /// A consumer of several topics, by name or by a pattern such as `orders.*`.
+    pub fn multi_consumer(&self, topics: impl IntoIterator<Item = impl Into<String>>) -> MultiConsumerBuilder {
+        MultiConsumerBuilder::new(self.cluster.clone(), topics.into_iter().map(Into::into).collect())
+    }
+
+    /// The topics that the patterns among `topics` match now, in alphabetical order. Named topics are not returned.
+    ///
+    /// # Errors
+    /// A pattern is invalid, the cluster is below feature level 13, or no broker responds.
+    pub async fn matching_topics(
+        &self,
+        topics: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Vec<String>, ClientError> {
+        let topics: Vec<String> = topics.into_iter().map(Into::into).collect();
+        let set = TopicSet::open(&self.cluster, &TopicSelection::parse(&topics)?).await?;
+        let mut names: Vec<String> = set.iter().flat_map(|set| set.topics()).map(|it| it.name.to_string()).collect();
+        names.sort();
+        Ok(names)
     }
 
     /// A member of a consumer group.

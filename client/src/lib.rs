@@ -193,7 +193,9 @@ pub use self::{
         Address, ConnectionState, ConnectionWatch, DEFAULT_PORT, InvalidAddress, RackEvent, RackEvents, Staleness,
         TlsError, TlsErrorKind,
     },
-    consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
+    consumer::{
+        ConsumedRecord, Consumer, ConsumerBuilder, MultiConsumer, MultiConsumerBuilder, OnLoss, ReadFrom, StartAt,
+    },
     error::{ClientError, ConsumeError, DeliveryError, PublishError, SendError, TransportError, TrySendError},
     group::{
         AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,

@@ -9,6 +9,7 @@
 //! | [`limits`] | every limit that a peer or a user can reach |
 //! | [`error`], [`error_code`] | reasons, classified by what the caller can do, and the codes that refine them |
 //! | [`pattern`], [`policy`] | name patterns; policy documents |
+//! | [`topic_selection`] | the names and patterns of the topics that a reader asks for |
 //! | [`headers`] | the gRPC metadata that identifies a cluster and a node |
 //! | [`batch`] | the RecordBatch v2 codec |
 //! | [`codec`] | the gRPC message codec |
@@ -47,6 +48,7 @@ pub mod throttle_notice;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;
+pub mod topic_selection;
 #[doc(hidden)]
 pub mod unary;
 pub mod varint;
@@ -79,6 +81,7 @@ pub use ids::{
 pub use keys::partition_of_key;
 pub use offset::{LogIndex, LogPosition, Offset, Term};
 pub use pattern::NamePattern;
+pub use topic_selection::TopicSelection;
 
 /// The principal of a client without credentials.
 pub const ANONYMOUS: &str = "anonymous";

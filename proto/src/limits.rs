@@ -80,7 +80,7 @@ pub const LARGE_GROUP_MEMBERS_MAX: usize = 5_000;
 pub const GROUP_MEMBERS_MAX: usize = 512;
 /// Partitions that one consumer group reads.
 pub const GROUP_PARTITIONS_MAX: usize = 10_000;
-/// Topics that one member of a consumer group subscribes to.
+/// Topic names and patterns that one member of a consumer group subscribes to.
 pub const MEMBER_TOPICS_MAX: usize = 100;
 /// Bytes of a member's instance id.
 pub const MEMBER_INSTANCE_BYTES_MAX: usize = 64;

@@ -58,11 +58,7 @@ pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
 }
 
 /// Names the first partition whose last stable offset is below its end, if there is one.
-pub(crate) fn held_back(
-    topic: &TopicName,
-    states: &[v1::PartitionState],
-    stable: &BTreeMap<u32, u64>,
-) -> Option<String> {
+pub(crate) fn held_back(topic: &str, states: &[v1::PartitionState], stable: &BTreeMap<u32, u64>) -> Option<String> {
     states.iter().find_map(|state| {
         let end = stable.get(&state.partition).filter(|end| **end < state.high_watermark)?;
         Some(format!("a transaction holds records back; see `busbar why {topic}/{}/{end}`", state.partition))

@@ -21,8 +21,9 @@ const SERVICE: &str = "The service";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The topic
-    topic: TopicName,
+    /// The topic, or a pattern such as 'orders.*'
+    #[arg(value_parser = crate::subscribe::topic_or_pattern)]
+    topic: String,
     /// The consumer group. Sidecars in the same group share the partitions
     #[arg(long, value_name = "GROUP")]
     group: TopicName,
@@ -96,7 +97,7 @@ pub(crate) struct Args {
 impl Args {
     fn options(&self) -> Result<Options, InvalidSetting> {
         Ok(Options {
-            topic: self.topic.to_string(),
+            topic: self.topic.clone(),
             endpoint: Endpoint::new(&self.to, self.to_ca.as_deref(), self.health_path.as_deref())?,
             secrets: Secrets::load(self.to_token_file.clone(), self.to_secret_file.clone())?,
             is_queue: self.queue,

@@ -8,6 +8,7 @@
 //! acknowledged only after a 2xx. While a record is posted alone, no other is taken or in flight.
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     pin::pin,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
@@ -17,7 +18,7 @@ use busbar_client::{
     ClientError, ConsumeError, DeliveryAction, GroupHandle, Received, Runner, SettleError, TopicConfigs, TopicLineage,
     ops::PushStatus,
 };
-use busbar_proto::TopicId;
+use busbar_proto::{TopicId, limits};
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -54,8 +55,8 @@ pub(crate) struct Poster {
     lone: LoneRequests,
     state: Mutex<State>,
     topics: TopicConfigs,
-    /// The ids that the topic had before restores. Read with the first record, and again when the topic's id changes.
-    lineage: tokio::sync::Mutex<Option<TopicLineage>>,
+    /// The ids that each topic had before restores. Read with the topic's first record.
+    lineages: tokio::sync::Mutex<BTreeMap<TopicId, TopicLineage>>,
 }
 
 struct State {
@@ -101,7 +102,7 @@ impl Poster {
             lone: LoneRequests::default(),
             state,
             topics,
-            lineage: tokio::sync::Mutex::default(),
+            lineages: tokio::sync::Mutex::default(),
         }
     }
 
@@ -148,15 +149,17 @@ impl Poster {
     /// The id that the topic had when the record was published. Services deduplicate by the event's id, so a record
     /// that comes again after a restore must keep that id.
     async fn original_topic_id(&self, record: &Received) -> Result<TopicId, ClientError> {
-        let mut cached = self.lineage.lock().await;
-        let lineage = match cached.take().filter(|lineage| lineage.id() == record.topic_id()) {
-            Some(lineage) => lineage,
-            None => self.topics.lineage(record.topic_id()).await?,
-        };
+        let mut cached = self.lineages.lock().await;
+        // Only deleted topics can make it this long.
+        if cached.len() > limits::TOPICS_MAX {
+            cached.clear();
+        }
 
-        let topic_id = lineage.id_at(record.partition(), record.offset());
-        *cached = Some(lineage);
-        Ok(topic_id)
+        let lineage = match cached.entry(record.topic_id()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.topics.lineage(record.topic_id()).await?),
+        };
+        Ok(lineage.id_at(record.partition(), record.offset()))
     }
 
     /// Posts a record while renewing the record's lease. A rebalance waits for a renewed lease, so no other member
@@ -349,7 +352,9 @@ impl State {
 }
 
 fn position(record: &Received) -> Position {
-    (record.partition(), record.offset())
+    // A pattern's topics have the same partitions and offsets. Their ids are random, which sets them apart.
+    let topic = u128::from_be_bytes(*record.topic_id().as_bytes()) as u32;
+    (topic.wrapping_add(record.partition()), record.offset())
 }
 
 fn is_probe(record: &Received) -> bool {

@@ -14,6 +14,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use busbar_client::{Admin, ClientError, GroupBuilder, GroupConsumer, GroupError, GroupHandle, Worker};
 use busbar_macros::boxed;
+use busbar_proto::NamePattern;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a [`Sidecar`] needs beside its group.
 pub struct Options {
-    /// The topic to read.
+    /// The topic to read, or a pattern.
     pub topic: String,
     /// The service that receives the records.
     pub endpoint: Endpoint,
@@ -232,9 +233,11 @@ impl Membership {
         self.poster.endpoint.check(self.poster.authorization()).await?.err()
     }
 
-    /// Counts the group's members that read the topic.
+    /// Counts the group's members that read the topic, or a topic of the pattern.
     async fn count_members(&self) -> Result<usize, ClientError> {
         let members = self.admin.describe_group(&self.poster.group).await?.members;
-        Ok(members.iter().filter(|member| member.topics.contains(&self.poster.topic)).count())
+        let wanted = self.poster.topic.parse::<NamePattern>().ok();
+        let is_wanted = |topic: &String| wanted.as_ref().is_some_and(|wanted| wanted.matches(topic));
+        Ok(members.iter().filter(|member| member.topics.iter().any(is_wanted)).count())
     }
 }

@@ -178,6 +178,8 @@ pub enum Start {
     Time(i64),
     /// This long before the first request.
     Ago(Duration),
+    /// Like `Earliest`, but the queue's setting does not override it. For a topic that a pattern has matched later.
+    FirstRecord,
 }
 
 impl Start {

@@ -11,6 +11,7 @@
 //! | `publish_throttle` | the rate limits of a stream of publishes |
 //! | `record_check` | whether the records of a Kafka client's batch can be read |
 //! | `topic_lookup`, `delete_records` | the topics of a request that names many; deleting a partition's oldest records |
+//! | `topic_matching` | the topics that a reader's patterns match |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | `groups` | consumer groups |
 //! | [`queues`] | leases of records to workers; the administration of queues |
@@ -68,6 +69,7 @@ pub mod safe_stop;
 pub mod settings;
 pub mod topic_configs;
 pub mod topic_lookup;
+mod topic_matching;
 mod topics;
 pub mod transactions;
 mod upload;

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use busbar_proto::{GroupName, Reason, Refusal, TopicName, compaction::KeyDigest, filter::Digest, limits};
+use busbar_proto::{
+    GroupName, Reason, Refusal, TopicName, TopicSelection, compaction::KeyDigest, filter::Digest, limits,
+};
 
 /// The maximum number of topic names in a metadata request. A request without names returns all topics.
 const METADATA_TOPICS_MAX: usize = 10_000;
@@ -50,6 +52,22 @@ pub fn member_topics(names: &[String]) -> Result<BTreeSet<TopicName>, Refusal> {
     let max = limits::MEMBER_TOPICS_MAX;
     if names.len() > max {
         return Err(invalid(format!("a member may subscribe to at most {max} topics, not {}", names.len())));
+    }
+    names.iter().map(|name| topic_name(name)).collect()
+}
+
+/// The named topics of a reader, and its whole selection if that has patterns.
+pub fn topic_selection(texts: &[String]) -> Result<(BTreeSet<TopicName>, Option<TopicSelection>), Refusal> {
+    let selection = TopicSelection::parse(texts)?;
+    let names = selection.names().map(topic_name).collect::<Result<_, _>>()?;
+    Ok((names, Some(selection).filter(TopicSelection::has_patterns)))
+}
+
+/// The topics that the patterns of a queue's worker match.
+pub fn matched_topics(names: &[String]) -> Result<BTreeSet<TopicName>, Refusal> {
+    let max = limits::GROUP_PARTITIONS_MAX;
+    if names.len() > max {
+        return Err(invalid(format!("a worker may read at most {max} topics, not {}", names.len())));
     }
     names.iter().map(|name| topic_name(name)).collect()
 }

@@ -49,7 +49,7 @@ const ROTATION_PAUSE: Duration = Duration::from_millis(500);
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The long-lived RPCs, which their callers reopen, and which end when the token file changes. Ending another call
 /// early would leave its outcome unknown.
-const STREAMS: [&str; 5] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchPolicies"];
+const STREAMS: [&str; 6] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchPolicies", "WatchTopics"];
 
 /// The tokens of one client.
 pub(crate) struct Tokens {

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use busbar_proto::{NodeId, PartitionId, TopicId, limits, v1};
 
+/// The least credit for a partition of a matched topic. A batch's size for each of thousands would be gigabytes.
+const MATCHED_CREDIT_BYTES_MIN: usize = 64 << 10;
+
 /// The latest known metadata of one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicView {
@@ -23,8 +26,11 @@ pub(crate) struct TopicView {
     leaders: Vec<Leader>,
     /// The replicas, by partition number.
     replicas: Vec<Vec<NodeId>>,
-    /// The topic was deleted, even if another topic now has its name.
+    /// The topic was deleted, even if another topic now has its name. A matched topic is also gone once it no longer
+    /// matches.
     pub(crate) gone: bool,
+    /// A pattern has selected the topic, so it is no error if the topic goes.
+    pub(crate) is_matched: bool,
 }
 
 /// The node to send a partition's requests to.
@@ -66,8 +72,17 @@ impl TopicView {
         let leaders = vec![Leader::default(); topic.partitions.len()];
         let replicas = vec![Vec::new(); topic.partitions.len()];
         let batch_bytes_max = limits::BATCH_BYTES_DEFAULT as usize;
-        let mut view =
-            Self { id, batch_bytes_max, compacted: false, retention: None, changes: 0, leaders, replicas, gone: false };
+        let mut view = Self {
+            id,
+            batch_bytes_max,
+            compacted: false,
+            retention: None,
+            changes: 0,
+            leaders,
+            replicas,
+            gone: false,
+            is_matched: false,
+        };
         view.merge(topic);
         Some(view)
     }
@@ -80,7 +95,13 @@ impl TopicView {
     /// The least flow-control credit for a partition: the size of one batch, up to `BATCH_BYTES_MAX`. A broker sends a
     /// larger batch as soon as the consumer has any credit.
     pub(crate) fn credit_bytes_min(&self) -> usize {
-        self.batch_bytes_max.min(limits::BATCH_BYTES_MAX as usize)
+        let most = if self.is_matched { MATCHED_CREDIT_BYTES_MIN } else { limits::BATCH_BYTES_MAX as usize };
+        self.batch_bytes_max.min(most)
+    }
+
+    /// Whether a pattern has matched the topic, and no longer does.
+    pub(crate) fn has_left_set(&self) -> bool {
+        self.is_matched && self.gone
     }
 
     pub(crate) fn partitions(&self) -> u32 {

@@ -52,7 +52,8 @@ impl WatchRegistry {
 pub(super) struct WatchState {
     pub(super) name: String,
     pub(super) view: watch::Sender<TopicView>,
-    pub(super) refresh_requested: Notify,
+    /// The matched topics of a set share this.
+    pub(super) refresh_requested: Arc<Notify>,
     /// A node does not know the topic, or knows another with its name. Either the node lags or the topic was deleted.
     pub(super) suspect: AtomicBool,
 }

@@ -124,54 +124,64 @@ impl ConsumerBuilder {
     /// Makes one attempt to look up the topic, subscribe to the chosen partitions and find their start offsets.
     fn start(self) -> BoxFuture<'static, Result<Consumer, ClientError>> {
         Box::pin(async move {
-            let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, selection } = self;
-            let selection = selection.complete(filter.as_deref())?;
-            let topic = TopicWatch::open(&cluster, &topic).await?;
-            if let Some(&highest) = partitions.iter().flatten().chain(starts.keys()).max() {
+            let builder = self.complete()?;
+            let topic = TopicWatch::open(&builder.cluster, &builder.topic).await?;
+            if let Some(&highest) = builder.partitions.iter().flatten().chain(builder.starts.keys()).max() {
                 // This call refreshes the metadata if it lacks the partition, because the topic may just have grown.
-                topic.has_partition(&cluster, highest).await;
+                topic.has_partition(&builder.cluster, highest).await;
             }
 
-            let (count, credit_bytes_min) = {
-                let view = topic.view();
-                (view.partitions(), view.credit_bytes_min())
-            };
-
-            let all_partitions = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
-            let chosen = partitions.unwrap_or_else(|| (0..count).collect());
-            check_partitions(&chosen, &starts, count)?;
-
-            let mut since_ms = BTreeMap::new();
-            for partition in &chosen {
-                if let StartAt::Time(time_ms) = starts.get(partition).unwrap_or(&from) {
-                    since_ms.insert(PartitionId::new(*partition), *time_ms);
-                }
-            }
-
-            // Each partition gets an equal share of the credit, but at least enough for one batch.
-            let window = (credit_bytes / chosen.len()).max(credit_bytes_min) as u64;
-            let subscriptions = chosen.iter().map(|partition| {
-                let start = starts.get(partition).copied().unwrap_or(from);
-                Subscription::new(PartitionId::new(*partition), start, on_loss, window)
-            });
-
-            let tasks = cluster.tasks.child();
-            let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
-            spawn_tasks(&core, all_partitions);
-
-            let consumer = Consumer {
-                core,
-                items: VecDeque::new(),
-                reading: None,
-                deferred: None,
-                unread: VecDeque::new(),
-                filtered: 0,
-                since_ms,
-                opener: Default::default(),
-            };
-
+            let consumer = builder.subscribe(topic)?;
             consumer.wait_for_ends().await?;
             Ok(consumer)
+        })
+    }
+
+    /// Parses the filter, before any broker is asked.
+    pub(super) fn complete(mut self) -> Result<Self, ClientError> {
+        self.selection = self.selection.complete(self.filter.as_deref())?;
+        Ok(self)
+    }
+
+    /// Starts to read `topic`. The builder must be [complete](Self::complete).
+    pub(super) fn subscribe(self, topic: Arc<TopicWatch>) -> Result<Consumer, ClientError> {
+        let Self { cluster, from, on_loss, partitions, starts, credit_bytes, selection, .. } = self;
+        let (count, credit_bytes_min) = {
+            let view = topic.view();
+            (view.partitions(), view.credit_bytes_min())
+        };
+
+        let all_partitions = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
+        let chosen = partitions.unwrap_or_else(|| (0..count).collect());
+        check_partitions(&chosen, &starts, count)?;
+
+        let mut since_ms = BTreeMap::new();
+        for partition in &chosen {
+            if let StartAt::Time(time_ms) = starts.get(partition).unwrap_or(&from) {
+                since_ms.insert(PartitionId::new(*partition), *time_ms);
+            }
+        }
+
+        // Each partition gets an equal share of the credit, but at least enough for one batch.
+        let window = (credit_bytes / chosen.len()).max(credit_bytes_min) as u64;
+        let subscriptions = chosen.iter().map(|partition| {
+            let start = starts.get(partition).copied().unwrap_or(from);
+            Subscription::new(PartitionId::new(*partition), start, on_loss, window)
+        });
+
+        let tasks = cluster.tasks.child();
+        let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
+        spawn_tasks(&core, all_partitions);
+
+        Ok(Consumer {
+            core,
+            items: VecDeque::new(),
+            reading: None,
+            deferred: None,
+            unread: VecDeque::new(),
+            filtered: 0,
+            since_ms,
+            opener: Default::default(),
         })
     }
 }

@@ -30,7 +30,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, pool, rack, watch::TopicWatch},
+    cluster::{
+        Call, Cluster, Repeat, pool, rack,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::{
         fetch_budget::Reservations,
         filter_check,
@@ -225,18 +228,25 @@ impl Core {
         self.timer.set(subscription.wake_at());
     }
 
-    /// The topic was deleted: reports that to the application each time it reads on.
+    /// The topic was deleted: reports that to the application each time it reads on, unless the topic was only matched.
     fn end(&self, subscription: &mut Subscription) {
         if let Some(stream) = subscription.stream_id() {
             self.close(stream, subscription.id());
         }
 
-        if subscription.halt() {
+        if !subscription.halt() {
+            return;
+        }
+        if !self.is_matched() {
             let text = "the topic was deleted; build another consumer once there is a topic of that name";
             let refusal = Refusal::new(Reason::UnknownTopic, text);
             self.report_error(subscription, self.refused(subscription, refusal));
-            self.changed.notify_waiters();
         }
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn is_matched(&self) -> bool {
+        self.topic.view().is_matched
     }
 
     /// Puts an error into the inbox for the application.
@@ -366,6 +376,11 @@ impl Core {
         if leaves_rack && !refusal.reason.is_retryable() {
             // The application gets an error only if the leader refuses too.
             refusal = Refusal::new(Reason::NotLeader, refusal.message);
+        }
+
+        if TopicSet::may_have_left(&refusal) && self.is_matched() {
+            // The subscription is retried until the topic leaves its set, which alone decides what is read.
+            refusal = Refusal::new(Reason::NoLeader, refusal.message);
         }
 
         match refusal.reason {

@@ -4,6 +4,7 @@
 // | module | job |
 // |---|---|
 // | `builder`, `start` | options; where to start in a partition |
+// | `multi` | a reader of several topics, with a consumer for each |
 // | `subscription` | one partition: position, credit, retries (pure) |
 // | `opening` | the ids of openings and streams |
 // | `core` | all subscriptions and streams; maintenance |
@@ -21,6 +22,7 @@ pub(crate) mod fetch_budget;
 mod filter_check;
 mod growth;
 mod inbox;
+mod multi;
 pub(crate) mod opening;
 mod partition_map;
 mod routing;
@@ -45,6 +47,7 @@ use futures::{
 
 pub use self::{
     builder::ConsumerBuilder,
+    multi::{MultiConsumer, MultiConsumerBuilder},
     selection::ReadFrom,
     start::{OnLoss, StartAt},
 };
@@ -382,6 +385,9 @@ impl Consumer {
             let open = self.core.read(|subscription| matches!(subscription.next(), StartAt::Latest | StartAt::Time(_)));
             let Some((partition, _)) = open.into_iter().find(|&(_, open)| open) else { return Ok(()) };
 
+            if self.core.topic.view().has_left_set() {
+                return Ok(());
+            }
             if let Some(denial) = self.core.inbox.denial() {
                 return Err(denial.into());
             }

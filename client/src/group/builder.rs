@@ -7,7 +7,7 @@ use busbar_delivery::{
     state::WAIT_MAX,
     window::{self, BackoffPolicy, LEASE_MIN, Policy},
 };
-use busbar_proto::{GroupName, limits, policy::Canary};
+use busbar_proto::{GroupName, TopicSelection, limits, policy::Canary};
 use futures::future::BoxFuture;
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     control::{Controls, DeliveryEvent, GroupBreaker},
     dead_letter::{DeadLetterPolicy, DlqProducers, Expired, task::DlqTask},
     hook::{Hook, PartitionClaim},
-    member::{Member, Options, committer::Committer, session::Session, start_offsets},
+    member::{Member, Options, committer::Committer, matches, session::Session, start_offsets},
     partition::{
         RevokeTimeouts,
         dedup::{Dedup, IDS_MAX},
@@ -29,7 +29,10 @@ use super::{
     worker::{WorkerBuilder, handler::HandlerError},
 };
 use crate::{
-    cluster::{Cluster, connect, watch::TopicWatch},
+    cluster::{
+        Cluster, connect,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::{ConsumedRecord, ReadFrom, StartAt, selection::Selection},
     error::ClientError,
     resilience::budget::RetryBudget,
@@ -77,6 +80,8 @@ impl GroupBuilder {
         let options = Options {
             group,
             topics: Vec::new(),
+            wanted: TopicSelection::default(),
+            matched: None,
             member_name: String::new(),
             version: None,
             session_timeout: None,
@@ -137,6 +142,10 @@ impl GroupBuilder {
     }
 
     /// Sets the topics to read; at least one is required. The group reads the union of its members' topics.
+    ///
+    /// A pattern, such as `orders.*`, stands for the matching topics that the user may read, now or later, and
+    /// `!orders.test` leaves one out. Dead-letter topics, journals and reply topics never match. A topic that starts to
+    /// match is read from its first record, and one that is deleted is no error. Patterns need feature level 13.
     pub fn topics(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.topics = topics.into_iter().map(Into::into).collect();
         self.options.topics.sort();
@@ -174,6 +183,8 @@ impl GroupBuilder {
     }
 
     /// Sets where to start in partitions for which the group has no committed offset. Default: earliest.
+    ///
+    /// For a pattern's topics this applies only until the group has an offset in one of them.
     pub fn from(mut self, from: StartAt) -> Self {
         self.options.from = from;
         self
@@ -471,16 +482,20 @@ impl GroupBuilder {
 
             if options.is_queue {
                 queue_worker::options::check(&options, &dead_letter, &for_groups)?;
+            }
+            match_topics(&cluster, &mut options, &dead_letter).await?;
+            if options.is_queue {
                 return queue_worker::session::join(cluster, options, &dead_letter).await;
             }
 
             options.selection = options.selection.complete(filter.as_deref())?;
             // Held until the member has joined, so that the topics' metadata is not looked up again.
             let mut watches = Vec::new();
-            for topic in &options.topics {
+            for topic in options.wanted.names() {
                 watches.push(TopicWatch::open(&cluster, topic).await?);
             }
-            let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
+            watches.extend(options.matched.iter().flat_map(|set| set.topics()));
+            let dlq = DlqProducers::open(&cluster, &options.group, &options.wanted, &dead_letter).await?;
 
             // This try gets all the remaining time: a second try would be another member, while the first may still be
             // accepted.
@@ -497,6 +512,7 @@ impl GroupBuilder {
             member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
             member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
             member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
+            matches::follow(&member);
 
             let joined = member.wait_until(|| member.membership.lock().member_id > 0);
             match crate::time::timeout(timeout, joined).await {
@@ -575,4 +591,24 @@ impl GroupBuilder {
         let interval = options.commit_interval;
         require(interval >= COMMIT_INTERVAL_MIN, "commit_interval", format!("{interval:?}"), "at least 1 ms")
     }
+}
+
+/// Tells the member's names from its patterns, and starts to watch the topics that the patterns match.
+async fn match_topics(
+    cluster: &Arc<Cluster>,
+    options: &mut Options,
+    dead_letter: &DeadLetterPolicy,
+) -> Result<(), ClientError> {
+    options.wanted = TopicSelection::parse(&options.topics)?;
+    options.topics.retain(|text| !text.starts_with('!'));
+    // The cluster may not know yet that this topic is for dead letters.
+    if let DeadLetterPolicy::Topic(name) = dead_letter {
+        options.wanted.exclude(name);
+    }
+
+    options.matched = TopicSet::open(cluster, &options.wanted).await?;
+    if options.matched.as_ref().is_some_and(|set| set.topics().is_empty()) {
+        tracing::info!(group = options.group, topics = ?options.topics, "no readable topic matches the pattern yet");
+    }
+    Ok(())
 }

@@ -105,12 +105,13 @@ impl GroupHandle {
         }
     }
 
-    /// Whether the member's own breaker holds back a topic's records.
+    /// Whether the member's own breaker holds back a topic's records. For a pattern, those of any topic.
     #[doc(hidden)]
     pub fn is_breaker_open(&self, topic: &str) -> bool {
         let now = self.member.cluster.env.now();
-        let state = self.member.controls.get(topic).and_then(|control| control.breaker_state(now));
-        state.is_some_and(|state| state != BreakerState::Closed)
+        let mut controls = self.member.controls.all();
+        controls.retain(|(name, _)| name == topic || topic.ends_with('*'));
+        controls.iter().filter_map(|(_, control)| control.breaker_state(now)).any(|state| state != BreakerState::Closed)
     }
 
     /// Whether a policy names this member's version as the group's canary.

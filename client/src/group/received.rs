@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 #[cfg(feature = "testing")]
 use super::{
-    control::{DeliveryEvent, DeliverySettings, Settlement, describe},
+    control::{Controls, DeliveryEvent, DeliverySettings, Settlement, describe},
     error::SettleError,
     member::Member,
     partition::AssignedPartition,
@@ -78,7 +78,7 @@ impl Source {
     pub(super) fn settings(&self, member: &Member, record: &ConsumedRecord) -> Arc<DeliverySettings> {
         match self {
             Self::Window(owned, _) => owned.control.settings(),
-            _ => member.controls.get_or_add(record.topic()).settings(),
+            _ => Controls::of(member, record.topic()).settings(),
         }
     }
 

@@ -12,7 +12,10 @@ use tonic::Code;
 
 use super::{LeasedRecord, PullOptions, Queue, Receipt, Settle, too_old};
 use crate::{
-    cluster::{address::Address, watch::TopicWatch},
+    cluster::{
+        address::Address,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::{ConsumedRecord, StartAt},
     context::spans,
     decompression::BatchOpener,
@@ -142,7 +145,11 @@ impl Queue {
         for partition in leased {
             let Some(key) = key_of(&partition) else { continue };
             if let Some(error) = &partition.error {
-                let refusal = self.refused(Some(node), key, error);
+                let mut refusal = self.refused(Some(node), key, error);
+                if TopicSet::may_have_left(&refusal) && self.was_matched(key.0) {
+                    // The next call lacks the topic, once it has left its set.
+                    refusal = Refusal::new(Reason::NoLeader, refusal.message);
+                }
                 if failure.as_ref().is_none_or(is_transient) {
                     failure = Some(refusal.into());
                 }

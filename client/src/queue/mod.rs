@@ -9,8 +9,10 @@
 // | `types`, `receipt` | the public types |
 // | `exchange` | one Lease call, and the records in its response |
 // | `pull`, `settle` | reach the partitions' leaders, through elections |
+// | `matches` | the topics that patterns match, and where the queue starts in them |
 
 pub(crate) mod exchange;
+mod matches;
 mod pull;
 mod receipt;
 pub(crate) mod settle;
@@ -22,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Reason, Refusal, TopicId, limits, ops};
+use busbar_proto::{Reason, Refusal, TopicId, TopicSelection, limits, ops};
 use futures::{
     FutureExt as _,
     future::{BoxFuture, join_all},
@@ -34,7 +36,13 @@ pub use self::{
     types::{LeasedRecord, PullOptions, Settle, Settled},
 };
 use crate::{
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc, staleness::Staleness, watch::TopicWatch},
+    cluster::{
+        Call, Cluster, Repeat,
+        growth::if_implemented,
+        rpc::Rpc,
+        staleness::Staleness,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::StartAt,
     data_loss::LongDelays,
     dead_letter_topic,
@@ -76,6 +84,8 @@ struct Shared {
     topics: Mutex<BTreeMap<String, Arc<TopicWatch>>>,
     /// The topics whose partitions a pull has opened. At most [`limits::MEMBER_TOPICS_MAX`].
     opened: Mutex<BTreeSet<TopicId>>,
+    /// The topics of the patterns that were pulled.
+    sets: Mutex<BTreeMap<TopicSelection, Arc<TopicSet>>>,
     /// Chooses the leader that a pull asks first.
     rotation: AtomicUsize,
     long_delays: LongDelays,
@@ -90,6 +100,7 @@ impl Queue {
                 name,
                 topics: Mutex::default(),
                 opened: Mutex::default(),
+                sets: Mutex::default(),
                 rotation,
                 long_delays: LongDelays::default(),
             }),
@@ -102,6 +113,7 @@ impl Queue {
     }
 
     /// Leases records of `topics`. Returns as soon as there are some, and none after [`PullOptions::wait`].
+    /// `topics` may have patterns, as in [`GroupBuilder::topics`](crate::GroupBuilder::topics).
     ///
     /// Cancel safe: records that are leased and not returned are released.
     ///
@@ -131,9 +143,13 @@ impl Queue {
         check_topics(topics)?;
         let request = self.request(&PullOptions { start, ..PullOptions::default() })?;
 
+        let selection = TopicSelection::parse(topics)?;
         let mut watches = Vec::new();
-        for topic in topics {
+        for topic in selection.names() {
             watches.push(self.watch(topic).await?);
+        }
+        if let Some(set) = TopicSet::open(&self.cluster, &selection).await? {
+            watches.extend(self.starting_topics(&set).await?);
         }
         self.open_with_retries(&watches, &request).await
     }
@@ -149,7 +165,7 @@ impl Queue {
         let started = Staleness::allow(self.describe()).await.unwrap_or_default().partitions;
         let has_offsets = |topic: &Arc<TopicWatch>| {
             let count = started.iter().filter(|partition| *partition.topic == *topic.name).count();
-            count >= topic.view().partitions() as usize
+            count >= partitions_to_open(topic)
         };
         if topics.iter().all(has_offsets) {
             return Ok(());
@@ -204,7 +220,7 @@ impl Queue {
             }
         }
 
-        let all_partitions: usize = topics.iter().map(|topic| topic.view().partitions() as usize).sum();
+        let all_partitions: usize = topics.iter().map(|topic| partitions_to_open(topic)).sum();
         if partitions_with_leader < all_partitions {
             return Err(Refusal::new(Reason::NoLeader, "a partition of the queue has no leader").into());
         }
@@ -219,7 +235,8 @@ impl Queue {
     }
 
     /// Creates `T.dlq` for each topic `T` if it is missing. Below feature level 10, it also sends the queue's dead letters
-    /// there, which is the default from that level on. Does nothing if the queue has another setting for dead letters.
+    /// there, which is the default from that level on. Does nothing if the queue has another setting for dead letters,
+    /// and skips patterns: a leader creates the dead-letter topic of a matched topic when that is needed.
     ///
     /// # Errors
     /// A topic does not exist, the caller lacks a right, or no broker responds.
@@ -230,6 +247,12 @@ impl Queue {
     fn default_dead_letters<'a>(&'a self, topics: &'a [&str]) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
             check_topics(topics)?;
+            let selection = TopicSelection::parse(topics)?;
+            let topics: Vec<&str> = selection.names().collect();
+            if topics.is_empty() {
+                return Ok(());
+            }
+
             let setting = match self.setting(DEAD_LETTER_SETTING).await {
                 // A worker needs no right to read the settings.
                 Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
@@ -239,9 +262,9 @@ impl Queue {
                 return Ok(());
             }
 
-            for topic in topics {
+            for topic in &topics {
                 let name = format!("{topic}.dlq");
-                dead_letter_topic::check_unread(topics, &name)?;
+                dead_letter_topic::check_unread(&topics, &name)?;
                 dead_letter_topic::create_if_missing(&self.cluster, topic, &name).await?;
             }
 
@@ -344,8 +367,15 @@ impl Queue {
     }
 
     pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {
-        self.shared.topics.lock().values().find(|watch| watch.view().id == id).cloned()
+        let named = self.shared.topics.lock().values().find(|watch| watch.view().id == id).cloned();
+        named.or_else(|| self.matched_watch(id))
     }
+}
+
+/// A matched topic that has gone needs no offsets.
+fn partitions_to_open(topic: &TopicWatch) -> usize {
+    let view = topic.view();
+    if view.has_left_set() { 0 } else { view.partitions() as usize }
 }
 
 fn check_topics(topics: &[&str]) -> Result<(), ClientError> {

@@ -10,12 +10,12 @@
 //! ends in the background, and releases the records that it has leased.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use busbar_proto::{NodeId, Reason, Refusal, backoff::Backoff, ops};
+use busbar_proto::{NodeId, Reason, Refusal, TopicSelection, backoff::Backoff, ops};
 use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::Instant};
 
@@ -25,13 +25,18 @@ use super::{
     is_moving_start,
 };
 use crate::{
-    cluster::{staleness::Staleness, watch::TopicWatch},
+    cluster::{
+        staleness::Staleness,
+        topic::TopicView,
+        watch::{TopicSet, TopicWatch},
+    },
+    consumer::StartAt,
     error::ClientError,
     resilience::RETRY_BACKOFF,
     runtime::{env::FAR, task::Kind},
 };
 
-/// The length of a long poll if there are several leaders. A poll that outlasts its pull only delays records.
+/// The length of a long poll with several leaders, or with patterns. A poll that outlasts its pull only delays records.
 const SHARED_WAIT: Duration = Duration::from_secs(1);
 /// How often a pull that waits looks for new leaders and partitions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -68,7 +73,9 @@ impl Leader {
 
 struct Pull<'a> {
     queue: &'a Queue,
+    /// A matched topic stays after it has gone, because a call in flight may lease its records.
     topics: Vec<Arc<TopicWatch>>,
+    matched: Option<Arc<TopicSet>>,
     request: ops::LeaseRequest,
     deadline: Instant,
     rotation: usize,
@@ -89,32 +96,65 @@ pub(super) fn pull<'a>(
             return Err(ClientError::InvalidOption { option: "max_records", found: "0".into(), rule: "at least 1" });
         }
 
-        let request = queue.request(&options)?;
+        let selection = TopicSelection::parse(names)?;
+        let mut request = queue.request(&options)?;
         let deadline = queue.cluster.env.now() + options.wait.min(FAR);
         let mut topics = Vec::new();
-        for name in names {
+        for name in selection.names() {
             topics.push(queue.watch(name).await?);
         }
 
         if !topics.iter().all(|topic| queue.is_opened(topic)) {
             // A pull may reach only one leader, and the queue would not count the records of the others.
-            if options.start.needs_leader() || !has_single_leader(&topics) {
-                let opened = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
-                // A start such as "latest" must be fixed now, or the queue would miss what is published meanwhile.
-                if opened.is_err() && is_moving_start(start_setting(queue).await.as_deref(), options.start) {
-                    queue.require_start_offsets(&topics, &request).await?;
-                }
+            if options.start.needs_leader() || !has_single_leader(&topics) || selection.has_patterns() {
+                open(queue, &topics, &request, options.start).await?;
             }
 
             // Noted last, so that a concurrent pull, or the retry of a failed one, waits for the start offsets too.
             queue.note_opened(&topics);
         }
 
+        let matched = open_matches(queue, selection, &request, options.start).await?;
+        request.from_first_record = matched.is_some();
+
         let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
         let (outcomes, received) = mpsc::channel(1);
         let leaders = BTreeMap::new();
-        Pull { queue, topics, request, deadline, rotation, leaders, outcomes, last_error: None }.run(received).await
+        Pull { queue, topics, matched, request, deadline, rotation, leaders, outcomes, last_error: None }
+            .run(received)
+            .await
     })
+}
+
+async fn open(
+    queue: &Queue,
+    topics: &[Arc<TopicWatch>],
+    request: &ops::LeaseRequest,
+    start: StartAt,
+) -> Result<(), ClientError> {
+    let opened = queue.open_partitions(topics, request, HEDGE_DELAY).await;
+    // A start such as "latest" must be fixed now, or the queue would miss what is published meanwhile.
+    if opened.is_err() && is_moving_start(start_setting(queue).await.as_deref(), start) {
+        queue.require_start_offsets(topics, request).await?;
+    }
+    Ok(())
+}
+
+/// The topics that the patterns match; `None` without patterns. A selection's first pull fixes where the queue starts.
+async fn open_matches(
+    queue: &Queue,
+    selection: TopicSelection,
+    request: &ops::LeaseRequest,
+    start: StartAt,
+) -> Result<Option<Arc<TopicSet>>, ClientError> {
+    if let Some(set) = queue.known_set(&selection) {
+        return Ok(Some(set));
+    }
+
+    let Some(set) = TopicSet::open(&queue.cluster, &selection).await? else { return Ok(None) };
+    open(queue, &queue.starting_topics(&set).await?, request, start).await?;
+    queue.keep_set(selection, set.clone());
+    Ok(Some(set))
 }
 
 impl Pull<'_> {
@@ -124,7 +164,9 @@ impl Pull<'_> {
         let cluster = &self.queue.cluster;
         let give_up_at = self.deadline.max(cluster.env.now() + cluster.request_timeout);
         loop {
-            if let Some(topic) = self.topics.iter().find(|topic| topic.view().gone) {
+            self.add_new_matches();
+            let is_missing = |view: &TopicView| view.gone && !view.is_matched;
+            if let Some(topic) = self.topics.iter().find(|topic| is_missing(&topic.view())) {
                 return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", topic.name)).into());
             }
 
@@ -156,9 +198,21 @@ impl Pull<'_> {
         }
     }
 
-    /// Whether some leader's last call has succeeded.
+    fn add_new_matches(&mut self) {
+        let Some(set) = &self.matched else { return };
+        let views = self.topics.iter().map(|topic| topic.view());
+        let known: BTreeSet<_> = views.filter(|view| !view.gone).map(|view| view.id).collect();
+        self.topics.extend(set.topics().into_iter().filter(|topic| !known.contains(&topic.view().id)));
+    }
+
+    /// Whether some leader's last call has succeeded, or no topic matches and so there is no leader to ask.
     fn has_response(&self) -> bool {
-        self.leaders.values().any(|leader| leader.has_served)
+        self.leaders.values().any(|leader| leader.has_served) || self.topics.iter().all(|it| it.view().has_left_set())
+    }
+
+    /// Lets the environment lengthen an interval, unless a topic may start to match meanwhile.
+    fn idle_interval(&self, usual: Duration) -> Duration {
+        if self.matched.is_some() { usual } else { self.queue.cluster.env.idle_interval(usual) }
     }
 
     fn awaits_response(&self, now: Instant) -> bool {
@@ -169,7 +223,7 @@ impl Pull<'_> {
     fn wake_at(&self, now: Instant) -> Instant {
         let leader_times = self.leaders.values().map(|leader| leader.slow_at.unwrap_or(leader.retry_at));
         let future_times = leader_times.chain([self.deadline]).filter(|at| *at > now);
-        let check_at = now + self.queue.cluster.env.idle_interval(CHECK_INTERVAL);
+        let check_at = now + self.idle_interval(CHECK_INTERVAL);
         future_times.fold(check_at, Instant::min)
     }
 
@@ -195,7 +249,8 @@ impl Pull<'_> {
             return;
         }
 
-        let wait_max = if has_several_leaders { SHARED_WAIT } else { self.queue.cluster.env.idle_interval(WAIT_MAX) };
+        let is_shared = has_several_leaders || self.matched.is_some();
+        let wait_max = if is_shared { SHARED_WAIT } else { self.idle_interval(WAIT_MAX) };
         let wait = self.deadline.saturating_duration_since(now).min(wait_max);
         for (node, partitions) in self.rotated(by_leader) {
             if self.leaders.get(&node).is_none_or(|leader| leader.is_ready_for_call(now)) {

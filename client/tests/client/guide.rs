@@ -154,6 +154,21 @@ async fn a_test_record_shows_what_a_handler_has_decided() -> anyhow::Result<()> 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pattern_takes_in_a_new_region() -> anyhow::Result<()> {
+    let client = TestBroker::start().client().await;
+    let worker = client.group("billing").topics(["orders.*"]).worker().build().await?;
+    let mut reader = client.multi_consumer(["orders.*", "!orders.test"]).build().await?;
+
+    client.ensure_topic("orders.eu", TopicOptions::default()).await?;
+    client.producer("orders.eu").build().await?.send_and_wait(Record::json(&order_of(1250))?).await?;
+    assert_eq!(reader.next().await?.context("closed")?.topic(), "orders.eu");
+
+    let handle = worker.handle();
+    worker.run(charge, until("the order is charged", || handle.stats().acked == 1)).await?;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_order_is_billed() -> anyhow::Result<()> {
     let broker = TestBroker::start();
     let client = broker.client().await;

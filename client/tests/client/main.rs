@@ -66,6 +66,7 @@ mod telemetry;
 mod test_broker;
 #[cfg(feature = "testing")]
 mod test_broker_time;
+mod topic_patterns;
 mod transactions;
 mod workers;
 

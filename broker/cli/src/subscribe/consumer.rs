@@ -23,7 +23,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use super::{
     Args,
     idle::IdleCheck,
-    last, mistakes,
+    last, matched, mistakes,
     until::{Limit, POSITION_INTERVAL},
 };
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// How often skipped records are reported, if `--until` does not check more often.
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<()> {
     tokio::select! {
@@ -52,6 +52,8 @@ async fn print_records(args: &Args) -> anyhow::Result<()> {
         if args.follow {
             print_stream(&client, &mut printer, ends).await?;
         }
+    } else if args.has_patterns() {
+        matched::print(&client, &mut printer).await?;
     } else {
         print_stream(&client, &mut printer, BTreeMap::new()).await?;
     }
@@ -93,7 +95,7 @@ async fn print_last(client: &Client, printer: &mut Printer<'_>, count: usize) ->
 /// Prints records as they arrive. A partition without an offset in `starts`, such as a new one, starts at `--from`.
 async fn print_stream(client: &Client, printer: &mut Printer<'_>, starts: BTreeMap<u32, u64>) -> anyhow::Result<()> {
     let args = printer.args;
-    let limits = Limit::of_topics(client, args).await?;
+    let limits = Limit::of_topics(client, args, &[]).await?;
 
     // `SelectAll` takes the topics in turn, so a backlog in one does not hold up the others.
     let mut records = SelectAll::new();
@@ -158,20 +160,20 @@ impl<'a> TopicReader<'a> {
 }
 
 /// Prints records, and counts them for `--count`.
-struct Printer<'a> {
-    args: &'a Args,
+pub(super) struct Printer<'a> {
+    pub(super) args: &'a Args,
     printed: u64,
     /// The partitions in which the key of `--key` was found.
     key_partitions: BTreeSet<u32>,
 }
 
 impl Printer<'_> {
-    fn wants_more(&self) -> bool {
+    pub(super) fn wants_more(&self) -> bool {
         self.args.count.is_none_or(|count| self.printed < count)
     }
 
-    fn print(&mut self, record: &ConsumedRecord) -> io::Result<()> {
-        if self.args.key.is_some() && self.args.other_topics.is_empty() {
+    pub(super) fn print(&mut self, record: &ConsumedRecord) -> io::Result<()> {
+        if self.args.key.is_some() && self.args.other_topics.is_empty() && !self.args.has_patterns() {
             let is_new_partition = self.key_partitions.insert(record.partition());
             if is_new_partition && self.key_partitions.len() == 2 {
                 diagnose("notice: the key is in several partitions; only --last orders their records, by timestamp");

@@ -1,17 +1,17 @@
 //! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed or its
 //! command has succeeded. On a signal the member finishes the current record, commits and leaves the group.
 
-use std::{process::ExitCode, time::Duration};
+use std::{process::ExitCode, sync::OnceLock, time::Duration};
 
 use anyhow::Context;
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, RemovedRecords, Worker};
 use busbar_proto::TopicName;
 use busbar_views::groups::Removed;
 use clap::value_parser;
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use serde::Serialize;
 
-use super::{Args, handler::Handler, idle::IdleCheck, mistakes, notices::Notices, until::Limit};
+use super::{Args, handler::Handler, idle::IdleCheck, matched, mistakes, notices::Notices, until::Limit};
 use crate::{
     output::{Format, OutputArgs, UsageError, diagnose},
     signals::ShutdownSignals,
@@ -106,8 +106,7 @@ impl GroupArgs {
 
 /// A member that reads what `args` selects, and reports its events on stderr.
 fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
-    let topics = args.topics().into_iter().map(TopicName::as_str);
-    let mut builder = client.group(group).topics(topics).from(args.from.unwrap_or_default());
+    let mut builder = client.group(group).topics(args.selection()).from(args.from.unwrap_or_default());
     if let Some(read_from) = args.read_from {
         builder = builder.read_from(read_from);
     }
@@ -134,16 +133,21 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
     let client = args.connect().await?;
     let builder = member_builder(&client, &args, group.as_str());
 
+    let matched = OnceLock::new();
     let joining = async {
         if args.from.is_some() {
             for topic in args.topics() {
-                mistakes::check_group_start(&client, topic.as_str(), group.as_str()).await;
+                mistakes::check_group_start(&client, topic, group.as_str()).await;
             }
         }
         // A limit has the offsets at which `--until` ends in one topic.
-        let limits = Limit::of_topics(&client, &args).await?;
-        let consumer = Limit::apply_all(&limits, args.group.apply(builder)).build().await?;
-        anyhow::Ok((consumer, limits))
+        let found = matched::topics(&client, &args).await?;
+        let limits = Limit::of_topics(&client, &args, matched.get_or_init(|| found)).await?;
+        let mut builder = args.group.apply(builder);
+        if args.until.is_some() {
+            builder = Limit::apply_all(&limits, builder);
+        }
+        anyhow::Ok((builder.build().await?, limits))
     };
     let (consumer, limits) = tokio::select! {
         biased;
@@ -157,14 +161,14 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
     // limits. Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
         let stopped = loop {
-            let reaching = try_join_all(limits.iter().map(|limit| limit.reached_by_group(group.as_str())));
+            let reaching = Limit::reached_by_group(&client, &limits, group.as_str());
             tokio::select! {
                 biased;
                 () = signals.next() => break args.interrupted(),
                 // Each record restarts the two branches below, so they make requests only while no records arrive.
                 () = handler.next_record() => {}
-                reached = reaching => break reached.map(drop),
-                _ = join_all(idle.iter_mut().map(IdleCheck::check)) => {}
+                reached = reaching, if args.until.is_some() => break reached,
+                _ = join_all(idle.iter_mut().map(IdleCheck::check)), if !args.topics().is_empty() => {}
             }
         };
         handler.stop(stopped);

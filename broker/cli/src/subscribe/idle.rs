@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use busbar_client::{Client, Staleness};
-use busbar_proto::TopicName;
 
 use crate::{availability, output::diagnose};
 
@@ -14,7 +13,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks an idle topic, and remembers the problem that it reported last.
 pub(super) struct IdleCheck<'a> {
     client: &'a Client,
-    topic: &'a TopicName,
+    topic: &'a str,
     reported: Option<String>,
     /// The last check's notice about an open transaction. Short transactions are normal, so a notice is reported only
     /// if two checks in a row find it.
@@ -22,7 +21,7 @@ pub(super) struct IdleCheck<'a> {
 }
 
 impl<'a> IdleCheck<'a> {
-    pub(super) fn new(client: &'a Client, topic: &'a TopicName) -> Self {
+    pub(super) fn new(client: &'a Client, topic: &'a str) -> Self {
         Self { client, topic, reported: None, held_back: None }
     }
 
@@ -30,7 +29,7 @@ impl<'a> IdleCheck<'a> {
     pub(super) async fn check(&mut self) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let admin = self.client.admin().transactions();
-        let problem = match Staleness::allow(admin.describe_stable(self.topic.as_str())).await {
+        let problem = match Staleness::allow(admin.describe_stable(self.topic)).await {
             Ok((described, stable)) => {
                 let found = availability::held_back(self.topic, &described.partitions, &stable);
                 let still_held_back = if found == self.held_back { found.clone() } else { None };

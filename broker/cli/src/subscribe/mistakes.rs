@@ -46,6 +46,12 @@ pub(super) fn check_offsets(args: &Args) {
     }
 }
 
+/// Tells that the command reads nothing so far. The user may lack a right, or have misspelled the pattern.
+pub(super) fn report_no_match(args: &Args) {
+    let selection = Vec::from_iter(args.selection()).join(" ");
+    diagnose(format_args!("notice: no topic that you may read matches {selection} yet"));
+}
+
 /// Tells that `--from` does not move a group that has offsets in the topic.
 pub(crate) async fn check_group_start(client: &Client, topic: &str, group: &str) {
     let admin = client.admin();

@@ -1,11 +1,12 @@
 //! `busbar sub`: prints topics' records, one per line, until `--count` or `--until` is reached or a signal arrives.
-//! The `group` module reads with `--group`, and `consumer` without.
+//! The `group` module reads with `--group`, and `consumer` without, or `matched` if there is a pattern.
 
 mod consumer;
 mod group;
 mod handler;
 mod idle;
 mod last;
+mod matched;
 mod mistakes;
 mod notices;
 mod until;
@@ -13,7 +14,7 @@ mod until;
 use std::{collections::BTreeSet, process::ExitCode};
 
 use busbar_client::{Client, ConsumedRecord, ConsumerBuilder, Filter, FilterError, ReadFrom, StartAt};
-use busbar_proto::TopicName;
+use busbar_proto::{TopicName, TopicSelection};
 pub(crate) use busbar_views::position::parse as start_at;
 
 pub(crate) use self::mistakes::check_group_start;
@@ -27,11 +28,13 @@ use crate::{
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The topic
-    topic: TopicName,
-    /// Further topics; --format '{topic} {value}' tells their records apart
-    #[arg(value_name = "TOPIC")]
-    other_topics: Vec<TopicName>,
+    /// The topic, or a pattern such as 'orders.*'
+    #[arg(value_parser = topic_or_pattern)]
+    topic: String,
+    /// Further topics and patterns, or exclusions such as '!orders.test'; --format '{topic} {value}' tells their
+    /// records apart
+    #[arg(value_name = "TOPIC", value_parser = further_topic)]
+    other_topics: Vec<String>,
     /// Where to start: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     /// [default: earliest]
     #[arg(long, value_name = "WHERE", value_parser = start_at)]
@@ -75,9 +78,18 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// All topics, each once.
-    fn topics(&self) -> BTreeSet<&TopicName> {
-        self.other_topics.iter().chain([&self.topic]).collect()
+    /// All names, patterns and exclusions, each once.
+    fn selection(&self) -> BTreeSet<&str> {
+        self.other_topics.iter().chain([&self.topic]).map(String::as_str).collect()
+    }
+
+    /// The named topics, each once.
+    fn topics(&self) -> BTreeSet<&str> {
+        self.selection().into_iter().filter(|text| TopicSelection::is_name(text)).collect()
+    }
+
+    fn has_patterns(&self) -> bool {
+        self.topics().len() < self.selection().len()
     }
 
     /// With several topics, refuses the flags that have a meaning only within one.
@@ -91,6 +103,9 @@ impl Args {
         let topics = self.topics().len();
 
         match flags.into_iter().find(|(_, is_given)| *is_given) {
+            Some((flag, _)) if self.has_patterns() => {
+                Err(UsageError::new(format!("{flag} needs one topic, not a pattern")))
+            }
             Some((flag, _)) if topics > 1 => Err(UsageError::new(format!("{flag} needs one topic, not {topics}"))),
             _ => Ok(()),
         }
@@ -103,8 +118,8 @@ impl Args {
     }
 
     /// A consumer of the chosen partitions and replicas, without the filter.
-    fn consumer(&self, client: &Client, topic: &TopicName) -> ConsumerBuilder {
-        let mut builder = client.consumer(topic.as_str()).from(self.from.unwrap_or_default());
+    fn consumer(&self, client: &Client, topic: &str) -> ConsumerBuilder {
+        let mut builder = client.consumer(topic).from(self.from.unwrap_or_default());
         if let Some(read_from) = self.read_from {
             builder = builder.read_from(read_from);
         }
@@ -138,6 +153,18 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some(_) => group::run(args, signals).await,
         None => consumer::run(args, signals).await.map(|()| ExitCode::SUCCESS),
     }
+}
+
+/// Checks a topic's name or a pattern before connecting.
+pub(crate) fn topic_or_pattern(text: &str) -> Result<String, String> {
+    for name in TopicSelection::parse(&[text]).map_err(|refusal| refusal.message)?.names() {
+        name.parse::<TopicName>().map_err(|error| error.to_string())?;
+    }
+    Ok(text.to_owned())
+}
+
+fn further_topic(text: &str) -> Result<String, String> {
+    topic_or_pattern(text.strip_prefix('!').unwrap_or(text)).map(|_| text.to_owned())
 }
 
 /// Parses the filter before connecting. The error points at the position.

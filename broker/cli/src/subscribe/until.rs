@@ -10,8 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, Staleness, StartAt, v1};
-use busbar_proto::TopicName;
+use busbar_client::{Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, Reason, Staleness, StartAt, v1};
 
 use super::{Args, start_at};
 use crate::{availability, output::diagnose};
@@ -79,25 +78,39 @@ impl Ends {
 /// The limit of one run of `sub` in one topic.
 pub(super) struct Limit<'a> {
     client: &'a Client,
-    pub(super) topic: &'a TopicName,
+    pub(super) topic: &'a str,
+    /// Only a pattern selects the topic.
+    is_matched: bool,
     partition: Option<u32>,
     /// `None` without `--until`. A group's readers share it.
     ends: Option<Arc<Mutex<Ends>>>,
 }
 
 impl<'a> Limit<'a> {
-    /// One limit for each topic.
-    pub(super) async fn of_topics(client: &'a Client, args: &'a Args) -> anyhow::Result<Vec<Self>> {
+    /// One limit for each named topic, and for each `matched` one that still exists.
+    pub(super) async fn of_topics(
+        client: &'a Client,
+        args: &'a Args,
+        matched: &'a [String],
+    ) -> anyhow::Result<Vec<Self>> {
         let mut limits = Vec::new();
         for topic in args.topics() {
             limits.push(Self::new(client, args, topic).await?);
+        }
+
+        let is_unknown = |error: &ClientError| error.reason() == Some(Reason::UnknownTopic);
+        for topic in matched {
+            match Self::new(client, args, topic).await {
+                Err(error) if error.downcast_ref().is_some_and(is_unknown) => {}
+                limit => limits.push(Self { is_matched: true, ..limit? }),
+            }
         }
         Ok(limits)
     }
 
     /// Finds the ends, unless they are in the future. Waits for partitions that have no leader.
-    async fn new(client: &'a Client, args: &'a Args, topic: &'a TopicName) -> anyhow::Result<Self> {
-        let mut limit = Self { client, topic, partition: args.partition, ends: None };
+    async fn new(client: &'a Client, args: &'a Args, topic: &'a str) -> anyhow::Result<Self> {
+        let mut limit = Self { client, topic, is_matched: false, partition: args.partition, ends: None };
         let ends = match args.until {
             None => return Ok(limit),
             Some(Until::End) => Ends { offsets: limit.stable_offsets().await?, ..Ends::default() },
@@ -114,7 +127,7 @@ impl<'a> Limit<'a> {
     /// The end of each partition for `--last`, which waits for no new record: the last stable offset, or `--until` if
     /// that is earlier.
     pub(super) async fn stored_ends(client: &'a Client, args: &'a Args) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let limit = Self { client, topic: &args.topic, partition: args.partition, ends: None };
+        let limit = Self { client, topic: &args.topic, is_matched: false, partition: args.partition, ends: None };
         match args.until {
             None | Some(Until::End) => limit.stable_offsets().await,
             Some(Until::Time(time_ms)) => limit.ends_at_time(time_ms).await,
@@ -156,37 +169,47 @@ impl<'a> Limit<'a> {
         Ok(())
     }
 
-    /// Keeps a member from reading beyond the ends, so that later records stay as they are for the next run.
+    /// Keeps a member from reading beyond the ends, so that later records stay as they are for the next run. A topic
+    /// without a limit has started to match later, so all its records are beyond them.
     pub(super) fn apply_all(limits: &[Self], builder: GroupBuilder) -> GroupBuilder {
         let by_topic: BTreeMap<String, Arc<Mutex<Ends>>> =
-            limits.iter().filter_map(|limit| Some((limit.topic.to_string(), limit.ends.clone()?))).collect();
-        if by_topic.is_empty() {
-            return builder;
-        }
-
-        builder.stop_before(move |record| by_topic.get(record.topic()).is_some_and(|ends| !includes(ends, record)))
+            limits.iter().filter_map(|limit| Some((limit.topic.to_owned(), limit.ends.clone()?))).collect();
+        builder.stop_before(move |record| by_topic.get(record.topic()).is_none_or(|ends| !includes(ends, record)))
     }
 
     /// Waits until the group has finished every record before the ends, whichever member did. Cancel safe.
-    pub(super) async fn reached_by_group(&self, group: &str) -> anyhow::Result<()> {
-        let Some(ends) = &self.ends else { return std::future::pending().await };
-        self.resolve().await?;
+    pub(super) async fn reached_by_group(client: &Client, limits: &[Self], group: &str) -> anyhow::Result<()> {
+        for limit in limits {
+            limit.resolve().await?;
+        }
+
         loop {
             // Each record makes the caller cancel this future. Sleeping first avoids requests while records keep
             // arriving.
             tokio::time::sleep(POLL_INTERVAL).await;
-            let partitions = match Staleness::allow(self.client.admin().describe_group(group)).await {
+            let partitions = match Staleness::allow(client.admin().describe_group(group)).await {
                 Err(error) if error.is_retryable() => continue,
                 described => described?.partitions,
             };
 
-            let of_topic = partitions.into_iter().filter(|state| state.topic == self.topic.as_str());
-            let committed: BTreeMap<_, _> =
-                of_topic.filter_map(|state| Some((state.partition, state.committed?.offset))).collect();
-            if lock(ends).are_reached(|partition| committed.get(&partition).copied()) {
+            let mut committed: BTreeMap<String, BTreeMap<u32, u64>> = BTreeMap::new();
+            for state in partitions {
+                committed
+                    .entry(state.topic)
+                    .or_default()
+                    .extend(state.committed.map(|at| (state.partition, at.offset)));
+            }
+            if limits.iter().all(|limit| limit.is_reached_in(&committed)) {
                 return Ok(());
             }
         }
+    }
+
+    /// Whether the topic's positions are at the ends. A matched topic that has gone has nothing more to read.
+    pub(super) fn is_reached_in(&self, positions: &BTreeMap<String, BTreeMap<u32, u64>>) -> bool {
+        let Some(ends) = &self.ends else { return false };
+        let Some(positions) = positions.get(self.topic) else { return self.is_matched };
+        lock(ends).are_reached(|partition| positions.get(&partition).copied())
     }
 
     /// The last stable offset of each partition that is read. Only a leader's counts, because a follower may lag.
@@ -196,7 +219,7 @@ impl<'a> Limit<'a> {
         // `Staleness::allow` lets a node respond without a quorum of the metadata's Raft group, which reads don't need.
         // Poll until each partition that is read has a leader.
         let (states, stable) = loop {
-            let problem = match Staleness::allow(admin.describe_stable(self.topic.as_str())).await {
+            let problem = match Staleness::allow(admin.describe_stable(self.topic)).await {
                 Err(error) if error.is_retryable() => availability::outage_text(&error),
                 Err(error) => return Err(error.into()),
                 Ok((v1::DescribeTopicResponse { partitions: mut states, .. }, mut stable)) => {
@@ -243,7 +266,7 @@ impl<'a> Limit<'a> {
             Some(only) => vec![only],
             None => undecided.iter().copied().collect(),
         };
-        let builder = self.client.consumer(self.topic.as_str()).partitions(partitions).from(StartAt::Time(time_ms));
+        let builder = self.client.consumer(self.topic).partitions(partitions).from(StartAt::Time(time_ms));
         let mut consumer = builder.build().await?;
 
         let mut check = tokio::time::interval(POSITION_INTERVAL);

@@ -31,7 +31,7 @@ use crate::{
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Pull {
-    /// All workers of a group should name the same topics and filter.
+    /// Names, patterns such as `orders.*`, and exclusions such as `!orders.test`. All workers of a group should name the same topics and filter.
     #[schema(min_items = 1, max_items = 100)]
     topics: Vec<String>,
     /// The most records. The response also ends after 1 MiB.
@@ -128,7 +128,7 @@ pub(super) async fn pull(
     if response.status().is_success() && !head.headers.contains_key(FORWARDED) {
         let version = pull.version.as_deref().unwrap_or_default();
         let role = CallerRole::Consumer { group: &group, version, is_queue: pull.queue };
-        for topic in &pull.topics {
+        for topic in pull.topics.iter().filter(|topic| !topic.starts_with('!')) {
             caller.identity().note_activity(topic, role);
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::response::Response;
 use busbar_client::{ErrorCode, LeasedRecord, PullOptions, Queue, Reason, Receipt, Settle, Settled};
-use busbar_proto::{GroupName, TopicName, limits};
+use busbar_proto::{GroupName, TopicName, TopicSelection, limits};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ pub(super) async fn pull(
     lease: Option<Duration>,
 ) -> Result<Vec<LeasedRecord>, Problem> {
     within("the number of topics", topics.len() as u64, 1..=limits::MEMBER_TOPICS_MAX as u64)?;
-    for topic in topics {
+    for topic in TopicSelection::parse(topics)?.names() {
         topic.parse::<TopicName>().map_err(|error| Problem::new(Reason::InvalidName, error))?;
     }
 

@@ -200,7 +200,13 @@ async fn serve(
 /// Lists a member among the node's clients while the result is held.
 fn register(broker: &Broker, context: &RequestContext, join: &JoinGroup, member: MemberId) -> Vec<Registration> {
     let member = member.get().to_string();
-    let activities = join.topics.iter().map(|topic| Activity {
+    let mut topics = match &join.patterns {
+        Some(selection) => selection.texts(),
+        None => join.topics.iter().map(ToString::to_string).collect(),
+    };
+    topics.retain(|text| !text.starts_with('!'));
+
+    let activities = topics.iter().map(|topic| Activity {
         role: Role::Member,
         topic: topic.as_str(),
         group: join.group.as_str(),
@@ -230,6 +236,8 @@ async fn serve_member(
     }
 
     loop {
+        membership.follow_topics().await?;
+
         // `assignment` returns only a changed assignment, and fails once the membership has ended. So a change of the
         // group or its coordinator only has to wake this loop.
         if let Some(assignment) = membership.assignment()?

@@ -147,9 +147,14 @@ impl Queues for QueuesService {
             return Ok(Response::new(ops::WorkerHeartbeatResponse::default()));
         }
 
-        let topics = Some(validate::member_topics(&request.topics)?).filter(|topics| !topics.is_empty());
-        let topics = topics.ok_or_else(|| invalid("a worker needs at least one topic"))?;
-        let heartbeat = Heartbeat { id: request.worker, name: request.name, rack: String::new(), topics: Some(topics) };
+        let topics = validate::member_topics(&request.topics)?;
+        let matched = request.has_patterns.then(|| validate::matched_topics(&request.matched_topics)).transpose()?;
+        if topics.is_empty() && matched.is_none() {
+            return Err(invalid("a worker needs at least one topic").into());
+        }
+
+        let heartbeat =
+            Heartbeat { id: request.worker, name: request.name, rack: String::new(), topics: Some(topics), matched };
         let interval = self.broker.queue_admin.heartbeat(&context, &group, heartbeat).await?.heartbeat_interval;
         Ok(Response::new(message!(ops::WorkerHeartbeatResponse { interval_ms: interval.as_millis() as u64 })))
     }
@@ -225,6 +230,7 @@ fn exchange(request: &ops::LeaseRequest) -> Result<Exchange, Refusal> {
         Ok((key, of.settlements.iter().map(settlement).collect::<Result<_, Refusal>>()?))
     });
     let start = match QueueStart::try_from(request.start) {
+        _ if request.from_first_record => Start::FirstRecord,
         Ok(QueueStart::Earliest) => Start::Earliest,
         Ok(QueueStart::Latest) => Start::Latest,
         Ok(QueueStart::Time) => Start::Time(request.start_time_ms),

@@ -6,25 +6,26 @@ use busbar_broker::service::{self, Broker, validate};
 use busbar_machine::catalog::{Growth, NewTopic};
 use busbar_macros::grpc_service;
 use busbar_proto::{
-    Refusal, TopicName,
+    Refusal, TopicName, TopicSelection,
     ops::{
         AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, AnnounceDiscardRequest,
         AnnounceDiscardResponse, CreateConfiguredTopicRequest, CreateTopicRequest, CreateTopicWithDefaultsRequest,
         DescribeTopicConfigsRequest, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
         GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
         ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse, TopicConfigList,
-        TrimTopicRequest, TrimTopicResponse,
+        TrimTopicRequest, TrimTopicResponse, WatchTopicsRequest, WatchTopicsResponse,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
 };
-use tonic::{Request, Response, Status};
+use futures::TryStreamExt as _;
+use tonic::{Request, Response, Status, codegen::BoxStream};
 
 use super::{admin_read::AdminRead, convert};
 use crate::kafka::topic_configs;
 
-/// A request holds at most a topic's name, a few numbers and its configs.
-const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// A request holds at most a topic's name, a few numbers and its configs, or a reader's names and patterns.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
 
 pub(super) fn server(broker: Arc<Broker>) -> TopicsServer<TopicsService> {
     TopicsServer::new(TopicsService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
@@ -69,6 +70,16 @@ impl Topics for TopicsService {
             topic_configs::configure_with_defaults(&self.broker, &context, (&name, wanted), &configs, &stated).await?;
         let created = self.broker.topics.create_with(&context, name, wanted).await?;
         Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
+    }
+
+    async fn watch_topics(
+        &self,
+        request: Request<WatchTopicsRequest>,
+    ) -> Result<Response<BoxStream<WatchTopicsResponse>>, Status> {
+        let (context, request) = convert::split(request);
+        let selection = TopicSelection::parse(&request.topics)?;
+        let responses = self.broker.metadata.watch_patterns(context, selection).await?.map_err(Status::from);
+        Ok(Response::new(Box::pin(responses) as BoxStream<_>))
     }
 
     async fn describe_topic_configs(

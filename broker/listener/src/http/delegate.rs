@@ -29,7 +29,7 @@ use busbar_env::{
 };
 use busbar_machine::catalog::{Access, FeatureLevel};
 use busbar_macros::boxed;
-use busbar_proto::{NodeId, Reason, Refusal, address};
+use busbar_proto::{NodeId, Reason, Refusal, TopicSelection, address};
 use futures::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -207,7 +207,9 @@ impl HttpCaller {
 
     /// The rights that a member needs. Empty on a node that only audits, because the member's own calls are audited.
     fn membership<'a>(&self, group: &'a str, topics: &'a [String]) -> Vec<Access<'a>> {
-        let accesses = [Access::Group(group)].into_iter().chain(topics.iter().map(|topic| Access::Subscribe(topic)));
+        // A pattern needs no right: it leaves out what the caller may not read.
+        let names = topics.iter().filter(|topic| TopicSelection::is_name(topic));
+        let accesses = [Access::Group(group)].into_iter().chain(names.map(|topic| Access::Subscribe(topic)));
         if self.node.broker.authorizer.can_deny() { accesses.collect() } else { Vec::new() }
     }
 

@@ -50,6 +50,19 @@ pub struct Join {
     pub seen: TopicView,
 }
 
+/// A member whose topics the proposer has matched joins, or changes its topics while it runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Subscribe {
+    /// The member. It may have no topic, or as many as a group has partitions.
+    pub join: Join,
+    /// The version that the member names, or empty.
+    pub version: String,
+    /// For a change: the member's join count, which stays. So the change can't affect a later stream of the member.
+    pub joins: Option<u64>,
+    /// The topics that get offset 0 committed where the group has no offset, before they are assigned.
+    pub started: BTreeSet<TopicId>,
+}
+
 /// The proposer's view of topics in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicView {
@@ -206,6 +219,8 @@ pub enum Command {
     AddReserves,
     /// An operator's edit. Needs feature level 12.
     Edit(Box<Edit>),
+    /// A member with patterns joins, or its patterns match other topics. Needs feature level 13.
+    Subscribe(Box<Subscribe>),
 }
 
 impl Command {
@@ -273,6 +288,12 @@ impl Command {
             Self::Announce(announcement) => begin(&mut out, 20, announcement),
             Self::AddReserves => out.put_u8(21),
             Self::Edit(edit) => begin(&mut out, 22, &**edit),
+            Self::Subscribe(subscribe) => {
+                put_join(&mut out, 23, &subscribe.join);
+                subscribe.version.put(&mut out);
+                subscribe.joins.put(&mut out);
+                subscribe.started.put(&mut out);
+            }
         }
         out.freeze()
     }
@@ -334,6 +355,12 @@ impl Command {
             20 => Self::Announce(Field::get(&mut reader, "announcement")?),
             21 => Self::AddReserves,
             22 => Self::Edit(Box::new(Field::get(&mut reader, "edit")?)),
+            23 => Self::Subscribe(Box::new(Subscribe {
+                join: join(&mut reader)?,
+                version: canary::version(&mut reader)?,
+                joins: Field::get(&mut reader, "joins")?,
+                started: Field::get(&mut reader, "started topics")?,
+            })),
             other => return Err(reader.invalid("kind", other)),
         };
 

@@ -17,7 +17,18 @@ use super::{
     state::{GROUP_BYTES, POSITION_BYTES},
 };
 
-pub(super) fn check_arguments(join: &Join) -> Result<(), Refusal> {
+/// How a member has come by its topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JoinKind {
+    /// The member has named them all.
+    Named,
+    /// The proposer has matched the member's patterns.
+    Matched,
+    /// The patterns of a running member match other topics now. This is no new stream, so the join count stays.
+    Rematched,
+}
+
+pub(super) fn check_arguments(join: &Join, kind: JoinKind) -> Result<(), Refusal> {
     let invalid = |message: String| Err(refusal(Reason::InvalidArgument, message));
     if !join.name.is_empty()
         && let Err(error) = join.name.parse::<GroupName>()
@@ -26,7 +37,8 @@ pub(super) fn check_arguments(join: &Join) -> Result<(), Refusal> {
     }
 
     let most = limits::MEMBER_TOPICS_MAX;
-    if !(1..=most).contains(&join.topics.len()) {
+    // `check_fits` bounds matched topics by their partitions.
+    if kind == JoinKind::Named && !(1..=most).contains(&join.topics.len()) {
         return invalid(format!("a member must subscribe to 1 to {most} topics, not {}", join.topics.len()));
     }
 

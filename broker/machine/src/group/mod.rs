@@ -55,12 +55,13 @@ use crate::{
     remote::Lineage,
     transaction::{self, Coordinator},
 };
+use join::JoinKind;
 use membership::Membership;
 use room::{GroupIndex, IndexEntry};
 use state::OFFSETS_BYTES_MAX;
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
-pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
+pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, Subscribe, TopicInfo, TopicView};
 pub use edit::{Edit, ReplaceCommit};
 pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
@@ -203,8 +204,9 @@ impl GroupShard {
     /// Applies one committed command.
     pub fn apply(&mut self, command: Command) -> Outcome {
         let result = match command {
-            Command::Join(join) => self.join(join, String::new()),
-            Command::JoinAs { join, version } => self.join(join, version),
+            Command::Join(join) => self.join(join, String::new(), JoinKind::Named),
+            Command::JoinAs { join, version } => self.join(join, version, JoinKind::Named),
+            Command::Subscribe(subscribe) => self.subscribe(*subscribe),
             Command::Remove { group, member, joins, now_ms } => self.remove(&group, member, joins, now_ms),
             Command::Release { group, member, held } => self.release(&group, member, &held),
             Command::Commit { group, member, number, entries } => {
@@ -344,9 +346,9 @@ impl GroupShard {
     ///
     /// A new instance gets new claims, which fence the commits of the replaced instance. A large group defers its new
     /// targets to [`Command::Assign`], so that many joins cost one rebalance.
-    fn join(&mut self, join: Join, version: String) -> Result<Outcome, Refusal> {
+    fn join(&mut self, join: Join, version: String, kind: JoinKind) -> Result<Outcome, Refusal> {
         topic_view::check_view(self, &join.seen)?;
-        join::check_arguments(&join)?;
+        join::check_arguments(&join, kind)?;
         let known = join::find_member(self, &join)?;
         self.check_no_other_protocol(&join)?;
         join::check_fits(self, &join, &version, known)?;
@@ -362,7 +364,7 @@ impl GroupShard {
         let defers = self.may_defer_rebalance(&name, &topics, known.is_none());
         let joins = self.change(&name, |group, all_topics| {
             let before = group.members().get(&id);
-            let joins = before.map_or(0, |before| before.joins) + 1;
+            let joins = before.map_or(0, |before| before.joins) + u64::from(kind != JoinKind::Rematched);
             let is_new_instance = before.is_some_and(|before| before.instance != instance);
             if defers {
                 // Until the rebalance, the member keeps its targets in the topics that it still reads. With another
@@ -383,6 +385,28 @@ impl GroupShard {
             self.rebalance(&name);
         }
         Ok(Outcome::Joined { member: id, joins: joins.unwrap_or(0) })
+    }
+
+    /// Joins with matched topics, or changes them. The start offsets are part of the same command, so that no member
+    /// gets a new topic's partition without one.
+    fn subscribe(&mut self, subscribe: Subscribe) -> Result<Outcome, Refusal> {
+        let Subscribe { join, version, joins, started } = subscribe;
+        let name = join.group.clone();
+        let member = join.member.and_then(|id| self.groups.get(&name)?.members().get(&id));
+        if joins.is_some() && joins != member.map(|member| member.joins) {
+            return Err(refusal(Reason::FailedPrecondition, "the member has left, or has opened another stream"));
+        }
+
+        let kind = if joins.is_some() { JoinKind::Rematched } else { JoinKind::Matched };
+        let joined = self.join(join, version, kind)?;
+        self.change(&name, |group, topics| {
+            for id in started {
+                if let Some(topic) = topics.get(&id).filter(|topic| group.membership.subscribes(&topic.name)) {
+                    group.start_partitions(id, 0..topic.partitions);
+                }
+            }
+        });
+        Ok(joined)
     }
 
     /// Refuses a native join while the group has Kafka members or a queue's workers.

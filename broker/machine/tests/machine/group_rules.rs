@@ -2,7 +2,7 @@
 
 use busbar_machine::group::{
     Command, CommitEntry, Committed, Edit, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ReplaceCommit,
-    ResetEntry, TopicInfo, TopicView,
+    ResetEntry, Subscribe, TopicInfo, TopicView,
 };
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicId};
 use bytes::Bytes;
@@ -302,4 +302,49 @@ fn the_bytes_of_edits_are_pinned() {
         assert_eq!(command.encode(), bytes);
         assert_eq!(Command::decode(&bytes), Ok(command));
     }
+}
+
+fn subscribe(join: Join, joins: Option<u64>, started: &[TopicId]) -> Command {
+    Command::Subscribe(Box::new(Subscribe {
+        join,
+        version: "v2".into(),
+        joins,
+        started: started.iter().copied().collect(),
+    }))
+}
+
+#[test]
+fn a_running_member_gets_a_matched_topic_with_its_start_offsets() {
+    let mut shard = GroupShard::new();
+    let without_topics = Join { topics: [].into(), seen: TopicView::default(), ..join("", "a") };
+    assert_eq!(refused(shard.apply(Command::Join(without_topics.clone()))).reason, Reason::InvalidArgument);
+    let member = MemberId::new(1);
+    assert_eq!(shard.apply(subscribe(without_topics, None, &[])), Outcome::Joined { member, joins: 1 });
+    assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&shard));
+
+    let with_orders = Join { member: Some(member), ..join("", "a") };
+    let from_another_stream = subscribe(with_orders.clone(), Some(2), &[ORDERS]);
+    assert_eq!(refused(shard.apply(from_another_stream)).reason, Reason::FailedPrecondition);
+
+    let change = subscribe(with_orders, Some(1), &[ORDERS]);
+    assert_eq!(shard.apply(change.clone()), Outcome::Joined { member, joins: 1 });
+    let claims = held(&shard, member);
+    assert_eq!(commit(&mut shard, member, claims[0], 9), None);
+
+    // Another member's change may name the topic again.
+    assert_eq!(shard.apply(change), Outcome::Joined { member, joins: 1 });
+    assert_eq!(held(&shard, member), claims);
+    let positions = shard.group(&billing()).unwrap().partitions().values();
+    let offsets: Vec<_> = positions.map(|position| position.committed.as_ref().map(|it| it.offset.get())).collect();
+    assert_eq!(offsets, [9, 0, 0, 0].map(Some));
+}
+
+#[test]
+fn the_bytes_of_a_subscription_are_pinned() {
+    let command = subscribe(Join { member: Some(MemberId::new(3)), ..join("m", "i") }, Some(2), &[ORDERS]);
+    let id: &[u8] = ORDERS.as_bytes();
+    let join: &[u8] = b"\x01\x17\x07billing\x03\x01m\x01i\x01\x06orders\xe8\x07\x05\x01";
+    let stored = [join, id, b"\x06orders\x04\x00", b"\x02v2\x01\x02\x01", id].concat();
+    assert_eq!(command.encode(), stored);
+    assert_eq!(Command::decode(&stored), Ok(command));
 }

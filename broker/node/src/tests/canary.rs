@@ -29,6 +29,7 @@ async fn join(broker: &Broker, version: &'static str, session_timeout_ms: u64) -
     let request = JoinGroup {
         group: group(),
         topics: [TOPIC.to_string().parse().unwrap()].into(),
+        patterns: None,
         member: None,
         member_name: String::new(),
         instance: version.repeat(8).into(),

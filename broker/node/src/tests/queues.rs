@@ -239,6 +239,7 @@ async fn a_member_does_not_take_over_a_queue_that_has_a_lease() {
         let request = JoinGroup {
             group: group(),
             topics: [TOPIC.to_string().parse().unwrap()].into(),
+            patterns: None,
             member: None,
             member_name: String::new(),
             instance: "i".into(),

@@ -4,7 +4,8 @@ use busbar_broker::{
     cluster::read_barrier::{Freshness, ReadWait},
     service::Broker,
 };
-use busbar_proto::TopicId;
+use busbar_proto::{Reason, TopicId};
+use futures::FutureExt as _;
 
 use super::{CONTEXT, TestCluster, create, eventually};
 
@@ -42,6 +43,25 @@ async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() 
     let is_current = async || lagging.before_read(ReadWait::ThroughElection).await == Freshness::Current;
     eventually("a read is current", async || is_current().await.then_some(())).await;
     drop(lagging);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metadata_waits_for_the_barrier_only_for_an_unknown_topic() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let broker = cluster.brokers().next().expect("it runs").clone();
+    create(&broker, MISSED).await;
+    eventually("the node knows the topic", async || lists(&broker, MISSED).await.then_some(())).await;
+
+    // A barrier takes a round in another task, so it never passes at the first poll.
+    let known = [MISSED.to_string()];
+    assert!(broker.metadata.get(&CONTEXT, &known).now_or_never().is_some_and(|found| found.is_ok()));
+    let unknown = ["unknown".to_owned()];
+    let waits = async || broker.metadata.get(&CONTEXT, &unknown).now_or_never().is_none().then_some(());
+    eventually("a request for an unknown topic waits", waits).await;
+    assert_eq!(broker.metadata.get(&CONTEXT, &unknown).await.unwrap_err().reason, Reason::UnknownTopic);
+
+    drop(broker);
     cluster.shutdown().await;
 }
 

@@ -42,7 +42,7 @@ const CRASHES_SHARED: u32 = 2;
 /// histories are dropped at this size. That only delays the counting of a failure.
 const RECORDS_MAX: usize = 100_000;
 
-/// Partition and offset.
+/// A number for the topic and partition, and the offset.
 pub(crate) type Position = (u32, u64);
 
 /// Orders the starts and the ends of requests.

@@ -9,7 +9,9 @@ use busbar_machine::{
     catalog::{Access, Catalog, FeatureLevel},
     group::{Command, CommitEntry, Join, Outcome, PartitionKey, PendingCommand},
 };
-use busbar_proto::{CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, limits};
+use busbar_proto::{
+    CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, TopicSelection, limits,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 
@@ -17,9 +19,10 @@ use super::{
     canary_rollback::Rollbacks,
     membership::Membership,
     router::{ShardRouter, shard_of},
+    subscription::Subscription,
 };
 use crate::{
-    cluster::{LocalNode, shard_topics::topic_updates},
+    cluster::{LocalNode, read_barrier::ReadWait, shard_topics::topic_updates},
     groups::shard::no_leader,
     service::queues::coordinator,
     service::{
@@ -28,6 +31,7 @@ use crate::{
             Authorizer,
             topics::{require_readable, unknown_topic},
         },
+        topic_matching::Matcher,
         transactions::InTransaction,
     },
 };
@@ -48,7 +52,10 @@ pub struct Coordinator {
 #[derive(Clone)]
 pub struct JoinGroup {
     pub group: GroupName,
+    /// The named topics.
     pub topics: BTreeSet<TopicName>,
+    /// What the member has asked for, if that has patterns.
+    pub patterns: Option<TopicSelection>,
     /// The id from an earlier join.
     pub member: Option<MemberId>,
     /// The name of a static member; otherwise empty.
@@ -130,8 +137,14 @@ impl GroupHandler {
             self.authorizer.require(context, access).await?;
         }
 
-        let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms, version } = request;
+        let JoinGroup { group, topics, patterns, member, member_name: name, instance, session_timeout_ms, version } =
+            request;
         require_native_name(&group)?;
+        if patterns.is_some() {
+            self.node.catalog.require_level(FeatureLevel::V13).await?;
+            // A topic that was created before the join must not count as a later one.
+            self.authorizer.before_read(ReadWait::WhileLed).await;
+        }
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
         coordinator::require_no_workers(&self.node, &shard, &group)?;
@@ -162,7 +175,13 @@ impl GroupHandler {
         // Older nodes can't store a version. The member joins without one, and joins again after the upgrade.
         let is_version_pending =
             !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
-        let command = if version.is_empty() || is_version_pending {
+        let mut subscription = patterns.map(|patterns| {
+            let matcher = Matcher::new(&self.node, self.authorizer.clone(), context.clone(), patterns);
+            Subscription::new(self.node.clone(), matcher, join.clone(), version.clone())
+        });
+        let command = if let Some(subscription) = &mut subscription {
+            subscription.join(&shard)?
+        } else if version.is_empty() || is_version_pending {
             Command::Join(join)
         } else {
             Command::JoinAs { join, version: version.clone() }
@@ -187,6 +206,7 @@ impl GroupHandler {
             is_version_pending,
             session_timeout_ms,
             watch,
+            subscription,
         };
 
         if !version.is_empty() {

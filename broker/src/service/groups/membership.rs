@@ -12,7 +12,7 @@ use busbar_machine::group::{Command, Committed, HeldClaim};
 use busbar_proto::{Generation, GroupName, MemberId, Reason, Refusal};
 use bytes::Bytes;
 
-use super::router::ShardRouter;
+use super::{router::ShardRouter, subscription::Subscription};
 use crate::{
     groups::{MemberWatch, Shard},
     raft::LeadershipWatch,
@@ -37,6 +37,8 @@ pub struct Membership {
     pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
     pub(super) watch: Arc<MemberWatch>,
+    /// Only if the member has patterns.
+    pub(super) subscription: Option<Subscription>,
 }
 
 /// The partitions that a member should hold, and those that it should release.
@@ -86,7 +88,22 @@ impl Membership {
 
     /// Waits until the assignment may have changed, or the membership may have ended. Cancel safe.
     pub async fn changed(&mut self) {
-        self.watch.changed().await;
+        let Some(subscription) = &mut self.subscription else { return self.watch.changed().await };
+        tokio::select! {
+            biased;
+            () = self.watch.changed() => {}
+            () = subscription.changed() => {}
+        }
+    }
+
+    /// Subscribes the member to the topics that its patterns match now. Call it before [`Self::assignment`].
+    ///
+    /// # Errors
+    /// The membership has ended, or the group has no room for the topics.
+    pub async fn follow_topics(&mut self) -> Result<(), Refusal> {
+        let Some(subscription) = &mut self.subscription else { return Ok(()) };
+        let Some(command) = subscription.change(&self.shard, self.member, self.joins)? else { return Ok(()) };
+        self.shard.propose(&command).await.map(drop)
     }
 
     /// Extends the member's session.

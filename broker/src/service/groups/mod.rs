@@ -5,6 +5,7 @@
 //! | `router` | finds a group's shard and the shard's leader |
 //! | `handler` | requests from members: find the coordinator, join, commit |
 //! | `membership` | one member's session on the coordinator |
+//! | `subscription` | the topics of a member with patterns |
 //! | `canaries` | requests about canary versions: reports, their state, lifting a rollback |
 //! | `canary_rollback` | rolls a canary back, and notices when one of its members crashes |
 //! | `admin` | list, describe, reset and delete groups, from any node |
@@ -32,3 +33,4 @@ pub mod membership;
 mod queue_workers;
 pub(crate) mod record_times;
 pub(super) mod router;
+mod subscription;

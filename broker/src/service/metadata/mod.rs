@@ -1,16 +1,17 @@
 //! Metadata for clients: nodes, topics and partition leaders, as this node sees them.
 
+mod pattern_watcher;
 mod watched;
 mod watcher;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Catalog, Topic, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, FeatureLevel, Topic, TopicKind};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicSelection, ops, v1};
 use futures::Stream;
 
-use self::{watched::Watched, watcher::Watcher};
+use self::{pattern_watcher::PatternWatcher, watched::Watched, watcher::Watcher};
 use super::{
     authorization::{
         Authorizer, TopicAccess,
@@ -21,7 +22,7 @@ use super::{
     views,
 };
 use crate::{
-    cluster::{LocalNode, isolation::Reach, quorum, serving::Target},
+    cluster::{LocalNode, isolation::Reach, quorum, read_barrier::ReadWait, serving::Target},
     config::HostPort,
 };
 
@@ -37,7 +38,7 @@ pub struct KafkaNode {
     pub rack: Option<String>,
 }
 
-/// Responds to metadata requests from this node's state, without calling other nodes.
+/// Responds to metadata requests from this node's state.
 #[derive(Clone)]
 pub struct MetadataHandler {
     node: Arc<LocalNode>,
@@ -180,6 +181,14 @@ impl MetadataHandler {
         self.authorize(context, topics).await?;
         self.wait_for_listener(context).await;
 
+        // Before it calls a topic unknown, the node catches up: another node may have just created the topic. Requests
+        // for known topics never wait, and without a leader of the catalog neither does this one.
+        if let [only] = topics
+            && self.node.catalog.read(|catalog| catalog.topics().by_name(only).is_none())
+        {
+            self.authorizer.before_read(ReadWait::WhileLed).await;
+        }
+
         let response = self.current(context, topics);
         match topics {
             [only] if response.topics.is_empty() => {
@@ -201,6 +210,28 @@ impl MetadataHandler {
         self.wait_for_listener(&context).await;
 
         let watcher = Watcher::new(self.clone(), context, topics);
+        Ok(futures::stream::unfold(Some(watcher), |watcher| async {
+            let mut watcher = watcher?;
+            let response = watcher.next_response().await;
+            let next = response.is_ok().then_some(watcher);
+            Some((response, next))
+        }))
+    }
+
+    /// The metadata of the topics that patterns match, now and after each change. Ends with an error when the caller
+    /// loses its credentials, and when this node is isolated.
+    pub async fn watch_patterns(
+        &self,
+        context: RequestContext,
+        selection: TopicSelection,
+    ) -> Result<impl Stream<Item = Result<ops::WatchTopicsResponse, Refusal>> + Send + use<>, Refusal> {
+        self.authorizer.admit(&context).await?;
+        self.node.catalog.require_level(FeatureLevel::V13).await?;
+        self.wait_for_listener(&context).await;
+        // A topic that was created before this call must not count as a later one.
+        self.authorizer.before_read(ReadWait::WhileLed).await;
+
+        let watcher = PatternWatcher::new(self.clone(), context, selection);
         Ok(futures::stream::unfold(Some(watcher), |watcher| async {
             let mut watcher = watcher?;
             let response = watcher.next_response().await;

@@ -114,7 +114,7 @@ impl Source {
     }
 }
 
-fn hash_of(response: &v1::MetadataResponse) -> u64 {
+pub(super) fn hash_of(response: &v1::MetadataResponse) -> u64 {
     let mut hasher = DefaultHasher::new();
     response.nodes.hash(&mut hasher);
     for v1::Topic { name, id, partitions, config, changes } in &response.topics {

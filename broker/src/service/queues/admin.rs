@@ -47,6 +47,8 @@ pub struct Heartbeat {
     pub rack: String,
     /// If set, the worker joins with these topics. Otherwise it must be in the queue.
     pub topics: Option<BTreeSet<TopicName>>,
+    /// The further topics of a worker with patterns.
+    pub matched: Option<BTreeSet<TopicName>>,
 }
 
 #[derive(Clone, Debug)]
@@ -99,7 +101,7 @@ impl QueueAdmin {
         heartbeat: Heartbeat,
     ) -> Result<Membership, Refusal> {
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
-        let Heartbeat { id, mut name, rack, topics } = heartbeat;
+        let Heartbeat { id, mut name, rack, mut topics, matched } = heartbeat;
         if id.is_empty() || id.len().max(rack.len()) > TEXT_BYTES_MAX {
             let message = format!("a worker needs an id, and its id and rack may have {TEXT_BYTES_MAX} bytes");
             return Err(Refusal::new(Reason::InvalidArgument, message));
@@ -112,6 +114,13 @@ impl QueueAdmin {
 
         for topic in topics.iter().flatten() {
             self.authorizer.require(context, Access::DescribeTopic(topic.as_str())).await?;
+        }
+
+        // The worker may have lost the right to a matched topic a moment ago, which is no error.
+        if let Some(matched) = matched {
+            self.node.catalog.require_level(FeatureLevel::V13).await?;
+            let visible = matched.into_iter().filter(|topic| self.is_visible(context, topic.as_str()));
+            topics.get_or_insert_default().extend(visible);
         }
 
         name.truncate(name.floor_char_boundary(TEXT_BYTES_MAX));

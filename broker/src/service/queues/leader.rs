@@ -206,7 +206,8 @@ impl Leader {
         let term = self.term.get();
         let call = match start {
             Some(start) => {
-                let start = self.first_offset(self.read_settings(|it| it.start()).unwrap_or(start)).await?;
+                let setting = self.read_settings(|it| it.start()).filter(|_| start != Start::FirstRecord);
+                let start = self.first_offset(setting.unwrap_or(start)).await?;
                 ShardRouter::new(node.clone()).ensure_shards().await?;
                 Call::Claim { group, key, start, term }
             }
@@ -227,7 +228,7 @@ impl Leader {
         let replica = &self.handle.batches.replica;
         let (log_start, last_stable, _) = replica.log().stable_bounds();
         let time_ms = match start {
-            Start::Earliest => return Ok(log_start),
+            Start::Earliest | Start::FirstRecord => return Ok(log_start),
             Start::Latest => return Ok(last_stable),
             Start::Time(time_ms) => time_ms,
             Start::Ago(age) => {

@@ -5,16 +5,19 @@
 //! |---|---|
 //! | `stream` | a WatchMetadata stream from one node, moved to another when it breaks or goes silent |
 //! | `refresh` | querying all nodes at once when the stream's metadata may be stale |
+//! | `set` | one watch for all topics that patterns match |
 
 mod refresh;
+mod set;
 mod stream;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
 use busbar_proto::{ErrorCode, NodeId, PartitionId, Reason, Refusal, limits, policy::HIDDEN_TOPIC, v1};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub(crate) use self::set::{Matches, TopicSet};
 use self::{refresh::MetadataRefresh, stream::WatchStream};
 use crate::{
     cluster::{
@@ -34,7 +37,8 @@ use crate::{
 pub(crate) struct TopicWatch {
     pub(crate) name: Arc<str>,
     state: Arc<WatchState>,
-    _running: Arc<DropGuard>,
+    /// `None` for a matched topic, whose set keeps it current.
+    _running: Option<Arc<DropGuard>>,
     /// Keeps the client's policies current.
     _policies: watch::Receiver<ClientPolicies>,
 }
@@ -65,18 +69,18 @@ impl TopicWatch {
         if let Some((state, running)) = topics.find(name, view.id) {
             // The running watch may not have heard of a change that the caller has just made.
             state.view.send_if_modified(|view| view.merge(&topic));
-            return Ok(Arc::new(Self { name: name.into(), state, _running: running, _policies: policies }));
+            return Ok(Arc::new(Self { name: name.into(), state, _running: Some(running), _policies: policies }));
         }
 
         let state = Arc::new(WatchState {
             name: name.to_owned(),
             view: watch::Sender::new(view),
-            refresh_requested: Notify::new(),
+            refresh_requested: Arc::default(),
             suspect: AtomicBool::new(false),
         });
 
         let stop = CancellationToken::new();
-        let stream = WatchStream { cluster: cluster.clone(), state: state.clone() };
+        let stream = WatchStream { cluster: cluster.clone(), source: state.clone() };
         let refresh = MetadataRefresh { cluster: cluster.clone(), state: state.clone() };
         let stopped = stop.clone();
         cluster.tasks.spawn(Kind::TopicWatch, async move {
@@ -86,7 +90,7 @@ impl TopicWatch {
         let running = Arc::new(stop.drop_guard());
         topics.insert(&state, &running);
         cluster.policies.report_topics();
-        Ok(Arc::new(Self { name: name.into(), state, _running: running, _policies: policies }))
+        Ok(Arc::new(Self { name: name.into(), state, _running: Some(running), _policies: policies }))
     }
 
     /// The current metadata. The result holds a read lock, so drop it promptly.

@@ -20,10 +20,10 @@ use crate::cluster::{
 };
 
 /// The timeout for a node's response. A late node is skipped in this round only.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between rounds. Each round without a change doubles it.
-const DELAY_MIN: Duration = Duration::from_millis(200);
-const DELAY_MAX: Duration = Duration::from_secs(2);
+pub(super) const DELAY_MIN: Duration = Duration::from_millis(200);
+pub(super) const DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct MetadataRefresh {
     pub(super) cluster: Arc<Cluster>,

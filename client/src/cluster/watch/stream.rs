@@ -1,16 +1,18 @@
-//! The stream behind a watch: WatchMetadata from one node, and from another when it breaks, goes silent or never
+//! The stream behind a watch: metadata from one node, and from another when it breaks, goes silent or never
 //! responds. It uses the metadata connection, whose pings distinguish a quiet cluster from a frozen node within a
 //! second.
 
 use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
 
 use busbar_proto::{Reason, Refusal, backoff::Backoff, v1};
-use tonic::Status;
+use futures::future::BoxFuture;
+use tonic::{Response, Status, Streaming};
 
 use crate::{
     cluster::{
         Cluster,
         address::Address,
+        channel::Channel,
         pool,
         watch_state::{TopicLookup, WatchState},
     },
@@ -25,9 +27,24 @@ const FIRST_RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// leaders.
 const DENIAL_PAUSE: Duration = Duration::from_secs(15);
 
-pub(super) struct WatchStream {
+/// What a stream watches: one topic, or the topics that patterns match.
+pub(super) trait Source {
+    type Update: Send;
+
+    /// The topic or the patterns, for the log.
+    fn name(&self) -> &str;
+
+    fn open(&self, channel: Channel) -> BoxFuture<'static, Result<Response<Streaming<Self::Update>>, Status>>;
+
+    fn update(&self, cluster: &Cluster, update: Self::Update);
+
+    /// Notes why a node has ended the stream.
+    fn refused(&self, _status: &Status) {}
+}
+
+pub(super) struct WatchStream<S> {
     pub(super) cluster: Arc<Cluster>,
-    pub(super) state: Arc<WatchState>,
+    pub(super) source: Arc<S>,
 }
 
 /// The delays and timeouts, which grow with failures.
@@ -36,7 +53,7 @@ struct RetryState {
     first_response_timeout: Backoff,
 }
 
-impl WatchStream {
+impl<S: Source> WatchStream<S> {
     pub(super) async fn run(self) {
         let mut retry = RetryState {
             backoff: RETRY_BACKOFF,
@@ -45,7 +62,7 @@ impl WatchStream {
         loop {
             for address in self.cluster.candidates() {
                 if let Err(cause) = self.follow(&address, &mut retry).await {
-                    tracing::debug!(topic = self.state.name, %address, %cause, "metadata stream ended");
+                    tracing::debug!(topic = self.source.name(), %address, %cause, "metadata stream ended");
                     if cause.downcast_ref().and_then(Refusal::from_status).is_some_and(|why| why.denies_access()) {
                         tokio::time::sleep(DENIAL_PAUSE).await;
                     }
@@ -63,37 +80,56 @@ impl WatchStream {
         address: &Address,
         retry: &mut RetryState,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
         let (channel, _permit) = self.cluster.pool.metadata_stream(address)?;
-        let mut broker = pool::broker(channel);
 
         let timeout = retry.first_response_timeout.delay();
-        let opened = tokio::time::timeout(timeout, broker.watch_metadata(request)).await?;
+        let opened = tokio::time::timeout(timeout, self.source.open(channel)).await?;
         let mut updates = opened.map_err(|status| self.refused(status))?.into_inner();
         let mut response =
             tokio::time::timeout(timeout, updates.message()).await?.map_err(|status| self.refused(status))?;
 
-        while let Some(metadata) = response {
+        while let Some(update) = response {
             retry.backoff.reset();
             retry.first_response_timeout.reset();
             self.cluster.prefer(address);
-            self.cluster.learn(&metadata.nodes);
-            // One node that lacks the topic may only lag. So `suspect` has the refresh task ask all nodes, and that
-            // task decides whether the topic was deleted.
-            match self.state.apply(&metadata) {
-                TopicLookup::Found { .. } => self.state.suspect.store(false, Ordering::Release),
-                TopicLookup::Missing => self.state.suspect(),
-            }
+            self.source.update(&self.cluster, update);
             response = updates.message().await.map_err(|status| self.refused(status))?;
         }
         Ok(())
     }
 
-    /// A node that does not know the topic reports that by closing the stream.
     fn refused(&self, status: Status) -> Status {
-        if Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::UnknownTopic) {
-            self.state.suspect();
-        }
+        self.source.refused(&status);
         status
+    }
+}
+
+impl Source for WatchState {
+    type Update = v1::MetadataResponse;
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn open(&self, channel: Channel) -> BoxFuture<'static, Result<Response<Streaming<Self::Update>>, Status>> {
+        let request = v1::MetadataRequest { topics: vec![self.name.clone()] };
+        Box::pin(async move { pool::broker(channel).watch_metadata(request).await })
+    }
+
+    fn update(&self, cluster: &Cluster, metadata: Self::Update) {
+        cluster.learn(&metadata.nodes);
+        // One node that lacks the topic may only lag. So `suspect` has the refresh task ask all nodes, and that task
+        // decides whether the topic was deleted.
+        match self.apply(&metadata) {
+            TopicLookup::Found { .. } => self.suspect.store(false, Ordering::Release),
+            TopicLookup::Missing => self.suspect(),
+        }
+    }
+
+    /// A node that does not know the topic reports that by closing the stream.
+    fn refused(&self, status: &Status) {
+        if Refusal::from_status(status).is_some_and(|refusal| refusal.reason == Reason::UnknownTopic) {
+            self.suspect();
+        }
     }
 }

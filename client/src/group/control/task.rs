@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{events::EventLog, settings::DeliverySettings, topic::TopicControl};
-use crate::group::member::Member;
+use crate::{cluster::policies::ClientPolicies, group::member::Member};
 
 /// How often the expiry of a fault is checked at least, because the estimate of the brokers' clock may change.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,11 +34,14 @@ pub(in crate::group) struct Controls {
 }
 
 impl Controls {
-    pub(in crate::group) fn new(code: DeliverySettings, events: EventLog) -> Self {
+    pub(in crate::group) fn new(code: DeliverySettings, events: EventLog, topics: &[String]) -> Self {
+        let events = Arc::new(events);
+        let control = |topic: &String| Arc::new(TopicControl::new(topic.as_str().into(), code.clone(), events.clone()));
+        let topics = topics.iter().map(|topic| (topic.clone(), control(topic))).collect();
         Self {
-            events: Arc::new(events),
+            events,
             code,
-            topics: Mutex::default(),
+            topics: Mutex::new(topics),
             is_group_paused: AtomicBool::new(false),
             pause_changed: Notify::new(),
         }
@@ -54,9 +57,43 @@ impl Controls {
         self.topics.lock().get(topic).cloned()
     }
 
-    pub(in crate::group) fn get_or_add(&self, topic: &str) -> Arc<TopicControl> {
-        let new = || Arc::new(TopicControl::new(topic.into(), self.code.clone(), self.events.clone()));
-        self.topics.lock().entry(topic.to_owned()).or_insert_with(new).clone()
+    /// The control of a topic. A matched topic gets one at its first use, with the current policies.
+    pub(in crate::group) fn of(member: &Member, topic: &str) -> Arc<TopicControl> {
+        let controls = &member.controls;
+        // The policies are read under the lock, so a concurrent `update` either is seen here or finds the control.
+        let mut topics = controls.topics.lock();
+        if let Some(control) = topics.get(topic) {
+            return control.clone();
+        }
+
+        let policies = member.cluster.policies.watch().borrow().clone();
+        let settings = Self::settings(member, &policies, topic);
+        let control = Arc::new(TopicControl::new(topic.into(), settings, controls.events.clone()));
+        topics.insert(topic.to_owned(), control.clone());
+        control
+    }
+
+    /// The controls of the member's names and patterns, and of the matched topics that it has used.
+    pub(in crate::group) fn all(&self) -> Vec<(String, Arc<TopicControl>)> {
+        self.topics.lock().iter().map(|(topic, control)| (topic.clone(), control.clone())).collect()
+    }
+
+    /// Forgets the controls of other topics, unless a partition still has them.
+    pub(in crate::group) fn retain(&self, is_read: impl Fn(&str) -> bool) {
+        self.topics.lock().retain(|topic, control| is_read(topic) || Arc::strong_count(control) > 1);
+    }
+
+    fn settings(member: &Member, policies: &ClientPolicies, topic: &str) -> DeliverySettings {
+        let scope = policies.scope(topic, Some(&member.options.group));
+        let now_ms = member.clock().shared_ms;
+        let mut settings = member.controls.code.under(&policies.set, scope, member.dlq.keeps(), now_ms);
+        if member.options.is_queue {
+            // A queue's worker applies neither faults nor a retry budget itself.
+            settings.fault_policy = None;
+            settings.retry_budget = None;
+            settings.retry_budget_policy = None;
+        }
+        settings
     }
 
     /// Applies the current policies. Returns when that must be repeated, because a fault is in force.
@@ -66,19 +103,11 @@ impl Controls {
         let mut changed = false;
         let mut repeat_after = None;
 
-        for topic in &member.options.topics {
-            let scope = policies.scope(topic, Some(&member.options.group));
-            let mut settings = member.controls.code.under(&policies.set, scope, member.dlq.keeps(topic), now_ms);
-            if member.options.is_queue {
-                // A queue's worker applies neither faults nor a retry budget itself.
-                settings.fault_policy = None;
-                settings.retry_budget = None;
-                settings.retry_budget_policy = None;
-            }
-
+        for (topic, control) in member.controls.all() {
+            let settings = Self::settings(member, &policies, &topic);
             let left = settings.fault_policy.as_deref().map(|active| faults::time_left(active, now_ms));
             repeat_after = repeat_after.into_iter().chain(left).min();
-            changed |= member.controls.get_or_add(topic).replace(settings);
+            changed |= control.replace(settings);
         }
 
         if changed {

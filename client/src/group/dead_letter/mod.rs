@@ -11,13 +11,13 @@ use busbar_delivery::{
     dead_letter::{HEADERS_MAX, METADATA_BYTES, Metadata, stored_name},
     window::DlqEntry,
 };
-use busbar_proto::{Reason, policy::PolicyRef};
+use busbar_proto::{Reason, TopicSelection, policy::PolicyRef};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
 use super::partition::reader::BufferedRecord;
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, watch::TopicWatch},
     companion_topic,
     consumer::ConsumedRecord,
     dead_letter_topic,
@@ -25,6 +25,9 @@ use crate::{
     producer::{Producer, ProducerBuilder},
     record::Record,
 };
+
+/// The key of the producer for a chosen dead-letter topic, if the member names no source topic.
+const ANY_SOURCE: &str = "";
 
 /// What happens to records that expire before they are acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,7 +52,8 @@ pub enum Expired {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterPolicy {
     /// Dead letters go to the topic `<topic>.dlq`. A missing topic is created with the source topic's partition count,
-    /// replica count and durability, and with remote storage if the source has remote storage.
+    /// replica count and durability, and with remote storage if the source has remote storage. A topic that a
+    /// pattern matches gets its dead-letter topic with its first dead letter.
     #[default]
     Default,
     /// Dead letters go to the named topic, which must exist. That topic is restored with the source. If the member may
@@ -64,59 +68,106 @@ pub enum DeadLetterPolicy {
 pub(super) struct DlqProducers {
     group: String,
     /// Keyed by source topic. Empty if the policy is `Off`.
-    producers: BTreeMap<String, Mutex<Producer>>,
+    producers: Mutex<BTreeMap<String, Producer>>,
     policy: DeadLetterPolicy,
-    /// Held while a producer is replaced, because all dead letters in flight meet a deletion together.
-    reopening: tokio::sync::Mutex<()>,
+    /// Held while a producer is opened or replaced, because all dead letters in flight need that together.
+    opening: tokio::sync::Mutex<()>,
     /// The member is a worker of a queue that stores dead letters itself.
     is_stored_by_queue: bool,
 }
 
 impl DlqProducers {
-    /// Opens a producer for the dead letters of each of `topics`, and creates missing default topics.
+    /// Opens a producer for the dead letters of each named topic, and creates missing default topics. Matched topics
+    /// wait for [`Self::ensure`], because there may be thousands.
     pub(super) async fn open(
         cluster: &Arc<Cluster>,
         group: &str,
-        topics: &[String],
+        wanted: &TopicSelection,
         policy: &DeadLetterPolicy,
     ) -> Result<Self, ClientError> {
-        let mut producers = BTreeMap::new();
-        for topic in topics {
-            let name = match policy {
-                DeadLetterPolicy::Off => continue,
-                DeadLetterPolicy::Default => format!("{topic}.dlq"),
-                DeadLetterPolicy::Topic(name) => name.clone(),
-            };
-            dead_letter_topic::check_unread(topics, &name)?;
-            let producer = open_producer(cluster, topic, &name, policy).await?;
-            producers.insert(topic.clone(), Mutex::new(producer));
+        let dlq = Self { policy: policy.clone(), ..Self::of_queue(group, false) };
+        let names: Vec<&str> = wanted.names().collect();
+        let matched_sources = names.iter().filter_map(|name| name.strip_suffix(".dlq")).filter(|it| wanted.matches(it));
+        for name in names.iter().copied().chain(matched_sources).filter_map(|source| dlq.topic_of(source)) {
+            dead_letter_topic::check_unread(&names, &name)?;
         }
 
-        let reopening = tokio::sync::Mutex::default();
-        Ok(Self { group: group.to_owned(), producers, policy: policy.clone(), reopening, is_stored_by_queue: false })
+        for topic in names {
+            dlq.ensure(cluster, topic).await?;
+        }
+        if let DeadLetterPolicy::Topic(name) = policy
+            && wanted.names().len() == 0
+        {
+            let producer = build_producer(cluster, name).await?;
+            dlq.producers.lock().insert(ANY_SOURCE.to_owned(), producer);
+        }
+        Ok(dlq)
     }
 
     pub(super) fn of_queue(group: &str, has_dead_letters: bool) -> Self {
         Self {
             group: group.to_owned(),
-            producers: BTreeMap::new(),
+            producers: Mutex::default(),
             policy: DeadLetterPolicy::Off,
-            reopening: tokio::sync::Mutex::default(),
+            opening: tokio::sync::Mutex::default(),
             is_stored_by_queue: has_dead_letters,
         }
     }
 
+    /// The name of the topic for the dead letters of `source`; `None` if the policy is `Off`.
+    pub(super) fn topic_of(&self, source: &str) -> Option<String> {
+        match &self.policy {
+            DeadLetterPolicy::Off => None,
+            DeadLetterPolicy::Default => Some(format!("{source}.dlq")),
+            DeadLetterPolicy::Topic(name) => Some(name.clone()),
+        }
+    }
+
+    /// Opens the producer for the dead letters of `source`, unless there is one or the policy is `Off`.
+    pub(super) async fn ensure(&self, cluster: &Arc<Cluster>, source: &str) -> Result<(), ClientError> {
+        let Some(name) = self.topic_of(source) else { return Ok(()) };
+        let _opening = self.opening.lock().await;
+        if self.producer(source).is_some() {
+            return Ok(());
+        }
+
+        let producer = if let Some(shared) = self.chosen_producer() {
+            self.announce(cluster, source).await;
+            shared
+        } else {
+            open_producer(cluster, source, &name, &self.policy).await?
+        };
+        self.producers.lock().insert(source.to_owned(), producer);
+        Ok(())
+    }
+
+    /// Tells the cluster that a chosen dead-letter topic has the dead letters of `source`.
+    pub(super) async fn announce(&self, cluster: &Arc<Cluster>, source: &str) {
+        if let DeadLetterPolicy::Topic(name) = &self.policy {
+            companion_topic::register(cluster, source, name).await;
+        }
+    }
+
+    /// A producer for the chosen dead-letter topic, which all sources can share.
+    fn chosen_producer(&self) -> Option<Producer> {
+        self.producers.lock().values().next().filter(|_| !self.creates_topics()).cloned()
+    }
+
+    /// Drops the producers of other source topics.
+    pub(super) fn retain(&self, is_read: impl Fn(&str) -> bool) {
+        self.producers.lock().retain(|source, _| source == ANY_SOURCE || is_read(source));
+    }
+
     /// Replaces the producer for `topic` if its dead-letter topic was deleted, by the rules of [`Self::open`].
     pub(super) async fn reopen(&self, cluster: &Arc<Cluster>, topic: &str) -> Result<(), ClientError> {
-        let Some(slot) = self.producers.get(topic) else { return Ok(()) };
-        let _reopening = self.reopening.lock().await;
-        let current = slot.lock().clone();
+        let _opening = self.opening.lock().await;
+        let Some(current) = self.producer(topic) else { return Ok(()) };
         if current.topic_deleted().now_or_never().is_none() {
             return Ok(());
         }
 
         let producer = open_producer(cluster, topic, current.topic(), &self.policy).await?;
-        *slot.lock() = producer;
+        self.producers.lock().insert(topic.to_owned(), producer);
         tracing::warn!(
             group = self.group,
             topic = current.topic(),
@@ -130,24 +181,29 @@ impl DlqProducers {
         self.policy == DeadLetterPolicy::Default
     }
 
-    /// Whether a record of `topic` that is given up is kept.
-    pub(super) fn keeps(&self, topic: &str) -> bool {
-        self.is_stored_by_queue || self.producers.contains_key(topic)
+    /// Whether a record that is given up is kept.
+    pub(super) fn keeps(&self) -> bool {
+        self.is_stored_by_queue || self.policy != DeadLetterPolicy::Off
     }
 
-    /// Returns the producer for the dead letters of `topic`; `None` if the policy is `Off`.
+    /// Returns the producer for the dead letters of `topic`; `None` before [`Self::ensure`], or if the policy is `Off`.
     pub(super) fn producer(&self, topic: &str) -> Option<Producer> {
-        self.producers.get(topic).map(|slot| slot.lock().clone())
+        self.producers.lock().get(topic).cloned()
     }
 
-    /// The largest batch of `topic` that fits into a dead letter; 0 if the policy is `Off`.
-    pub(super) fn batch_bytes_max(&self, topic: &str) -> usize {
-        self.producer(topic).map_or(0, |producer| producer.batch_bytes_max().saturating_sub(METADATA_BYTES))
+    /// The largest batch of `source` that fits into a dead letter; 0 if the policy is `Off`.
+    pub(super) fn batch_bytes_max(&self, source: &TopicWatch) -> usize {
+        match self.producer(&source.name).or_else(|| self.chosen_producer()) {
+            Some(producer) => producer.batch_bytes_max().saturating_sub(METADATA_BYTES),
+            // The default topic will be created with room for its source's batches.
+            None if self.creates_topics() => source.view().batch_bytes_max,
+            None => 0,
+        }
     }
 
     pub(super) async fn close(&self) {
-        for slot in self.producers.values() {
-            let producer = slot.lock().clone();
+        let producers: Vec<Producer> = self.producers.lock().values().cloned().collect();
+        for producer in producers {
             // If a dead letter is not delivered, its source record is not done and will be redelivered.
             let _ = producer.close().await;
         }
@@ -185,6 +241,11 @@ impl DlqProducers {
     }
 }
 
+async fn build_producer(cluster: &Arc<Cluster>, name: &str) -> Result<Producer, ClientError> {
+    // `addressed` keeps a policy from sending the dead letters to another topic.
+    ProducerBuilder::new(cluster.clone(), name.to_owned()).addressed().build().await
+}
+
 /// Opens a producer for `name`, the dead-letter topic of `source`. Only a default topic is created, because the
 /// settings of a chosen one are not known.
 async fn open_producer(
@@ -193,8 +254,7 @@ async fn open_producer(
     name: &str,
     policy: &DeadLetterPolicy,
 ) -> Result<Producer, ClientError> {
-    // `addressed` keeps a policy from sending the dead letters to another topic.
-    let build = || ProducerBuilder::new(cluster.clone(), name.to_owned()).addressed().build();
+    let build = || build_producer(cluster, name);
     if *policy != DeadLetterPolicy::Default {
         let producer = build().await?;
         // Tell the cluster that a restore of `source` from a bucket needs this topic too.

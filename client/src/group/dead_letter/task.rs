@@ -26,6 +26,8 @@ use crate::{
 
 /// The limit on dead letters in flight per member.
 const IN_FLIGHT_MAX: usize = 256;
+/// How long a topic may take to leave the member's set, once the member has lost the right to read it.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A dead letter that is not stored yet.
 struct Letter<'a> {
@@ -80,6 +82,10 @@ impl DlqTask {
         let mut omittable_parts = OMIT_ORDER.into_iter();
         while !owned.is_closed() {
             let Some(producer) = self.member.dlq.producer(&owned.topic) else {
+                if self.member.dlq.keeps() {
+                    self.open(&owned, offset, &mut backoff).await;
+                    continue;
+                }
                 // The application has turned dead letters off.
                 self.report_dropped(&owned, offset, &reason);
                 return self.dead_lettered(&owned, offset);
@@ -91,7 +97,7 @@ impl DlqTask {
                     Err(DeliveryError::Rejected { refusal, .. } | DeliveryError::Unknown { last: refusal, .. })
                         if refusal.denies_access() =>
                     {
-                        return self.denied(&owned, offset, refusal);
+                        return self.denied(&owned, offset, refusal).await;
                     }
                     Err(error) => error.to_string(),
                 },
@@ -125,6 +131,19 @@ impl DlqTask {
         }
     }
 
+    /// Makes one attempt to open the producer for a matched topic's first dead letter, and backs off if that fails.
+    async fn open(&self, owned: &AssignedPartition, offset: Offset, backoff: &mut Backoff) {
+        // Boxed, so that this rare step does not enlarge every dead letter in flight.
+        match Box::pin(self.member.dlq.ensure(&self.member.cluster, &owned.topic)).await {
+            Ok(()) => {}
+            Err(ClientError::Refused(refusal)) if refusal.denies_access() => self.denied(owned, offset, refusal).await,
+            Err(error) => {
+                tracing::warn!(topic = %owned.topic, %offset, %error, "dead letter not stored yet");
+                tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+            }
+        }
+    }
+
     /// Builds the dead letter of a record; `None` if the partition is closed or the record no longer waits for one.
     fn build_letter<'a>(
         &self,
@@ -155,7 +174,15 @@ impl DlqTask {
     }
 
     /// Fails a member that may not publish dead letters. The record is left to the partition's next owner.
-    fn denied(&self, owned: &AssignedPartition, offset: Offset, mut refusal: Refusal) {
+    async fn denied(&self, owned: &AssignedPartition, offset: Offset, mut refusal: Refusal) {
+        // The right to the dead letters may have gone with that to a matched topic, whose partitions then close.
+        if self.member.may_have_lost(&owned.topic, &refusal) {
+            let closed = self.member.wait_until(|| owned.is_closed());
+            if tokio::time::timeout(LEAVING_TIMEOUT, closed).await.is_ok() {
+                return;
+            }
+        }
+
         let record = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
         refusal.message += &format!("; {record} needs a dead letter, and stays in its group until then");
         self.member.fail_refused(refusal);

@@ -160,7 +160,10 @@ impl Committer {
                 return Ok(());
             }
             Err(RequestError::Refused(refusal)) => {
-                self.commit_refused(member_id, &refusal);
+                // The retry lacks a topic that has left the member's set. The session notices any other lost right.
+                if !planned.iter().any(|planned| self.member.may_have_lost(&planned.owned.topic, &refusal)) {
+                    self.commit_refused(member_id, &refusal);
+                }
                 return Err(CommitFailure { cause: refusal.to_string(), retry_after: refusal.retry_after });
             }
             Err(RequestError::Transport(cause)) => return Err(CommitFailure { cause, retry_after: None }),

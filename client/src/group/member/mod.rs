@@ -13,6 +13,7 @@
 
 pub(super) mod assignment_diff;
 pub(super) mod committer;
+pub(super) mod matches;
 mod membership;
 mod opener;
 pub(super) mod pending_acks;
@@ -32,7 +33,7 @@ use busbar_delivery::{
     outage,
     window::{Clock, DeliveryId, Policy},
 };
-use busbar_proto::{Refusal, TopicId, ops::PushStatus};
+use busbar_proto::{Refusal, TopicId, TopicSelection, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -60,7 +61,11 @@ use super::{
     stats::Counters,
 };
 use crate::{
-    cluster::{Cluster, address::Address, watch::TopicWatch},
+    cluster::{
+        Cluster,
+        address::Address,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
     resilience::budget::RetryBudget,
     runtime::task::{Kind, Tasks},
@@ -70,7 +75,12 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     pub(super) group: String,
+    /// The names and patterns.
     pub(super) topics: Vec<String>,
+    /// The same with the exclusions. Set when the member starts, like `matched`.
+    pub(super) wanted: TopicSelection,
+    /// Only if the member has patterns.
+    pub(super) matched: Option<Arc<TopicSet>>,
     pub(super) member_name: String,
     pub(super) version: Option<String>,
     pub(super) session_timeout: Option<Duration>,
@@ -157,7 +167,7 @@ impl Member {
         code.retry_budget = options.retry_budget;
         code.rules = options.rules;
         code.outage = options.outage;
-        let controls = Controls::new(code, events);
+        let controls = Controls::new(code, events, &options.topics);
 
         Arc::new(Self {
             tasks: cluster.tasks.child(),
@@ -344,7 +354,7 @@ impl Member {
     fn add_partition(&self, assigned: Assigned) -> (Arc<AssignedPartition>, Assigned) {
         let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
         let topic = assigned.topic.as_str().into();
-        let control = self.controls.get_or_add(&assigned.topic);
+        let control = Controls::of(self, &assigned.topic);
         let has_revoke_hook = self.options.before_revoke.is_some();
         let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control, has_revoke_hook));
         self.partitions.lock().insert(assignment_epoch, owned.clone());
@@ -460,6 +470,11 @@ impl Member {
                 "leases expire, and their records are delivered again: {advice}"
             );
         }
+    }
+
+    /// Whether a refusal may only mean that `topic` no longer matches the member's patterns, which is no error.
+    pub(super) fn may_have_lost(&self, topic: &str, refusal: &Refusal) -> bool {
+        !self.options.wanted.is_named(topic) && TopicSet::may_have_left(refusal)
     }
 
     /// Logs the deletion of a topic, after which the member would otherwise idle without a sign.

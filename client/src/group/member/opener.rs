@@ -21,7 +21,10 @@ use super::{
 };
 use crate::{
     admin::transactions::Transactions,
-    cluster::{Call, Repeat, pool, watch::TopicWatch},
+    cluster::{
+        Call, Repeat, pool,
+        watch::{TopicSet, TopicWatch},
+    },
     consumer::{Core, OnLoss, StartAt, subscription::Subscription},
     error::ClientError,
     group::{
@@ -81,7 +84,9 @@ impl PartitionOpener {
 
             match opened {
                 Ok(()) => return,
-                Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
+                Err(ClientError::Refused(refusal))
+                    if refusal.denies_access() && !self.member.may_have_lost(&owned.topic, &refusal) =>
+                {
                     return self.member.fail_refused(refusal);
                 }
                 Err(error) => {
@@ -136,7 +141,7 @@ impl PartitionOpener {
             let from = StartAt::Offset(from.get());
             core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), owned.assignment_epoch);
         };
-        let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&owned.topic);
+        let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&core.topic);
         let dedup = self.member.options.dedup.clone();
         let stop = self.member.options.stop.clone();
         let keyless_warning = self.member.keyless_warning.clone();
@@ -190,12 +195,29 @@ impl PartitionOpener {
     async fn topic_core(&self, assigned: &Assigned) -> Result<Arc<Core>, ClientError> {
         let mut cores = self.member.cores.lock().await;
         // Forget a deleted topic's core once it is unused. This map and the maintenance task account for two
-        // references.
-        cores.retain(|_, core| !core.topic.view().gone || Arc::strong_count(core) > 2);
+        // references. `matches` forgets the cores of matched topics.
+        cores.retain(|_, core| !core.topic.view().gone || core.is_matched() || Arc::strong_count(core) > 2);
         if let Some(core) = cores.get(&assigned.claim.topic) {
             return Ok(core.clone());
         }
 
+        let (topic, tasks) = match &self.member.options.matched {
+            // A matched topic's tasks stop when the topic leaves the set.
+            Some(set) if !self.member.options.wanted.is_named(&assigned.topic) => {
+                (matched_watch(set, assigned)?, self.member.tasks.child())
+            }
+            _ => (self.named_watch(assigned).await?, self.member.tasks.clone()),
+        };
+
+        let inbox = self.member.inbox.clone();
+        let core =
+            Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
+        core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
+        cores.insert(assigned.claim.topic, core.clone());
+        Ok(core)
+    }
+
+    async fn named_watch(&self, assigned: &Assigned) -> Result<Arc<TopicWatch>, ClientError> {
         let topic = TopicWatch::open(&self.member.cluster, &assigned.topic).await?;
         if topic.view().id != assigned.claim.topic {
             let text = format!(
@@ -206,13 +228,7 @@ impl PartitionOpener {
         }
 
         self.member.warn_when_deleted(&topic);
-        let tasks = self.member.tasks.clone();
-        let inbox = self.member.inbox.clone();
-        let core =
-            Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
-        self.member.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
-        cores.insert(assigned.claim.topic, core.clone());
-        Ok(core)
+        Ok(topic)
     }
 
     /// Finds the start offset of a partition that has no committed offset.
@@ -252,6 +268,14 @@ impl PartitionOpener {
             None => bounds.log_start,
         }))
     }
+}
+
+/// The coordinator may match a topic before the member's own watch does.
+fn matched_watch(set: &TopicSet, assigned: &Assigned) -> Result<Arc<TopicWatch>, Refusal> {
+    set.get(assigned.claim.topic).ok_or_else(|| {
+        set.request_refresh();
+        Refusal::new(Reason::UnknownTopic, format!("the metadata of topic {:?} has not arrived", assigned.topic))
+    })
 }
 
 /// Decodes a commit. Undecodable state is ignored, because it is safe to resume from the offset alone.

@@ -35,6 +35,7 @@ use crate::{
     cluster::{
         Call, Repeat,
         address::Address,
+        nodes_request,
         pool::{self, StreamPermit},
     },
     error::{ClientError, TransportError},
@@ -210,9 +211,8 @@ impl Session {
     /// Learns the nodes' current addresses from a metadata response.
     async fn refresh_addresses(&self) -> Result<(), ClientError> {
         let call = Call { what: "read metadata", repeat: Repeat::Safe, timeout: FIND_TIMEOUT };
-        let topics = self.member.options.topics.clone();
         let send = |channel| {
-            let request = v1::MetadataRequest { topics: topics.clone() };
+            let request = nodes_request();
             async move { pool::broker(channel).metadata(request).await }
         };
         let metadata = self.member.cluster.call(call, send).await?;
@@ -261,7 +261,7 @@ impl Session {
         let options = &self.member.options;
         Join {
             group: options.group.clone(),
-            topics: options.topics.clone(),
+            topics: options.wanted.texts(),
             member_name: options.member_name.clone(),
             session_timeout_ms: options.session_timeout.map_or(0, |timeout| timeout.as_millis() as u64),
             member_id: self.member.membership.lock().member_id,

@@ -4,7 +4,12 @@
 //! Other members' partitions count too: when several instances start together, the first holds all partitions for a
 //! moment, and the others get an empty assignment.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
+
+use busbar_proto::TopicId;
 
 use super::Member;
 use crate::{
@@ -24,15 +29,20 @@ pub(in crate::group) async fn wait_until_committed(
     member: &Member,
     topics: &[Arc<TopicWatch>],
 ) -> Result<(), ClientError> {
-    let partitions: usize = topics.iter().map(|topic| topic.view().partitions() as usize).sum();
     let committed = async {
         let mut backoff = RETRY_BACKOFF;
         loop {
+            // A matched topic may go meanwhile.
+            let views = topics.iter().map(|topic| topic.view()).filter(|view| !view.has_left_set());
+            let wanted: BTreeMap<TopicId, u32> = views.map(|view| (view.id, view.partitions())).collect();
+            let partitions = wanted.values().sum::<u32>() as usize;
+            let count = |committed: Vec<TopicId>| committed.iter().filter(|id| wanted.contains_key(id)).count();
+
             // A member that owns all partitions need not ask about the other members' commits.
-            if commit_own(consumer, member).await? >= partitions {
+            if count(commit_own(consumer, member).await?) >= partitions {
                 return Ok(());
             }
-            if count_committed(member).await? >= partitions {
+            if count(committed_by_group(member).await?) >= partitions {
                 return Ok(());
             }
             crate::time::sleep(backoff.next_jittered(member.cluster.env.random(), None)).await;
@@ -48,8 +58,8 @@ pub(in crate::group) async fn wait_until_committed(
     })
 }
 
-/// Commits the member's partitions once they are open, and returns how many are committed.
-async fn commit_own(consumer: &GroupConsumer, member: &Member) -> Result<usize, ClientError> {
+/// Commits the member's partitions once they are open, and returns the topic of each that is committed.
+async fn commit_own(consumer: &GroupConsumer, member: &Member) -> Result<Vec<TopicId>, ClientError> {
     // An open partition has a window, which tracks the deliveries from the start offset on.
     let is_open = |owned: &Arc<AssignedPartition>| owned.with_window(|_| ()).is_some();
     let has_assignment = || member.partitions_version.load(Ordering::Acquire) > 0;
@@ -61,16 +71,16 @@ async fn commit_own(consumer: &GroupConsumer, member: &Member) -> Result<usize, 
 
     // A partition that was lost meanwhile may have no commit.
     owned.retain(is_open);
-    Ok(owned.len())
+    Ok(owned.iter().map(|owned| owned.claim.topic).collect())
 }
 
-/// Asks the coordinator how many partitions of the member's topics have an offset.
-async fn count_committed(member: &Member) -> Result<usize, ClientError> {
+/// Asks the coordinator for the topic of each partition that has an offset.
+async fn committed_by_group(member: &Member) -> Result<Vec<TopicId>, ClientError> {
     let admin = Admin::new(member.cluster.clone());
     // A member must be able to start while the catalog has no quorum.
     // `Staleness::allow` lets a node answer from its own copy of the catalog, the cluster's metadata.
     let group = Staleness::allow(admin.describe_group(&member.options.group)).await?;
 
     let started = group.partitions.iter().filter(|partition| partition.committed.is_some());
-    Ok(started.filter(|partition| member.options.topics.contains(&partition.topic)).count())
+    Ok(started.filter_map(|partition| TopicId::from_slice(&partition.topic_id)).collect())
 }

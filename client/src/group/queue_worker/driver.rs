@@ -24,6 +24,7 @@ use super::{
     state::{Pending, Renewal, State},
 };
 use crate::{
+    cluster::watch::TopicWatch,
     error::ClientError,
     queue::{
         LeasedRecord, Settle, Settled,
@@ -75,8 +76,10 @@ pub(super) struct Driver {
     worker: Arc<QueueWorker>,
     request: ops::LeaseRequest,
     leaders: BTreeMap<NodeId, Leader>,
+    /// The topics of the leaders' partitions.
+    topics: Arc<[Arc<TopicWatch>]>,
     routes_until: Instant,
-    /// The routes lack a topic that was deleted, and may be created again.
+    /// The routes lack a topic that was deleted and may be created again, or one that a pattern may match.
     lacks_topic: bool,
     /// The leader whose turn it is, and until when.
     turn: (NodeId, Instant),
@@ -90,7 +93,7 @@ pub(super) struct Driver {
 impl Driver {
     pub(super) fn new(worker: Arc<QueueWorker>, request: ops::LeaseRequest) -> Self {
         let now = worker.now();
-        let leaders = exchange::by_leader(&worker.topics.lock());
+        let leaders = exchange::by_leader(&worker.all_topics());
         // Workers that start together begin with different leaders.
         let first = leaders.keys().nth(worker.member.cluster.env.random() as usize % leaders.len().max(1));
         let turn = (first.copied().unwrap_or(NodeId::new(0)), now);
@@ -99,6 +102,7 @@ impl Driver {
             worker,
             request,
             leaders: BTreeMap::new(),
+            topics: Arc::new([]),
             routes_until: now,
             lacks_topic: false,
             turn,
@@ -244,9 +248,10 @@ impl Driver {
         self.leaders.retain(|_, leader| !leader.partitions.is_empty() || leader.call.is_some());
         self.leaders.values_mut().for_each(|leader| leader.partitions.clear());
 
-        let topics = self.worker.topics.lock().clone();
-        let by_leader = exchange::by_leader(&topics);
-        self.lacks_topic = topics.iter().any(|topic| topic.view().gone);
+        self.topics = self.worker.all_topics().into();
+        let by_leader = exchange::by_leader(&self.topics);
+        let has_patterns = self.worker.member.options.matched.is_some();
+        self.lacks_topic = has_patterns || self.topics.iter().any(|topic| topic.view().gone);
         for (node, partitions) in by_leader {
             let new = || Leader {
                 partitions: Vec::new(),
@@ -269,7 +274,7 @@ impl Driver {
 
     /// Names a partition that no call asks for, because it has no leader.
     fn leaderless(&self) -> Option<String> {
-        self.worker.topics.lock().iter().find_map(|topic| {
+        self.topics.iter().find_map(|topic| {
             let view = topic.view();
             let mut partitions = (0..view.partitions()).map(PartitionId::new);
             let partition = partitions.find(|&partition| !view.gone && view.leader(partition).is_none())?;
@@ -345,7 +350,7 @@ impl Driver {
 
         leader.call = Some(Call { started: now, waits: !wait.is_zero(), settlements: Vec::from_iter(settlements) });
         let queue = self.worker.queue.clone();
-        let topics = self.worker.topics.lock().clone();
+        let topics = self.topics.clone();
         self.calls.push(Box::pin(async move {
             let response = match queue.exchange(node, request, wait + RESPONSE_TIMEOUT).await {
                 Ok(response) => response,

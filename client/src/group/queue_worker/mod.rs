@@ -49,8 +49,11 @@ pub(super) struct QueueWorker {
     member: Arc<Member>,
     queue: Queue,
     id: String,
+    /// The named topics.
     topics: Mutex<Vec<Arc<TopicWatch>>>,
-    /// Only `busbar push` has a breaker of its own, for its one topic.
+    /// The matched topics that heartbeats list: those that are open, and those to which the queue's start applies.
+    listed: Mutex<Vec<Arc<TopicWatch>>>,
+    /// Only `busbar push` has a breaker of its own, for its one topic or pattern.
     breaker: Option<Arc<TopicControl>>,
     state: Mutex<State>,
     wake_driver: Notify,
@@ -74,6 +77,13 @@ pub(super) struct Lease {
 impl QueueWorker {
     fn now(&self) -> Instant {
         self.member.cluster.env.now()
+    }
+
+    /// The named and the matched topics.
+    fn all_topics(&self) -> Vec<Arc<TopicWatch>> {
+        let mut topics = self.topics.lock().clone();
+        topics.extend(self.member.options.matched.iter().flat_map(|set| set.topics()));
+        topics
     }
 
     fn is_closing(&self) -> bool {

@@ -1,7 +1,7 @@
 //! A worker joins its queue, sends heartbeats, and leaves. No lease depends on this session, which only lists the
 //! worker for operators, and keeps the group from being reset or deleted.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_proto::ops;
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -10,15 +10,19 @@ use tokio::sync::Notify;
 
 use super::{QueueWorker, driver::Driver, options};
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
+    cluster::{
+        Cluster,
+        watch::{TopicSet, TopicWatch},
+    },
     error::ClientError,
     group::{
         DeadLetterPolicy, GroupConsumer,
         control::Controls,
         dead_letter::DlqProducers,
-        member::{Member, Options},
+        member::{Member, Options, matches},
     },
     queue::{DEAD_LETTER_SETTING, PullOptions, Queue, START_SETTING, exchange, is_moving_start, settle::FIRST_TIMEOUT},
+    resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
 
@@ -36,7 +40,7 @@ pub(in crate::group) async fn join(
 ) -> Result<GroupConsumer, ClientError> {
     let queue = Queue::new(cluster.clone(), options.group.clone());
     let mut topics = Vec::new();
-    for topic in &options.topics {
+    for topic in options.wanted.names() {
         topics.push(queue.watch(topic).await?);
     }
 
@@ -63,7 +67,13 @@ pub(in crate::group) async fn join(
     Controls::update(&member);
 
     let worker = QueueWorker::new(member.clone(), queue, id, topics);
-    let request = worker.queue.request(&worker.pull_options())?;
+    let mut request = worker.queue.request(&worker.pull_options())?;
+    let has_moving_start = is_moving_start(setting(&settings, START_SETTING), member.options.from);
+    if let Some(set) = &member.options.matched {
+        worker.queue.keep_set(member.options.wanted.clone(), set.clone());
+        let starting = if has_moving_start { worker.queue.starting_topics(set).await? } else { set.topics() };
+        *worker.listed.lock() = starting;
+    }
 
     // The heartbeat fails if the group has members and is no queue. It comes first, so that such a group's settings
     // stay unchanged.
@@ -74,23 +84,29 @@ pub(in crate::group) async fn join(
         return Err(error);
     }
 
-    let topics = worker.topics.lock().clone();
+    let mut topics = worker.topics.lock().clone();
+    topics.extend_from_slice(&worker.listed.lock());
     // A leader fixes where a new queue starts in a partition when it opens the partition. `require_start_offsets` is
     // content with an existing offset, so a worker can join a running queue while a leader is missing.
     let opened = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
     // A queue that starts at the earliest record misses nothing if a partition opens only with the first lease.
     // A start that moves, such as the latest record, must be fixed now, or records published meanwhile would be
     // skipped.
-    let start = setting(&settings, START_SETTING);
     if opened.is_err()
-        && is_moving_start(start, member.options.from)
+        && has_moving_start
         && let Err(error) = worker.queue.require_start_offsets(&topics, &request).await
     {
         worker.leave().await;
         return Err(error);
     }
 
-    topics.iter().for_each(|topic| member.warn_when_deleted(topic));
+    if let Some(set) = member.options.matched.clone() {
+        request.from_first_record = true;
+        member.tasks.spawn(Kind::TopicWatch, worker.clone().open_matches(set, request.clone()));
+        matches::follow(&member);
+    }
+
+    worker.topics.lock().iter().for_each(|topic| member.warn_when_deleted(topic));
     member.counters.joins.add(1);
     member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
     member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
@@ -106,13 +122,23 @@ fn setting<'a>(settings: &'a [(String, Option<String>)], wanted: &str) -> Option
 
 impl QueueWorker {
     fn new(member: Arc<Member>, queue: Queue, id: String, topics: Vec<Arc<TopicWatch>>) -> Arc<Self> {
-        // Only `busbar push` keeps a breaker of its own in a queue, and it reads one topic.
+        // Only `busbar push` keeps a breaker of its own in a queue, and it reads one topic or pattern.
         let breaker = match member.options.topics.first() {
-            Some(topic) if member.options.rules.keeps_breaker_in_queue => Some(member.controls.get_or_add(topic)),
+            Some(topic) if member.options.rules.keeps_breaker_in_queue => Some(Controls::of(&member, topic)),
             _ => None,
         };
         let topics = Mutex::new(topics);
-        Arc::new(Self { member, queue, id, topics, breaker, state: Mutex::default(), wake_driver: Notify::new() })
+        let listed = Mutex::default();
+        Arc::new(Self {
+            member,
+            queue,
+            id,
+            topics,
+            listed,
+            breaker,
+            state: Mutex::default(),
+            wake_driver: Notify::new(),
+        })
     }
 
     fn pull_options(&self) -> PullOptions {
@@ -129,7 +155,9 @@ impl QueueWorker {
         let mut request = ops::WorkerHeartbeatRequest::default();
         request.group = options.group.clone();
         request.worker = self.id.clone();
-        request.topics.clone_from(&options.topics);
+        request.topics = options.wanted.names().map(str::to_owned).collect();
+        request.has_patterns = options.matched.is_some();
+        request.matched_topics = self.listed.lock().iter().map(|topic| topic.name.to_string()).collect();
         request.name = match options.member_name.as_str() {
             "" => self.member.cluster.pool.name.as_str().to_owned(),
             name => name.to_owned(),
@@ -160,6 +188,30 @@ impl QueueWorker {
                     self.member.warn_when_deleted(&created);
                     self.topics.lock()[index] = created;
                 }
+            }
+        }
+    }
+
+    /// Opens the partitions of each topic that starts to match, so that its backlog counts while the worker is busy.
+    async fn open_matches(self: Arc<Self>, set: Arc<TopicSet>, request: ops::LeaseRequest) {
+        let mut changes = set.subscribe();
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            self.listed.lock().retain(|topic| !topic.view().gone);
+            let listed: BTreeSet<_> = self.listed.lock().iter().map(|topic| topic.view().id).collect();
+            let mut added = set.topics();
+            added.retain(|topic| !listed.contains(&topic.view().id));
+
+            if let Err(error) = self.queue.open_partitions(&added, &request, FIRST_TIMEOUT).await {
+                tracing::debug!(queue = self.queue.name(), %error, "cannot open the matched topics yet");
+                tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+                continue;
+            }
+
+            self.listed.lock().append(&mut added);
+            backoff.reset();
+            if changes.changed().await.is_err() {
+                return;
             }
         }
     }

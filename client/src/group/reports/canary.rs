@@ -92,9 +92,9 @@ impl Reporter {
     fn adopt_canary_topics(&self, canary_topics: &[String]) {
         let member = &self.member;
         let mut changed = false;
-        for topic in &member.options.topics {
-            let is_canary = canary_topics.contains(topic);
-            let was_canary = member.controls.get_or_add(topic).is_canary.swap(is_canary, Ordering::AcqRel);
+        for (topic, control) in member.controls.all() {
+            let is_canary = canary_topics.contains(&topic);
+            let was_canary = control.is_canary.swap(is_canary, Ordering::AcqRel);
             changed |= was_canary != is_canary;
         }
 

@@ -9,9 +9,12 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::ops::{ReportFailuresRequest, TopicFailures, traffic_client::TrafficClient};
+use busbar_proto::{
+    limits,
+    ops::{ReportFailuresRequest, TopicFailures, traffic_client::TrafficClient},
+};
 
-use crate::group::member::Member;
+use crate::group::{control::TopicControl, member::Member};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REASON_BYTES_MAX: usize = 1 << 10;
@@ -36,6 +39,10 @@ impl Unreported {
         self.has_unavailable.store(true, Relaxed);
     }
 
+    fn is_empty(&self) -> bool {
+        self.failed.load(Relaxed) == 0 && self.dead_letters.load(Relaxed) == 0 && !self.has_unavailable.load(Relaxed)
+    }
+
     pub(in crate::group) fn add_dead_letter(&self) {
         self.dead_letters.fetch_add(1, Relaxed);
     }
@@ -47,7 +54,11 @@ pub(in crate::group) async fn report(member: Arc<Member>) {
         tokio::time::sleep(member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
 
         let mut request = ReportFailuresRequest::default();
-        request.topics = member.options.topics.iter().filter_map(|topic| take(&member, topic)).collect();
+        let mut controls = member.controls.all();
+        // Push reports its status for every topic, which must not crowd out the topics with failures.
+        controls.sort_by_cached_key(|(_, control)| control.unreported.is_empty());
+        let reports = controls.iter().filter_map(|(topic, control)| take(&member, topic, control));
+        request.topics = reports.take(limits::MEMBER_TOPICS_MAX).collect();
         if request.topics.is_empty() {
             continue;
         }
@@ -66,13 +77,13 @@ pub(in crate::group) async fn report(member: Arc<Member>) {
 }
 
 /// Takes and resets a topic's counts; `None` if there is nothing to report.
-fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
-    let control = member.controls.get(topic)?;
+fn take(member: &Member, topic: &str, control: &TopicControl) -> Option<TopicFailures> {
     let failed = control.unreported.failed.swap(0, Relaxed);
     let dead_letters = control.unreported.dead_letters.swap(0, Relaxed);
     let push = member.push_status.lock().clone();
     let has_unavailable = control.unreported.has_unavailable.swap(false, Relaxed);
-    if failed == 0 && dead_letters == 0 && push.is_none() && !has_unavailable {
+    let is_pattern = topic.ends_with('*');
+    if is_pattern || (failed == 0 && dead_letters == 0 && push.is_none() && !has_unavailable) {
         return None;
     }
 

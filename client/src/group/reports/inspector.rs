@@ -111,8 +111,7 @@ impl Inspector {
         if let Some(status) = &*self.member.push_status.lock() {
             inspection.push_failure.clone_from(&status.failure);
         }
-        let producer = self.member.dlq.producer(&owned.topic);
-        inspection.dead_letter_topic = Some(producer.as_ref().map_or("", |producer| producer.topic()).to_owned());
+        inspection.dead_letter_topic = Some(self.member.dlq.topic_of(&owned.topic).unwrap_or_default());
         Some(inspection)
     }
 

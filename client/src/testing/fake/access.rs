@@ -1,7 +1,7 @@
 //! The check of each call's token and rights, before its body is read. A stream ends when its token is replaced.
 //! A call that the fake lacks is refused with its name.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use busbar_proto::{ErrorCode, Reason, Refusal};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
@@ -16,7 +16,7 @@ use tower::ServiceExt as _;
 
 use super::Shared;
 
-const STREAMS: [&str; 4] = ["Publish", "Subscribe", "Member", "WatchMetadata"];
+const STREAMS: [&str; 5] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchTopics"];
 /// The calls that a client makes unasked, and does without if they are `UNIMPLEMENTED`.
 const OPTIONAL: [&str; 8] = [
     "GetAccessProfile",
@@ -40,6 +40,8 @@ pub(crate) struct Access {
     pub(crate) denied: Option<&'static str>,
     /// The RPC that the nodes lack, as those of an old release do.
     pub(crate) too_new: Option<&'static str>,
+    /// How often each RPC was called.
+    pub(crate) calls: BTreeMap<String, usize>,
 }
 
 impl Access {
@@ -67,6 +69,7 @@ pub(super) fn check(
     let token = request.headers().get("authorization").and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
     let token = token.map(str::to_owned);
     Box::pin(async move {
+        *shared.state.lock().access.calls.entry(rpc.clone()).or_default() += 1;
         let refusal = shared.state.lock().access.refusal(&rpc, token.as_deref());
         if let Some(refusal) = refusal {
             return Ok(refusal.to_status().into_http());

@@ -31,6 +31,7 @@ impl State {
         }
 
         self.create(name, *partitions, config.unwrap_or_default());
+        self.follow_patterns();
         // Members outlive the deletion of their topic, and read the next one with its name.
         for group in Vec::from_iter(self.coordinator.groups.keys().cloned()) {
             if self.group(&group).members.values().any(|member| member.topics.contains(name)) {
@@ -49,6 +50,8 @@ impl State {
             self.rebalance(&group);
         }
         self.queues.values_mut().for_each(|queue| queue.partitions.retain(|(topic, _), _| topic != name));
+        self.companions.retain(|(owner, companion)| owner != name && companion != name);
+        self.follow_patterns();
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_proto::{
-    NodeId, Reason, Refusal, limits,
+    NodeId, Reason, Refusal, TopicSelection, limits,
     v1::{
         self, Claim, Committed, describe_group_response,
         member_request::Join,
@@ -78,6 +78,8 @@ pub(crate) struct Group {
 pub(crate) struct Member {
     name: String,
     pub(crate) instance: Bytes,
+    pub(super) selection: TopicSelection,
+    /// The named and the matched topics.
     pub(super) topics: Vec<String>,
     fenced: BTreeSet<Bytes>,
     pub(super) session_timeout: Duration,
@@ -235,6 +237,8 @@ impl State {
         }
 
         let session_timeout = self.session_timeout(join);
+        let selection = TopicSelection::parse(&join.topics)?;
+        let topics = self.subscribe(&join.group, &selection, join.member_id > 0);
         let named = !join.member_name.is_empty();
         let group = self.group(&join.group);
         let known = group
@@ -250,7 +254,8 @@ impl State {
             member.streams += 1;
             member.session_timeout = session_timeout;
             if member.instance != join.instance {
-                member.topics.clone_from(&join.topics);
+                member.selection = selection;
+                member.topics = topics;
                 let former = std::mem::replace(&mut member.instance, join.instance.clone());
                 member.fenced.insert(former);
                 group.held.retain(|_, (holder, _)| *holder != id);
@@ -269,7 +274,8 @@ impl State {
         let member = Member {
             name: join.member_name.clone(),
             instance: join.instance.clone(),
-            topics: join.topics.clone(),
+            selection,
+            topics,
             fenced: BTreeSet::new(),
             session_timeout,
             heard_at: Instant::now(),

@@ -1,18 +1,18 @@
 //! The history, the relations and the trims of topics. Only the client's own tests grow a topic.
 
 use busbar_proto::{
-    Reason, Refusal,
+    Reason, Refusal, TopicSelection,
     ops::{
         AddCompanionTopicRequest, AddCompanionTopicResponse, AnnounceDiscardRequest, AnnounceDiscardResponse,
         GetPartitionCountsRequest, GetPartitionCountsResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
         ListTopicAncestorsRequest, ListTopicAncestorsResponse, PartitionSet, TrimTopicRequest, TrimTopicResponse,
-        TrimmedPartition, topics_server::Topics,
+        TrimmedPartition, WatchTopicsRequest, WatchTopicsResponse, topics_server::Topics,
     },
     v1,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, codegen::BoxStream};
 
-use super::{service::Service, state::State};
+use super::{matching, service::Service, state::State};
 
 #[tonic::async_trait]
 impl Topics for Service {
@@ -62,12 +62,24 @@ impl Topics for Service {
         Ok(Response::new(AnnounceDiscardResponse::default()))
     }
 
-    /// Only backups read the relation, and the fake makes none.
     async fn add_companion_topic(
         &self,
-        _: Request<AddCompanionTopicRequest>,
+        request: Request<AddCompanionTopicRequest>,
     ) -> Result<Response<AddCompanionTopicResponse>, Status> {
+        let request = request.into_inner();
+        self.shared.edit(|state| {
+            state.companions.insert((request.topic, request.companion));
+            state.follow_patterns();
+        });
         Ok(Response::new(AddCompanionTopicResponse::default()))
+    }
+
+    async fn watch_topics(
+        &self,
+        request: Request<WatchTopicsRequest>,
+    ) -> Result<Response<BoxStream<WatchTopicsResponse>>, Status> {
+        let selection = TopicSelection::parse(&request.get_ref().topics)?;
+        Ok(Response::new(Box::pin(matching::watch(self.shared.clone(), selection))))
     }
 }
 

@@ -10,6 +10,7 @@
 //! | `admin`, `growth`, `racks`, `policies` | topics and the cluster |
 //! | `groups`, `members` | assignments and commits; the members' calls |
 //! | `queues`, `leases`, `queue_settings` | the calls of queues; one partition of a queue; its settings |
+//! | `matching` | the topics that patterns match |
 //! | `transactions` | their coordinator |
 //! | `timeouts` | ends sessions and transactions |
 //!
@@ -23,6 +24,7 @@ mod groups;
 mod growth;
 mod leases;
 mod log;
+mod matching;
 mod members;
 mod node;
 mod policies;

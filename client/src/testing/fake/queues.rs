@@ -64,6 +64,12 @@ impl Queue {
         !self.workers.is_empty() || !self.partitions.is_empty()
     }
 
+    /// Whether the settings name this topic for the dead letters of the queue, or of a topic that it reads.
+    pub(super) fn has_chosen(&self, name: &str) -> bool {
+        let mut sources = self.partitions.keys().map(|(topic, _)| topic.as_str()).chain([""]);
+        sources.any(|it| self.settings.dead_letter_topic(it).as_deref() == Some(name))
+    }
+
     /// The topic's jobs that could be leased now.
     fn waiting_jobs(&self, topic: &str) -> Vec<RecordId> {
         let of_topic = self.partitions.iter().filter(|((name, _), _)| name == topic);
@@ -120,6 +126,7 @@ impl State {
 
         let log = &partition.log;
         let start = match settings.start().unwrap_or(request.start()) {
+            _ if request.from_first_record => log.start,
             QueueStart::Latest => log.stable_end(),
             QueueStart::Time => log.at_time(request.start_time_ms).unwrap_or(u64::MAX).min(log.stable_end()),
             _ => log.start,
@@ -270,7 +277,7 @@ impl State {
         let mut described = ops::QueueWorker::default();
         described.id.clone_from(&request.worker);
         described.name = request.name;
-        described.topics = request.topics;
+        described.topics = [request.topics, request.matched_topics].concat();
         workers.insert(request.worker, Worker { described, listed_until });
         Ok(())
     }
@@ -386,6 +393,7 @@ impl Queues for Service {
 
             let rules = queue.settings.rules();
             queue.partitions.values_mut().for_each(|leases| leases.rules = rules);
+            state.follow_patterns();
             Ok(Response::new(ops::SetQueueSettingsResponse::default()))
         })
     }

@@ -1,7 +1,7 @@
 //! What all nodes share: topics, producers, groups, queues and transactions, and the faults that are scripted.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -82,6 +82,8 @@ pub(crate) struct State {
     pub(crate) topics: BTreeMap<String, Topic>,
     /// The earlier ids of every topic. The fake restores nothing, so only a test sets them.
     pub(crate) ancestors: Vec<busbar_proto::ops::TopicAncestor>,
+    /// Each recorded dead-letter topic or journal, after the topic that it belongs to.
+    pub(super) companions: BTreeSet<(String, String)>,
     /// Numbers the topics, so that no id is used twice.
     topics_created: u128,
     pub(super) next_producer: i64,

@@ -4,6 +4,7 @@
 //! Each case has a name for its topics and groups, so that all run at once on one broker.
 
 mod groups;
+mod patterns;
 mod queues;
 mod topics;
 mod transactions;
@@ -32,6 +33,9 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             a_named_producer_fences_the_last, an_id_is_published_once, a_request_gets_its_reply;
         groups: a_group_resumes_at_its_commit, members_share_the_topics_that_they_read, a_silent_member_is_replaced,
             dead_letters_are_stored_and_replayed;
+        patterns: a_group_follows_its_pattern, a_queue_follows_its_pattern, a_pull_follows_its_pattern,
+            a_reader_follows_its_pattern, a_pattern_leaves_out_dead_letters_and_replies,
+            a_topic_that_came_during_a_restart_is_read_whole;
         queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,
             jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together,
             an_outage_uses_up_no_deliveries, an_outage_is_detected_wherever_the_jobs_are;

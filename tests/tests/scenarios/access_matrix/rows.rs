@@ -181,6 +181,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DescribeTopic", "manage t", v1::DescribeTopicRequest { name: "t".into() };
         "Admin/ListTopics", "", v1::ListTopicsRequest {};
         "Topics/GetRemoteStatus", "publish t", GetRemoteStatusRequest { topic_id: id() };
+        "Topics/WatchTopics", "", WatchTopicsRequest { topics: vec!["t*".into()] };
         "Topics/TrimTopic", "manage t", TrimTopicRequest { topic_id: id(), before_end: true };
         "Topics/GetPartitionCounts", "publish t", GetPartitionCountsRequest { topic_id: id() };
         "Admin/DescribeReplicas", "publish t", v1::DescribeReplicasRequest { topic_id: id() };

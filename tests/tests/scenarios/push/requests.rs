@@ -159,3 +159,24 @@ async fn a_restored_record_keeps_its_event_id_and_a_new_record_gets_another() ->
     assert_eq!(requests[1]["ce-id"], format!("{}-0-1", topic_id().await?));
     setup.cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
+async fn a_pattern_pushes_later_topics_with_their_own_event_ids() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let _service = setup.serve().await?;
+    let url = format!("http://{}/events", setup.service);
+    let mut sidecar = setup.busbar.start(&["push", "orders*", "--group", "billing", "--to", &url])?;
+    sidecar.wait_for_stderr("pushing topic orders*").await?;
+
+    setup.publish([Record::new("old")]).await?;
+    let options = busbar_client::TopicOptions { partitions: 1, replicas: 1, ..Default::default() };
+    setup.client.admin().create_topic("orders.eu", options).await?;
+    setup.client.producer("orders.eu").build().await?.send_and_wait("new").await?;
+
+    let mut accepted = setup.responded(204, 2).await?;
+    accepted.sort_by_key(|request| request["body"].to_string());
+    assert_eq!([0, 1].map(|at| &accepted[at]["headers"]["busbar-topic"]), ["orders.eu", "orders"]);
+    assert_ne!(accepted[0]["headers"]["ce-id"], accepted[1]["headers"]["ce-id"]);
+    setup.cluster.finish().await
+}

@@ -58,6 +58,7 @@ async fn try_heartbeat(
     }
 
     let heartbeat = Heartbeat {
+        matched: None,
         id: member_id,
         name: call.client_id.clone(),
         rack: rack_id.unwrap_or_default(),

@@ -55,6 +55,11 @@ impl Companions {
         self.by_owner.get(&owner).into_iter().flatten().map(|(name, upload)| (name, *upload))
     }
 
+    /// Whether a topic is a recorded companion of any other.
+    pub fn contains(&self, name: &TopicName) -> bool {
+        self.owners.contains_key(name)
+    }
+
     /// Whether recording this companion would change nothing. An automatic upload never becomes manual again.
     pub fn has(&self, owner: TopicId, companion: &TopicName, upload: CompanionUpload) -> bool {
         let recorded = self.by_owner.get(&owner).and_then(|companions| companions.get(companion));

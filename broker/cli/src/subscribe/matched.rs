@@ -1,0 +1,101 @@
+//! `busbar sub` with a pattern. With `--until`, only the topics that match at the start are read.
+
+use std::{collections::BTreeMap, pin::pin};
+
+use busbar_client::{Client, MultiConsumer};
+use futures::{FutureExt as _, future::try_join_all};
+use tokio::time::MissedTickBehavior;
+
+use super::{
+    Args,
+    consumer::{Printer, REPORT_INTERVAL},
+    mistakes,
+    until::Limit,
+};
+use crate::output::{count, diagnose};
+
+/// The topics that only the patterns select now, and a notice if there is no topic at all.
+pub(super) async fn topics(client: &Client, args: &Args) -> anyhow::Result<Vec<String>> {
+    if !args.has_patterns() {
+        return Ok(Vec::new());
+    }
+
+    let matched = client.matching_topics(args.selection()).await?;
+    if matched.is_empty() {
+        mistakes::report_no_match(args);
+    }
+    Ok(matched)
+}
+
+/// Prints records as they arrive, without a group.
+pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow::Result<()> {
+    let args = printer.args;
+    let matched = topics(client, args).await?;
+    let limits = Limit::of_topics(client, args, &matched).await?;
+    let by_topic: BTreeMap<&str, &Limit<'_>> = limits.iter().map(|limit| (limit.topic, limit)).collect();
+
+    let mut reader = Reader { consumer: open(client, args).await?, reported_skipped: 0 };
+    let mut resolving = pin!(try_join_all(limits.iter().map(Limit::resolve)).fuse());
+    let mut check = tokio::time::interval(REPORT_INTERVAL);
+    check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    while printer.wants_more() {
+        tokio::select! {
+            biased;
+            resolved = &mut resolving => drop(resolved?),
+            _ = check.tick() => {
+                reader.report_skipped();
+                if args.until.is_some() && reader.has_reached(&limits) {
+                    break;
+                }
+            }
+            next = reader.consumer.next() => {
+                let Some(record) = next? else { break };
+                let is_included = by_topic.get(record.topic()).map_or(args.until.is_none(), |limit| limit.includes(&record));
+                if is_included && args.matches_key(&record) {
+                    printer.print(&record)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn open(client: &Client, args: &Args) -> anyhow::Result<MultiConsumer> {
+    let mut builder = client.multi_consumer(args.selection()).from(args.from.unwrap_or_default());
+    if let Some(read_from) = args.read_from {
+        builder = builder.read_from(read_from);
+    }
+    if let Some(filter) = &args.filter {
+        builder = builder.filter(filter.as_str());
+    }
+    Ok(builder.build().await?)
+}
+
+struct Reader {
+    consumer: MultiConsumer,
+    reported_skipped: u64,
+}
+
+impl Reader {
+    fn has_reached(&self, limits: &[Limit<'_>]) -> bool {
+        let positions = self.consumer.positions();
+        limits.iter().all(|limit| limit.is_reached_in(&positions))
+    }
+
+    fn report_skipped(&mut self) {
+        let skipped = self.consumer.skipped();
+        if skipped > self.reported_skipped {
+            let records = count(skipped - self.reported_skipped, "record");
+            diagnose(format_args!("warning: skipped {records} that retention removed before they were read"));
+            self.reported_skipped = skipped;
+        }
+    }
+}
+
+/// However the command ends, no gap goes unreported.
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.report_skipped();
+    }
+}

@@ -1,0 +1,116 @@
+//! The topics of a member with patterns. Its coordinator matches them with the member's rights, and the shard stores only
+//! the names. So a new coordinator needs no handover: it matches again when the member reconnects.
+//!
+//! Invariant: a topic that starts to match after the group has begun gets offset 0 committed before the member learns
+//! of it. So the member reads its first record, wherever it would start without a commit.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use busbar_machine::{
+    catalog::Catalog,
+    group::{Command, Group, GroupShard, Join, Subscribe},
+};
+use busbar_proto::{MemberId, Refusal, TopicId, TopicName};
+
+use crate::{
+    cluster::{LocalNode, shard_topics::topic_updates},
+    groups::{Shard, shard::no_leader},
+    service::topic_matching::Matcher,
+};
+
+type Topics = BTreeMap<TopicId, TopicName>;
+
+/// Keeps a member's topics in line with its patterns, for as long as its stream lasts.
+pub(super) struct Subscription {
+    node: Arc<LocalNode>,
+    matcher: Matcher,
+    /// The member's request, with only its named topics.
+    join: Join,
+    version: String,
+    /// The matched topics of the last command.
+    matched: Topics,
+}
+
+impl Subscription {
+    pub(super) fn new(node: Arc<LocalNode>, matcher: Matcher, join: Join, version: String) -> Self {
+        Self { node, matcher, join, version, matched: Topics::new() }
+    }
+
+    /// The command with which the member joins.
+    pub(super) fn join(&mut self, shard: &Shard) -> Result<Command, Refusal> {
+        let node = self.node.clone();
+        node.catalog.read(|catalog| {
+            self.matched = self.find(catalog);
+            let machine = shard.read();
+            let started = machine.group(&self.join.group).map(|group| self.started_at_join(group));
+            self.command(catalog, &machine, self.join.member, None, started.unwrap_or_default())
+        })
+    }
+
+    /// Waits until [`Self::change`] may have a command. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        self.matcher.due().await;
+    }
+
+    /// The command that gives a running member its current topics; `None` if they have not changed.
+    pub(super) fn change(&mut self, shard: &Shard, member: MemberId, joins: u64) -> Result<Option<Command>, Refusal> {
+        if !self.matcher.is_due() && !self.has_recreated_topic(&shard.read(), member) {
+            return Ok(None);
+        }
+
+        let node = self.node.clone();
+        node.catalog.read(|catalog| {
+            let matched = self.find(catalog);
+            if matched == self.matched {
+                return Ok(None);
+            }
+
+            let started = matched.keys().filter(|id| !self.matched.contains_key(id)).copied().collect();
+            self.matched = matched;
+            self.command(catalog, &shard.read(), Some(member), Some(joins), started).map(Some)
+        })
+    }
+
+    fn find(&mut self, catalog: &Catalog) -> Topics {
+        self.matcher.find(catalog).into_iter().map(|topic| (topic.id, topic.name.clone())).collect()
+    }
+
+    /// The topics that have appeared while the group had no member, or while this member had no stream. A group that
+    /// has not begun has none: its members choose where it starts.
+    fn started_at_join(&self, group: &Group) -> BTreeSet<TopicId> {
+        let mut committed = group.partitions().iter().filter(|(_, position)| position.committed.is_some());
+        let has_begun = self.join.member.is_some() || committed.any(|(key, _)| self.matched.contains_key(&key.topic));
+        if !has_begun {
+            return BTreeSet::new();
+        }
+
+        // A topic that is assigned and has no offset yet is left to its holder, which is looking up where to start.
+        let known: BTreeSet<TopicId> = group.topics().collect();
+        self.matched.keys().filter(|id| !known.contains(id)).copied().collect()
+    }
+
+    /// Whether the member holds a topic that was deleted and created again since the last match. The shard assigns such
+    /// a topic by its name, so its start offsets can't wait for the matcher's pause.
+    fn has_recreated_topic(&self, machine: &GroupShard, member: MemberId) -> bool {
+        let is_named = |id| machine.topics().get(&id).is_some_and(|topic| self.join.topics.contains(&topic.name));
+        let mut held = machine.group(&self.join.group).into_iter().flat_map(|group| group.assignment(member));
+        held.any(|(key, _)| !self.matched.contains_key(&key.topic) && !is_named(key.topic))
+    }
+
+    fn command(
+        &self,
+        catalog: &Catalog,
+        machine: &GroupShard,
+        member: Option<MemberId>,
+        joins: Option<u64>,
+        started: BTreeSet<TopicId>,
+    ) -> Result<Command, Refusal> {
+        let mut join = Join { member, ..self.join.clone() };
+        join.topics.extend(self.matched.values().cloned());
+        join.seen = topic_updates(catalog, machine, &join.topics, []).ok_or_else(no_leader)?;
+        Ok(Command::Subscribe(Box::new(Subscribe { join, version: self.version.clone(), joins, started })))
+    }
+}

@@ -1,0 +1,78 @@
+//! The topics that a reader's patterns match. Groups, queues and plain readers all get their topics from here.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Access, Acls, Catalog, Topic, TopicKind};
+use busbar_proto::TopicSelection;
+use tokio::{sync::watch, time::Instant};
+
+use super::{RequestContext, authorization::Authorizer};
+use crate::{cluster::LocalNode, env::clock::timer_now, queue::settings::DEAD_LETTER_TOPIC};
+
+/// The pause after a match. Matching visits all topics, and its result may be long, so changes are handled together.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Matches one caller's patterns, and tells when to match them again.
+pub(super) struct Matcher {
+    authorizer: Arc<Authorizer>,
+    context: RequestContext,
+    selection: TopicSelection,
+    /// Counts the changes of the catalog and of leaders.
+    versions: watch::Receiver<u64>,
+    rules: watch::Receiver<Arc<Acls>>,
+    is_outdated: bool,
+    paused_until: Instant,
+}
+
+impl Matcher {
+    pub(super) fn new(
+        node: &LocalNode,
+        authorizer: Arc<Authorizer>,
+        context: RequestContext,
+        selection: TopicSelection,
+    ) -> Self {
+        let versions = node.leaders.watch();
+        let rules = authorizer.watch_rules();
+        Self { authorizer, context, selection, versions, rules, is_outdated: true, paused_until: timer_now() }
+    }
+
+    /// The matched topics that the caller may read, without those that were chosen for dead letters or journals.
+    pub(super) fn find<'a>(&mut self, catalog: &'a Catalog) -> Vec<&'a Topic> {
+        self.is_outdated = false;
+        self.paused_until = timer_now() + PAUSE;
+
+        // A queue's dead-letter topic becomes a companion only once the queue runs.
+        let queues = catalog.entity_configs().queues().values();
+        let of_queues: BTreeSet<&str> =
+            queues.filter_map(|texts| texts.get(DEAD_LETTER_TOPIC)).map(String::as_str).collect();
+
+        let is_match = |topic: &&Topic| {
+            let name = topic.name.as_str();
+            topic.kind == TopicKind::Records
+                && self.selection.matches(name)
+                && !catalog.topics().companions().contains(&topic.name)
+                && !of_queues.contains(name)
+                && self.authorizer.allows(&self.context, Access::Subscribe(name))
+        };
+        catalog.topics().iter().filter(is_match).collect()
+    }
+
+    /// Waits until [`Self::is_due`]. Cancel safe.
+    pub(super) async fn due(&mut self) {
+        if !self.is_outdated {
+            tokio::select! {
+                biased;
+                Ok(()) = self.versions.changed() => {}
+                Ok(()) = self.rules.changed() => {}
+                else => std::future::pending().await,
+            }
+            self.is_outdated = true;
+        }
+        tokio::time::sleep_until(self.paused_until).await;
+    }
+
+    /// Whether the last result of [`Self::find`] may be outdated, and the pause after it is over.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_outdated && self.paused_until <= timer_now()
+    }
+}

@@ -1,0 +1,294 @@
+//! [`MultiConsumer`] reads several topics, by name or by pattern, with one [`Consumer`] for each.
+//!
+//! It has no task of its own: a call for a record first adds and drops the consumers of topics that have come or gone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use busbar_proto::TopicSelection;
+use futures::{
+    StreamExt as _,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
+use tokio::sync::watch;
+
+use super::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt};
+use crate::{
+    cluster::{
+        Cluster, connect,
+        watch::{Matches, TopicSet, TopicWatch},
+    },
+    error::{ClientError, ConsumeError},
+};
+
+/// How many records one topic returns before the next topic has its turn.
+const RECORDS_PER_TURN: u32 = 64;
+
+/// Options of a [`MultiConsumer`]; `build` creates it.
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until build() is called"]
+pub struct MultiConsumerBuilder {
+    cluster: Arc<Cluster>,
+    topics: Vec<String>,
+    /// The options of each topic's consumer.
+    each: ConsumerBuilder,
+    starts: BTreeMap<String, BTreeMap<u32, StartAt>>,
+    credit_bytes: usize,
+}
+
+impl MultiConsumerBuilder {
+    pub(crate) fn new(cluster: Arc<Cluster>, topics: Vec<String>) -> Self {
+        let each = ConsumerBuilder::new(cluster.clone(), String::new()).preferring_rack();
+        Self { cluster, topics, each, starts: BTreeMap::new(), credit_bytes: 8 << 20 }
+    }
+
+    /// Where to start in the topics that exist now. Later ones are read from their first record. Default: earliest.
+    pub fn from(mut self, from: StartAt) -> Self {
+        self.each = self.each.from(from);
+        self
+    }
+
+    /// Where to start in one partition, for example to resume from [`MultiConsumer::positions`]. It is ignored if the
+    /// topic no longer matches.
+    pub fn from_in(mut self, topic: impl Into<String>, partition: u32, from: StartAt) -> Self {
+        self.starts.entry(topic.into()).or_default().insert(partition, from);
+        self
+    }
+
+    /// The limit on bytes received and not read yet, over all topics. A partition of a matched topic gets at least
+    /// 64 KiB, and each may exceed its share by one batch. Default 8 MiB.
+    pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
+        self.credit_bytes = credit_bytes;
+        self
+    }
+
+    /// As [`ConsumerBuilder::filter`].
+    pub fn filter(mut self, filter: impl Into<String>) -> Self {
+        self.each = self.each.filter(filter);
+        self
+    }
+
+    /// As [`ConsumerBuilder::read_from`].
+    pub fn read_from(mut self, read_from: ReadFrom) -> Self {
+        self.each = self.each.read_from(read_from);
+        self
+    }
+
+    /// As [`ConsumerBuilder::on_loss`].
+    pub fn on_loss(mut self, on_loss: OnLoss) -> Self {
+        self.each = self.each.on_loss(on_loss);
+        self
+    }
+
+    /// Looks up the topics and starts reading. Every record that is published afterwards will be read.
+    ///
+    /// # Errors
+    /// As [`ConsumerBuilder::build`]; a pattern is invalid, or the cluster is below feature level 13. It is no error if
+    /// a pattern matches nothing.
+    pub async fn build(self) -> Result<MultiConsumer, ClientError> {
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<MultiConsumer, ClientError>> {
+        Box::pin(async move {
+            let Self { cluster, topics, each, starts, credit_bytes } = self;
+            if topics.is_empty() {
+                return Err(ClientError::InvalidOption {
+                    option: "topics",
+                    found: "0".into(),
+                    rule: "1 to 100 topics",
+                });
+            }
+            let wanted = TopicSelection::parse(&topics)?;
+            let each = each.complete()?;
+
+            let mut watches = Vec::new();
+            for name in wanted.names() {
+                watches.push(TopicWatch::open(&cluster, name).await?);
+            }
+            let set = TopicSet::open(&cluster, &wanted).await?;
+            // Subscribed before the topics are listed, so that no change is missed.
+            let matched = set.map(|set| (set.subscribe(), set));
+            watches.extend(matched.iter().flat_map(|(_, set)| set.topics()));
+
+            let share = credit_bytes / watches.len().max(1);
+            let mut consumers = Vec::new();
+            for topic in watches {
+                let mut builder = each.clone().credit_bytes(share);
+                for (&partition, &from) in starts.get(&*topic.name).into_iter().flatten() {
+                    builder = builder.from_in(partition, from);
+                }
+                consumers.push(builder.subscribe(topic)?);
+            }
+            for consumer in &consumers {
+                consumer.wait_for_ends().await?;
+            }
+
+            Ok(MultiConsumer {
+                later: each.from(StartAt::Earliest),
+                matched,
+                consumers,
+                credit_bytes,
+                current: 0,
+                quota: RECORDS_PER_TURN,
+                skipped_in_former: 0,
+                is_closed: false,
+            })
+        })
+    }
+}
+
+/// Reads several topics without a group, as a [`Consumer`] reads one. Records are in order within their partition.
+///
+/// A pattern, such as `orders.*`, stands for the matching topics that the user may read, and `!orders.test` leaves one
+/// out. Dead-letter topics, journals and reply topics never match. A topic that starts to match is read from its first
+/// record, and one that is deleted is no error.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut consumer = client.multi_consumer(["orders.*", "refunds"]).build().await?;
+/// while let Some(record) = consumer.next().await? {
+///     println!("{}: {:?}", record.topic(), record.value());
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct MultiConsumer {
+    /// The options for a topic that starts to match.
+    later: ConsumerBuilder,
+    matched: Option<(watch::Receiver<Matches>, Arc<TopicSet>)>,
+    consumers: Vec<Consumer>,
+    credit_bytes: usize,
+    /// The index of the consumer whose turn it is, and how many more records it may return.
+    current: usize,
+    quota: u32,
+    /// The skipped records of the topics that have gone.
+    skipped_in_former: u64,
+    is_closed: bool,
+}
+
+impl MultiConsumer {
+    /// Waits for the next record of any topic. Returns `None` after [`Self::close`]. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Consumer::next`].
+    pub async fn next(&mut self) -> Result<Option<ConsumedRecord>, ConsumeError> {
+        tokio::task::coop::consume_budget().await; // as Consumer::next does
+        loop {
+            if let Some(record) = self.try_next()? {
+                return Ok(Some(record));
+            }
+
+            // A consumer that has items and no record waits for memory to decompress a batch.
+            let waiting = self.consumers.iter().find(|consumer| !consumer.items.is_empty());
+            if self.is_closed && waiting.is_none() {
+                return Ok(None);
+            }
+
+            let retry_after = waiting.map(|consumer| consumer.opener.retry_after());
+            // A copy, so that `try_next` still sees the change.
+            let mut changes = self.matched.as_ref().map(|(changes, _)| changes.clone());
+            tokio::select! {
+                biased;
+                () = poll_fn(|cx| poll_inboxes(&mut self.consumers, cx)) => {}
+                Some(()) = async { changes.as_mut()?.changed().await.ok() } => {}
+                () = crate::time::sleep(retry_after.unwrap_or_default()), if retry_after.is_some() => {}
+            }
+        }
+    }
+
+    /// The next record if one has been received already.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub fn try_next(&mut self) -> Result<Option<ConsumedRecord>, ConsumeError> {
+        self.follow_matches();
+        for _ in 0..self.consumers.len() {
+            if self.quota == 0 || self.current >= self.consumers.len() {
+                self.current = (self.current + 1) % self.consumers.len();
+                self.quota = RECORDS_PER_TURN;
+            }
+
+            let next = self.consumers[self.current].try_next();
+            // An error ends the turn too, or a topic that keeps failing would hold up the others.
+            self.quota = if matches!(next, Ok(Some(_))) { self.quota - 1 } else { 0 };
+            if !matches!(next, Ok(None)) {
+                return next;
+            }
+        }
+        Ok(None)
+    }
+
+    /// The records as a stream. An error does not end the stream.
+    pub fn into_stream(self) -> BoxStream<'static, Result<ConsumedRecord, ConsumeError>> {
+        let step = async |mut consumer: Self| Some((consumer.next().await.transpose()?, consumer));
+        stream::unfold(self, step).fuse().boxed()
+    }
+
+    /// The topics that are read, as of the last call for a record.
+    pub fn topics(&self) -> BTreeSet<&str> {
+        self.consumers.iter().map(Consumer::topic).collect()
+    }
+
+    /// [`Consumer::positions`] for each topic.
+    pub fn positions(&self) -> BTreeMap<String, BTreeMap<u32, u64>> {
+        self.consumers.iter().map(|consumer| (consumer.topic().to_owned(), consumer.positions())).collect()
+    }
+
+    /// [`Consumer::lag`] for each topic.
+    pub fn lag(&self) -> BTreeMap<String, BTreeMap<u32, u64>> {
+        self.consumers.iter().map(|consumer| (consumer.topic().to_owned(), consumer.lag())).collect()
+    }
+
+    /// Records that retention removed before they could be read, over all topics.
+    pub fn skipped(&self) -> u64 {
+        self.skipped_in_former + self.consumers.iter().map(Consumer::skipped).sum::<u64>()
+    }
+
+    /// Closes all streams. [`Self::next`] still returns the records already received, then `None`.
+    pub async fn close(&mut self) {
+        self.is_closed = true;
+        self.matched = None;
+        for consumer in &mut self.consumers {
+            consumer.close().await;
+        }
+    }
+
+    /// Adds and drops consumers if the matched topics have changed, and divides the credit anew.
+    fn follow_matches(&mut self) {
+        let Some((changes, set)) = &mut self.matched else { return };
+        if !changes.has_changed().unwrap_or(false) {
+            return;
+        }
+        changes.mark_unchanged();
+
+        let mut added = set.topics();
+        for former in self.consumers.extract_if(.., |consumer| consumer.core.topic.view().has_left_set()) {
+            tracing::info!(topic = former.topic(), "the topic no longer matches");
+            self.skipped_in_former += former.skipped();
+        }
+        let known: BTreeSet<_> = self.consumers.iter().map(|consumer| consumer.core.topic.view().id).collect();
+        added.retain(|topic| !known.contains(&topic.view().id));
+
+        let share = self.credit_bytes / (self.consumers.len() + added.len()).max(1);
+        for Consumer { core, .. } in &self.consumers {
+            let view = core.topic.view().clone();
+            core.resize((share / view.partitions() as usize).max(view.credit_bytes_min()) as u64);
+        }
+        // Only a choice of partitions can fail, and `later` has none.
+        let subscribe = |topic| self.later.clone().credit_bytes(share).subscribe(topic).ok();
+        self.consumers.extend(added.into_iter().filter_map(subscribe));
+    }
+}
+
+/// Ready once a consumer has new items.
+fn poll_inboxes(consumers: &mut [Consumer], cx: &mut Context<'_>) -> Poll<()> {
+    let mut idle = consumers.iter_mut().filter(|consumer| consumer.items.is_empty());
+    let has_items = idle.any(|consumer| consumer.core.inbox.poll_take(&mut consumer.items, cx).is_ready());
+    if has_items { Poll::Ready(()) } else { Poll::Pending }
+}

@@ -1,0 +1,90 @@
+//! Topics by pattern, in what only the fake cluster can show. `broker_suite` has the rules that all brokers share.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use busbar_client::{PullOptions, Reason, Record};
+
+use crate::{fake::Cluster, groups::next, soon, until};
+
+const TOPICS: usize = 1_000;
+
+fn with_many_topics() -> Cluster {
+    let cluster = Cluster::start(2);
+    for number in 0..TOPICS {
+        cluster.create(&format!("t.{number}"), 1);
+    }
+    cluster
+}
+
+/// The streams that have been opened to watch one topic, and to watch patterns.
+fn watches(cluster: &Cluster) -> [usize; 2] {
+    cluster
+        .edit_all(|state| ["WatchMetadata", "WatchTopics"].map(|rpc| state.access.calls.get(rpc).copied().unwrap_or(0)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thousand_topics_have_one_watch_and_no_dead_letter_topic() {
+    let cluster = with_many_topics();
+    cluster.edit_all(|state| state.topics.values_mut().for_each(|topic| topic.partitions[0].log.append_plain(1)));
+    let mut member = cluster.client().await.group("g").topics(["t.*"]).build().await.unwrap();
+
+    let mut topics = BTreeSet::new();
+    while topics.len() < TOPICS {
+        let record = next(&mut member).await;
+        assert!(topics.insert(record.topic().to_owned()));
+        record.ack().unwrap();
+    }
+    // One call returns the first matches, and one follows them.
+    assert_eq!(watches(&cluster), [0, 2]);
+    assert_eq!(cluster.edit_all(|state| state.topics.len()), TOPICS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_matched_topic_has_far_less_credit_than_a_largest_batch() {
+    let cluster = with_many_topics();
+    let client = cluster.client().await;
+    let producer = client.producer("t.0").build().await.unwrap();
+    for _ in 0..100 {
+        producer.send_and_wait(Record::new(incompressible(10_000))).await.unwrap();
+    }
+
+    let mut reader = client.multi_consumer(["t.*"]).build().await.unwrap();
+    let sent = || cluster.edit_all(|state| state.topics["t.0"].partitions[0].sent_bytes);
+    until("records are sent", || sent() > 0).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(sent() < 80_000, "{} bytes wait for the application", sent());
+
+    for offset in 0..100 {
+        assert_eq!(soon("a record", reader.next()).await.unwrap().unwrap().offset(), offset);
+    }
+}
+
+fn incompressible(bytes: usize) -> Vec<u8> {
+    let numbers =
+        std::iter::successors(Some(1_u64), |it| Some(it.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
+    numbers.map(|number| (number >> 56) as u8).take(bytes).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_broker_refuses_patterns_clearly_and_serves_names() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.edit_all(|state| state.access.too_new = Some("WatchTopics"));
+    for error in [
+        client.group("g").topics(["t*"]).build().await.unwrap_err(),
+        client.group("q").topics(["t*"]).queue().build().await.unwrap_err(),
+        client.queue("q").pull(&["t*"], PullOptions::default()).await.unwrap_err(),
+        client.multi_consumer(["t*"]).build().await.unwrap_err(),
+    ] {
+        assert_eq!(error.reason(), Some(Reason::FailedPrecondition), "{error}");
+        assert!(error.to_string().contains("feature level 13"), "{error}");
+    }
+    client.multi_consumer(["t"]).build().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_may_not_name_the_dead_letters_of_a_matched_topic() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 1);
+    let error = client.group("g").topics(["t*", "t.dlq"]).build().await.unwrap_err();
+    assert!(error.to_string().contains("its own dead letters"), "{error}");
+}

@@ -1,0 +1,207 @@
+//! Topics by pattern on real nodes: rights, growth, failover, an older cluster, `sub` and HTTP pulls. The rules that the in-memory broker
+//! shares are in the client's `broker_suite`.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{
+    Client, GroupConsumer, MultiConsumer, Permission, PullOptions, Reason, Record, StartAt, TopicOptions,
+};
+use busbar_tests::{
+    cli::Busbar,
+    http::{self, HTTP_PORT},
+    process::ProcessCluster,
+    secure::create_user,
+    wait::{eventually, within},
+};
+use serde_json::{Value, json};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const ONE_SHARD: &[(&str, &str)] = &[("groups.shards", "1")];
+
+/// A member, a queue's worker and a plain reader of `orders.*`, which all start at the end.
+struct Readers {
+    members: [GroupConsumer; 2],
+    plain: MultiConsumer,
+}
+
+impl Readers {
+    async fn start(client: &Client) -> anyhow::Result<Self> {
+        let builder = |group| client.group(group).topics(["orders.*"]).from(StartAt::Latest);
+        let members = [builder("billing").build().await?, builder("billing-jobs").queue().build().await?];
+        Ok(Self { members, plain: client.multi_consumer(["orders.*"]).from(StartAt::Latest).build().await? })
+    }
+
+    /// Checks that each reader gets exactly these values next, in any order.
+    async fn expect(&mut self, values: &[&str]) -> anyhow::Result<()> {
+        let wanted: BTreeSet<String> = values.iter().map(ToString::to_string).collect();
+        within(LIMIT, &format!("{values:?}"), async {
+            for member in &mut self.members {
+                let mut found = BTreeSet::new();
+                for _ in values {
+                    let record = member.next().await?.context("closed")?;
+                    found.insert(String::from_utf8_lossy(record.value()).into_owned());
+                    record.ack()?;
+                }
+                member.commit().await?;
+                ensure!(found == wanted, "{} got {found:?}", member.group());
+            }
+
+            let mut found = BTreeSet::new();
+            for _ in values {
+                let record = self.plain.next().await?.context("closed")?;
+                found.insert(String::from_utf8_lossy(record.value()).into_owned());
+            }
+            ensure!(found == wanted, "the plain reader got {found:?}");
+            Ok(())
+        })
+        .await
+    }
+}
+
+async fn publish(client: &Client, topic: &str, record: impl Into<Record>) -> anyhow::Result<()> {
+    client.producer(topic).build().await?.send_and_wait(record).await?;
+    Ok(())
+}
+
+async fn create_with(client: &Client, topic: &str, replicas: u32, value: &'static str) -> anyhow::Result<()> {
+    client.admin().create_topic(topic, TopicOptions { partitions: 1, replicas, ..TopicOptions::default() }).await?;
+    publish(client, topic, value).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_follows_the_rights_of_its_user() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, ONE_SHARD).await?;
+    let admin = cluster.client().await?;
+    for topic in ["orders.eu", "orders.us", "orders.secret"] {
+        create_with(&admin, topic, 1, "before the start").await?;
+    }
+    let subscribe = |topic: &str| Permission::Subscribe(topic.into());
+    // The right to publish lets the user see the secret topic, but not read it.
+    let publish_secrets = Permission::Publish("orders.secret".into());
+    let rights =
+        [subscribe("orders.eu"), subscribe("orders.us"), publish_secrets, Permission::Group("billing*".into())];
+    let token = create_user(&admin, "billing", &rights).await?;
+    let billing = cluster.certificates()?.token(&token).connect(&cluster.servers()).await?;
+
+    let mut readers = Readers::start(&billing).await?;
+    for (topic, value) in [("orders.secret", "secret"), ("orders.eu", "eu 1"), ("orders.us", "us 1")] {
+        publish(&admin, topic, value).await?;
+    }
+    readers.expect(&["eu 1", "us 1"]).await?;
+
+    // The member has a record to commit when it loses the topic.
+    publish(&admin, "orders.us", "us 2").await?;
+    let held = within(LIMIT, "us 2", async { readers.members[0].next().await?.context("closed") }).await?;
+    within(LIMIT, "us 2", async { readers.plain.next().await?.context("closed") }).await?;
+    let job = within(LIMIT, "us 2", async { readers.members[1].next().await?.context("closed") }).await?;
+    job.ack()?;
+    readers.members[1].commit().await?;
+    admin.admin().acls().remove("billing", [subscribe("orders.us")], None).await?;
+    held.done();
+
+    create_with(&admin, "orders.uk", 1, "uk 1").await?;
+    admin.admin().acls().allow("billing", [subscribe("orders.uk")], None).await?;
+    publish(&admin, "orders.us", "us 3").await?;
+    publish(&admin, "orders.eu", "eu 2").await?;
+    readers.expect(&["eu 2", "uk 1"]).await?;
+    ensure!(readers.plain.topics().into_iter().eq(["orders.eu", "orders.uk"]), "{:?}", readers.plain.topics());
+
+    // The right to read a topic is enough for its first dead letter.
+    publish(&admin, "orders.uk", "bad").await?;
+    let member = &mut readers.members[0];
+    within(LIMIT, "a dead letter", async {
+        member.next().await?.context("closed")?.reject("malformed")?;
+        while member.stats().dead_lettered == 0 {
+            ensure!(member.try_next()?.is_none(), "a further record");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_follows_growth_and_outlives_its_coordinator() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_with(3, ONE_SHARD).await?;
+    let client = cluster.client().await?;
+    let mut readers = Readers::start(&client).await?;
+    create_with(&client, "orders.eu", 3, "eu").await?;
+    readers.expect(&["eu"]).await?;
+
+    client.admin().grow_topic("orders.eu", 3).await?;
+    publish(&client, "orders.eu", Record::new("grown").partition(2)).await?;
+    readers.expect(&["grown"]).await?;
+
+    cluster.stop(client.admin().describe_group("billing").await?.leader).await?;
+    create_with(&client, "orders.us", 2, "us").await?;
+    publish(&client, "orders.eu", Record::new("after the failover").partition(1)).await?;
+    readers.expect(&["us", "after the failover"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_below_level_13_refuses_patterns() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "12")]).await?;
+    let client = cluster.client().await?;
+    let member = client.group("g").topics(["t.*"]).build();
+    let worker = client.group("q").topics(["t.*"]).queue().build();
+    let queue = client.queue("q");
+    let pull = queue.pull(&["t.*"], PullOptions::default());
+    let (member, worker, pull, plain) = tokio::join!(member, worker, pull, client.multi_consumer(["t.*"]).build());
+
+    for error in [member.err(), worker.err(), pull.err(), plain.err()] {
+        let error = error.context("a pattern was accepted")?;
+        ensure!(error.reason() == Some(Reason::FailedPrecondition), "{error}");
+        ensure!(error.to_string().contains("needs feature level 13"), "{error}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sub_and_http_pulls_take_patterns() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ONE_SHARD[0]]).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let mut waiting = busbar.start(&["sub", "orders.e*", "-n", "1"])?;
+    waiting.wait_for_stderr("no topic that you may read matches orders.e* yet").await?;
+
+    for (topic, value) in
+        [("orders.eu", "eu"), ("orders.eu.dlq", "dead"), ("orders.test", "test"), ("refunds", "refund")]
+    {
+        create_with(&client, topic, 1, value).await?;
+    }
+    assert_eq!(waiting.wait().await?.success()?.stdout, "eu\n");
+
+    let sub = ["sub", "orders.*", "!orders.test", "refunds", "--format", "{topic} {value}"];
+    for flags in [&["--until", "end"][..], &["--until", "end", "--group", "g"], &["-n", "2", "--group", "q", "--queue"]]
+    {
+        let printed = busbar.text(&[&sub[..], flags].concat()).await?;
+        let lines: BTreeSet<&str> = printed.lines().collect();
+        ensure!(lines == ["orders.eu eu", "refunds refund"].into(), "{flags:?}: {printed}");
+    }
+    for wrong in [&["sub", "*.eu"][..], &["sub", "orders.*", "--last", "1"]] {
+        let ran = busbar.run(wrong).await?;
+        ensure!(ran.code == Some(2), "{ran:?}");
+    }
+
+    let address = &cluster.http_addresses()[0];
+    for (group, is_queue, later) in [("pulls", false, "shop.a"), ("jobs", true, "shop.b")] {
+        let pull = async |wait_ms: u64| {
+            let body = json!({"topics": [format!("{later}*")], "queue": is_queue, "wait_ms": wait_ms});
+            let (status, body) = http::post(address, &format!("/v1/groups/{group}/pull"), &body.to_string()).await?;
+            ensure!(status == 200, "{body}");
+            Ok(serde_json::from_str::<Value>(&body)?["deliveries"][0]["record"]["topic"].take())
+        };
+        ensure!(pull(0).await?.is_null(), "a delivery without a topic");
+
+        create_with(&client, later, 1, "first").await?;
+        eventually(LIMIT, "a delivery", || async {
+            ensure!(pull(10_000).await? == later);
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.finish().await
+}
