@@ -337,7 +337,7 @@ impl Received {
         let reason = reason.into();
         self.settle("nack", Settlement::Unavailable { reason: reason.clone() }, &self.member.counters.nacked)?;
 
-        self.member.controls.get_or_add(self.topic()).report_unavailable(reason, self.member.cluster.env.now());
+        Controls::of(&self.member, self.topic()).report_unavailable(reason, self.member.cluster.env.now());
         Ok(())
     }
 
