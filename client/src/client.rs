@@ -9,7 +9,7 @@ use crate::{
     admin::{Admin, TopicOptions, monitoring::Monitoring, users::Users},
     cluster::{
         Cluster, address, connect,
-        name::ClientName,
+        name::{self, ClientName},
         pool::Pool,
         rack::{self, Rack, RackEvents},
         reachability::ConnectionWatch,
@@ -18,8 +18,8 @@ use crate::{
         tokens::Tokens,
         watch::TopicSet,
     },
-    consumer::{ConsumerBuilder, MultiConsumerBuilder},
-    error::ClientError,
+    consumer::{ConsumedRecord, ConsumerBuilder, MultiConsumerBuilder, lookup},
+    error::{ClientError, LookupError},
     group::GroupBuilder,
     missing_topic,
     patterns::{
@@ -34,6 +34,8 @@ use crate::{
         env::{Env, FAR},
         task::Tasks,
     },
+    table::TableBuilder,
+    target::{self, Credentials, Flags, Target},
     transactional::TransactionalProducerBuilder,
 };
 
@@ -63,6 +65,24 @@ impl Client {
     /// The list is invalid, or no broker responds.
     pub async fn connect(servers: impl Into<String>) -> Result<Self, ClientError> {
         Self::builder().servers(servers).build().await
+    }
+
+    /// Connects to the cluster that the `busbar` command would use, with the same credentials, and logs where they come
+    /// from. The first of these names the cluster:
+    ///
+    /// 1. `BUSBAR_SERVER`.
+    /// 2. The context in `BUSBAR_CONTEXT`, or else the current one of `busbar context use`.
+    /// 3. The local cluster that `busbar dev up` runs in this directory.
+    /// 4. `127.0.0.1:7400`, `7401` and `7402`.
+    ///
+    /// `BUSBAR_TOKEN`, `BUSBAR_TLS_CA`, `BUSBAR_TLS_CERT` and `BUSBAR_TLS_KEY` take precedence over a context's
+    /// credentials. Steps 2 and 3 need the feature `contexts`. For other options, see [`ClientBuilder::with_environment`].
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::build`]. [`ClientError::Environment`] if the context or the credentials can't be read, or if
+    /// there are contexts but neither their feature nor `BUSBAR_SERVER`.
+    pub async fn from_env() -> Result<Self, ClientError> {
+        Self::builder().with_environment().build().await
     }
 
     /// Connects with options.
@@ -146,6 +166,25 @@ impl Client {
         let mut names: Vec<String> = set.iter().flat_map(|set| set.topics()).map(|it| it.name.to_string()).collect();
         names.sort();
         Ok(names)
+    }
+
+    /// The record at an offset, or `None` if readers get none there: the offset is not written yet, its record was
+    /// removed or aborted, it is a transaction's marker, or an open transaction holds it back. [`Admin::why`] tells which.
+    ///
+    /// # Errors
+    /// The topic or the partition does not exist, or can't be read within the request timeout.
+    pub async fn record(
+        &self,
+        topic: impl Into<String>,
+        partition: u32,
+        offset: u64,
+    ) -> Result<Option<ConsumedRecord>, LookupError> {
+        lookup::record_at(self.consumer(topic), partition, offset).await
+    }
+
+    /// A table: the current value of each key of a compacted topic, in memory.
+    pub fn table(&self, topic: impl Into<String>) -> TableBuilder {
+        TableBuilder::new(self.consumer(topic))
     }
 
     /// A member of a consumer group.
@@ -237,7 +276,7 @@ impl Client {
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until build() is called"]
 pub struct ClientBuilder {
-    servers: String,
+    servers: Option<String>,
     cluster_id: Option<String>,
     name: Option<String>,
     rack: String,
@@ -248,12 +287,14 @@ pub struct ClientBuilder {
     token: Option<TokenSource>,
     tls: TlsOptions,
     uses_environment: bool,
+    /// Whether the servers and credentials are chosen as the command chooses them.
+    follows_command: bool,
 }
 
 impl Default for ClientBuilder {
     fn default() -> Self {
         Self {
-            servers: format!("127.0.0.1:{}", address::DEFAULT_PORT),
+            servers: None,
             cluster_id: None,
             name: None,
             rack: String::new(),
@@ -264,6 +305,7 @@ impl Default for ClientBuilder {
             token: None,
             tls: TlsOptions::default(),
             uses_environment: true,
+            follows_command: false,
         }
     }
 }
@@ -272,7 +314,7 @@ impl ClientBuilder {
     /// A comma-separated list of `host:port`. Default `127.0.0.1:7400`.
     /// `https://` before any of them implies [`Self::tls`].
     pub fn servers(mut self, servers: impl Into<String>) -> Self {
-        self.servers = servers.into();
+        self.servers = Some(servers.into());
         self
     }
 
@@ -396,6 +438,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Takes the servers and the credentials that the code does not set from the environment, as [`Client::from_env`]
+    /// does. Options in code count as the command's flags: with [`Self::servers`], no context is used. It has no effect
+    /// together with [`Self::without_environment`], as on a `TestBroker`'s builder.
+    pub fn with_environment(mut self) -> Self {
+        self.follows_command = true;
+        self
+    }
+
     /// Ignores the variables `BUSBAR_TOKEN`, `BUSBAR_TLS_CA`, `BUSBAR_TLS_CERT` and `BUSBAR_TLS_KEY`, which otherwise
     /// supply what the code does not set.
     pub fn without_environment(mut self) -> Self {
@@ -417,7 +467,33 @@ impl ClientBuilder {
     /// servers belong to two clusters and neither is clearly the one to use. `NO_CREDENTIALS`,
     /// `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS` if the cluster does not accept the client.
     pub async fn build(self) -> Result<Client, ClientError> {
-        self.connect().await
+        self.complete_from_environment()?.connect().await
+    }
+
+    /// Applies [`Self::with_environment`].
+    fn complete_from_environment(mut self) -> Result<Self, ClientError> {
+        if !(self.follows_command && self.uses_environment) {
+            return Ok(self);
+        }
+
+        let flags = Flags { server: self.servers.take(), ..Flags::default() };
+        let Target { servers, mut credentials, source } = Target::choose(flags, target::has_argument)?;
+
+        // A broker prefers a token to a certificate, so the environment's token must not join the code's certificate.
+        if self.token.is_some() || self.tls.identity.is_some() {
+            credentials = Credentials { token: None, token_file: None, ..credentials };
+        }
+        if self.tls.identity.is_some() {
+            credentials = Credentials { tls_cert: None, tls_key: None, ..credentials };
+        }
+        if self.tls.is_required || self.tls.ca.is_some() {
+            credentials.tls_ca = None;
+        }
+
+        let origins = credentials.origins();
+        tracing::info!(%servers, credentials = %origins, "taking the servers from {source}");
+        self.name = self.name.or_else(name::program_name);
+        Ok(credentials.apply(self.servers(servers))?)
     }
 
     fn connect(self) -> BoxFuture<'static, Result<Client, ClientError>> {
@@ -425,6 +501,7 @@ impl ClientBuilder {
             let Self {
                 servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment, ..
             } = self;
+            let servers = servers.unwrap_or_else(|| format!("127.0.0.1:{}", address::DEFAULT_PORT));
             let variable = |name: &str| std::env::var_os(name).filter(|_| uses_environment);
             let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
             let request_timeout = request_timeout.min(FAR);

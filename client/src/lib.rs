@@ -29,6 +29,8 @@
 //! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`], [`Worker`] |
 //! | share slow work among more workers than partitions | [`GroupBuilder::queue`], [`Client::queue`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
+//! | read one record, or the last few | [`Client::record`], [`ConsumerBuilder::last`] |
+//! | keep the current value of each key in memory | [`Client::table`] |
 //! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
 //! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |
 //! | publish what a database transaction has written, if and only if it commits | [`Client::outbox_relay`] |
@@ -83,13 +85,16 @@
 //! | `testing` | records for a handler's unit test, and an in-memory broker for a whole flow |
 //! | `tracing` | spans of sending, receiving, processing and settling |
 //! | `opentelemetry` | automatic trace context on records, and metrics |
+//! | `contexts` | the command's contexts and local cluster, for [`Client::from_env`] |
 //! | `cloudevents` | CloudEvents in and out |
 
 // Layers, top first. A module imports only from lower layers. All it knows of the broker comes from busbar-proto.
 //
 //   blocking                     wrappers for programs without a runtime
 //   client                       the entry point
+//   target                       servers and credentials from variables and contexts
 //   why, patterns                the state of one record; request/reply, outbox, dead letters
+//   table                        the current value of each key
 //   transactional                transactions over producers and groups
 //   group                        consumer groups
 //   queue                        leases of a queue's records
@@ -140,6 +145,9 @@ mod report;
 mod resilience;
 mod runtime;
 mod schedule;
+pub mod table;
+#[doc(hidden)]
+pub mod target;
 #[cfg(test)]
 mod test_support;
 #[cfg(feature = "testing")]
@@ -221,6 +229,13 @@ pub use self::{
         TransactionalProducerBuilder,
     },
     why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
+};
+
+#[doc(no_inline)]
+pub use self::{
+    consumer::{Backlog, LastRecords},
+    error::{EnvironmentError, LookupError, TableError},
+    table::{Table, TableBuilder, TableChanges},
 };
 
 #[cfg(feature = "cloudevents")]

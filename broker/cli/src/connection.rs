@@ -26,5 +26,6 @@ pub(crate) async fn probe(servers: &str, credentials: &Credentials, timeout: Dur
 
 /// A person at a terminal wants to know at once that no broker runs.
 fn failing_fast(servers: &str, connect_timeout: Duration) -> ClientBuilder {
-    Client::builder().servers(servers).connect_timeout(connect_timeout).wait_for_cluster(Duration::ZERO)
+    let builder = Client::builder().name("busbar").servers(servers);
+    builder.connect_timeout(connect_timeout).wait_for_cluster(Duration::ZERO)
 }

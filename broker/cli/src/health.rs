@@ -56,7 +56,7 @@ struct Check {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let Target { servers, credentials } = args.server.target()?;
+    let Target { servers, credentials, .. } = args.server.target()?;
     if args.ready {
         return require_ready(&args, &servers, &credentials).await;
     }

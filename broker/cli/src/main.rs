@@ -190,7 +190,9 @@ fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
         output::diagnose(format_args!("error: {}", output::explain(&error)));
-        let is_usage = error.is::<busbar_broker::config::ConfigErrors>() || error.is::<output::UsageError>();
+        let is_usage = error.is::<busbar_broker::config::ConfigErrors>()
+            || error.is::<output::UsageError>()
+            || error.is::<busbar_client::EnvironmentError>();
         if is_usage { ExitCode::from(2) } else { ExitCode::FAILURE }
     })
 }

@@ -16,7 +16,7 @@ pub(crate) struct RackArgs {
 
 impl RackArgs {
     pub(crate) async fn connect(&self, server: &ServerArgs) -> anyhow::Result<Client> {
-        let Target { servers, credentials } = server.target()?;
+        let Target { servers, credentials, .. } = server.target()?;
         let builder = connection::builder(&servers, &credentials)?;
         Ok(builder.rack(self.rack.as_deref().unwrap_or_default()).build().await?)
     }

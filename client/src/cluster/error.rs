@@ -34,6 +34,9 @@ pub enum ClientError {
     /// The list of servers is invalid.
     #[error(transparent)]
     Address(#[from] InvalidAddress),
+    /// A context, or credentials from the environment, can't be used.
+    #[error(transparent)]
+    Environment(#[from] EnvironmentError),
     /// A broker refused the call.
     #[error("{}", .0.labeled())]
     Refused(Refusal),
@@ -104,7 +107,7 @@ impl ClientError {
             Self::Refused(refusal) => refusal.reason.is_retryable(),
             Self::Unreachable { .. } | Self::Interrupted { .. } | Self::Timeout { .. } => true,
             Self::Address(_) | Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => false,
-            Self::Protocol(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => false,
+            Self::Environment(_) | Self::Protocol(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => false,
         }
     }
 
@@ -115,7 +118,7 @@ impl ClientError {
             // A call without a response may still have been received.
             Self::Unreachable { source, .. } => !source.was_connected(),
             Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
-            Self::Address(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => true,
+            Self::Address(_) | Self::Environment(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => true,
             Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => true,
         }
     }
@@ -157,6 +160,17 @@ impl ClientError {
 impl From<Refusal> for ClientError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
+    }
+}
+
+/// A context, or credentials from the environment, can't be used; the text says why.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct EnvironmentError(String);
+
+impl EnvironmentError {
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
     }
 }
 

@@ -33,7 +33,7 @@ impl ClientName {
     }
 }
 
-fn program_name() -> Option<String> {
+pub(crate) fn program_name() -> Option<String> {
     let path = std::env::current_exe().ok()?;
     Some(path.file_name()?.to_string_lossy().into_owned())
 }

@@ -13,7 +13,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use tonic::codegen::http::HeaderValue;
 
 /// The variable with the token of a client whose code sets none.
-const TOKEN_VARIABLE: &str = "BUSBAR_TOKEN";
+pub const TOKEN_VARIABLE: &str = "BUSBAR_TOKEN";
 /// The longest token that a broker accepts.
 const TOKEN_BYTES_MAX: usize = 12 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use busbar_proto::PartitionId;
 use futures::future::BoxFuture;
 
 use super::{
-    Consumer, Core, Item, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection,
+    Consumer, Core, Item, LastRecords, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection,
     subscription::Subscription,
 };
 use crate::{
@@ -31,15 +31,15 @@ use crate::{
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until build() is called"]
 pub struct ConsumerBuilder {
-    cluster: Arc<Cluster>,
-    topic: String,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) topic: String,
     from: StartAt,
     on_loss: OnLoss,
-    partitions: Option<Vec<u32>>,
-    starts: BTreeMap<u32, StartAt>,
+    pub(super) partitions: Option<Vec<u32>>,
+    pub(super) starts: BTreeMap<u32, StartAt>,
     credit_bytes: usize,
-    filter: Option<String>,
-    selection: Selection,
+    pub(super) filter: Option<String>,
+    pub(super) selection: Selection,
 }
 
 impl ConsumerBuilder {
@@ -111,6 +111,19 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Starts at the newest `count` records of the chosen partitions together, instead of at [`Self::from`]. Only
+    /// records that match the [filter](Self::filter) count, and timestamps decide between partitions.
+    ///
+    /// ```no_run
+    /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let newest = client.consumer("orders").last(10).read().await?;
+    /// let following = client.consumer("orders").last(10).build().await?; // these ten, and then the new ones
+    /// # Ok(()) }
+    /// ```
+    pub fn last(self, count: usize) -> LastRecords {
+        LastRecords::new(self, count)
+    }
+
     /// Looks up the topic and starts reading. With [`StartAt::Latest`] or [`StartAt::Time`], it returns once every
     /// partition's start offset is known, so every record published afterwards will be read.
     ///
@@ -180,6 +193,7 @@ impl ConsumerBuilder {
             deferred: None,
             unread: VecDeque::new(),
             filtered: 0,
+            reads_all_partitions: all_partitions.is_some(),
             since_ms,
             opener: Default::default(),
         })
@@ -187,7 +201,7 @@ impl ConsumerBuilder {
 }
 
 /// Checks that a partition is `chosen`, and that a topic of `count` partitions has all that the options name.
-fn check_partitions(chosen: &[u32], starts: &BTreeMap<u32, StartAt>, count: u32) -> Result<(), ClientError> {
+pub(super) fn check_partitions(chosen: &[u32], starts: &BTreeMap<u32, StartAt>, count: u32) -> Result<(), ClientError> {
     let option = "partitions";
     if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
         let rule = "the topic has fewer partitions; they are numbered from 0";

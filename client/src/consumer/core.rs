@@ -430,9 +430,15 @@ impl Core {
         let Some(subscription) = self.one(partition) else { return };
         let mut subscription = subscription.lock();
         let StartAt::Offset(wanted) = subscription.next() else { return };
-        // A subscription that has reopened meanwhile waits for the response on its new stream.
-        if wanted >= log_start.get() || subscription.stream_id().is_some() {
+        // An open subscription has found a replica that still has the record.
+        if wanted >= log_start.get() || subscription.readable_end().is_some() {
             return;
+        }
+
+        // If the round trip is longer than the backoff, the bounds always arrive during the next attempt to open, which
+        // would be refused like the last.
+        if let Some(stream) = subscription.stream_id() {
+            self.close(stream, subscription.id());
         }
 
         let skipped_before = subscription.skipped();

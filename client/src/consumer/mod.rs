@@ -15,13 +15,18 @@
 // | `inbox` | batches received and not read yet |
 // | `selection` | the filter and the choice of replica (pure) |
 // | `filter_check` | the warning about a filter's header that no record has |
+// | `bounds`, `backlog` | the offsets that partitions hold now; whether a reader has caught up with them |
+// | `lookup` | the record at an offset, and the newest records |
 
+pub(crate) mod backlog;
+pub(crate) mod bounds;
 mod builder;
 mod core;
 pub(crate) mod fetch_budget;
 mod filter_check;
 mod growth;
 mod inbox;
+pub(crate) mod lookup;
 mod multi;
 pub(crate) mod opening;
 mod partition_map;
@@ -46,16 +51,18 @@ use futures::{
 };
 
 pub use self::{
+    backlog::Backlog,
     builder::ConsumerBuilder,
+    lookup::LastRecords,
     multi::{MultiConsumer, MultiConsumerBuilder},
     selection::ReadFrom,
     start::{OnLoss, StartAt},
 };
+use self::{backlog::Ends, opening::AssignmentEpoch, subscription::Subscription};
 pub(crate) use self::{
     core::Core,
     inbox::{Inbox, Item},
 };
-use self::{opening::AssignmentEpoch, subscription::Subscription};
 pub use crate::record::ConsumedRecord;
 pub(crate) use crate::record::FetchedBatch;
 use crate::{
@@ -91,12 +98,14 @@ pub struct Consumer {
     /// Items taken from the inbox in one swap.
     items: VecDeque<Item>,
     reading: Option<Reading>,
-    /// The records of a call of `next_batch` that did not return them.
+    /// The records of a call of `next_batch` that did not return them, or those that [`LastRecords`] has found.
     unread: VecDeque<ConsumedRecord>,
     /// The error that has ended the last call of `next_batch` early.
     deferred: Option<ConsumeError>,
     /// Records received that the filter does not match.
     filtered: u64,
+    /// Whether the partitions that the topic gets later are read too.
+    reads_all_partitions: bool,
     /// Partitions that start at a timestamp, until a record that new arrives. The first batch may hold older records.
     since_ms: BTreeMap<PartitionId, i64>,
     opener: BatchOpener,
@@ -295,6 +304,9 @@ impl Consumer {
     }
 
     /// For each partition, the stored records that are not returned yet, by the last known high watermark.
+    ///
+    /// **A partition is omitted until its broker has responded**, so a sum of 0 does not mean that the consumer has
+    /// caught up. [`Self::known_lag`] and [`Self::backlog`] tell that.
     pub fn lag(&self) -> BTreeMap<u32, u64> {
         let positions = self.positions();
         let mut lag = BTreeMap::new();
@@ -306,6 +318,41 @@ impl Consumer {
             }
         }
         lag
+    }
+
+    /// The sum of [`Self::lag`], or `None` while it is unknown: until every partition's broker has responded, and while
+    /// a partition can't be read, as in an outage.
+    pub fn known_lag(&self) -> Option<u64> {
+        let open = self.core.read(|subscription| subscription.readable_end().is_some());
+        let lacks_partitions = self.reads_all_partitions && open.len() < self.core.topic.view().partitions() as usize;
+        let is_known = !lacks_partitions && !self.core.tasks.is_stopped() && open.iter().all(|&(_, is_open)| is_open);
+        is_known.then(|| self.lag().values().sum())
+    }
+
+    /// Reads until the consumer has caught up, which is when it has returned every record that was acknowledged before
+    /// this call. That includes waiting for the transactions that are open now. The consumer then continues as usual.
+    ///
+    /// ```no_run
+    /// # async fn example(mut consumer: busbar_client::Consumer) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut backlog = consumer.backlog().await?;
+    /// while let Some(record) = backlog.next().await? {
+    ///     println!("{:?}", record.value());
+    /// }
+    /// println!("caught up");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The consumer is closed, its topic is deleted, or the end of a partition is not known within the request timeout.
+    pub async fn backlog(&mut self) -> Result<Backlog<'_>, ClientError> {
+        if self.core.tasks.is_stopped() {
+            return Err(ClientError::Closed);
+        }
+
+        let partitions = self.core.read(|_| ()).into_iter().map(|(partition, ())| partition.get());
+        let chosen = (!self.reads_all_partitions).then(|| partitions.collect());
+        let ends = Ends::find(self.core.clone(), chosen).await?;
+        Ok(Backlog::new(self, ends))
     }
 
     /// Records that retention removed before they could be read, over all partitions.
@@ -344,19 +391,44 @@ impl Consumer {
         partition: u32,
         end: u64,
     ) -> Result<Option<ConsumedRecord>, ConsumeError> {
+        self.next_unless(|consumer| consumer.positions().get(&partition).is_some_and(|&next| next >= end)).await
+    }
+
+    /// Like [`Self::next`], but returns `None` when no record has arrived and `is_done` holds. `is_done` is asked again
+    /// whenever a position may have changed. The consumer must not be closed. Cancel safe.
+    pub(crate) async fn next_unless(
+        &mut self,
+        mut is_done: impl FnMut(&Self) -> bool,
+    ) -> Result<Option<ConsumedRecord>, ConsumeError> {
         tokio::task::coop::consume_budget().await;
         loop {
-            let record = self.try_next()?;
-            if record.is_some() || self.positions().get(&partition).is_some_and(|&next| next >= end) {
-                return Ok(record);
+            if let Some(record) = self.try_next()? {
+                return Ok(Some(record));
+            }
+
+            // A subscription that opens gets a position, but puts nothing into the inbox.
+            let opened = self.core.changed.notified();
+            if is_done(self) {
+                return Ok(None);
+            }
+            if self.core.tasks.is_stopped() {
+                return Err(ConsumeError::RuntimeEnded);
             }
 
             if self.items.is_empty() {
-                poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await
+                tokio::select! {
+                    biased;
+                    () = poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)) => {}
+                    () = opened => {}
+                }
             } else {
                 crate::time::sleep(self.opener.retry_after()).await
             }
         }
+    }
+
+    pub(crate) fn core(&self) -> &Arc<Core> {
+        &self.core
     }
 
     /// The producer of the record that was just returned.

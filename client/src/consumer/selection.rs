@@ -8,6 +8,7 @@ use busbar_proto::{
     batch::RecordView,
     filter::{Filter, FilterError},
 };
+use bytes::Bytes;
 
 use super::{fetch_budget::FetchBudget, filter_check::FilterCheck};
 
@@ -40,6 +41,8 @@ pub enum ReadFrom {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) filter: Option<Arc<Filter>>,
+    /// Only records with this key are wanted.
+    pub(super) key: Option<Bytes>,
     pub(super) check: Arc<FilterCheck>,
     pub(crate) read_from: ReadFrom,
     /// Whether a replica in the client's rack comes before `read_from`.
@@ -67,8 +70,13 @@ impl Selection {
         Ok(Self { filter, check: Arc::new(check), budget, ..self })
     }
 
-    /// Whether a record matches the filter. This check is exact; the broker checks only the batch's digest.
+    /// Whether a record has the key and matches the filter. This check is exact; the broker checks only the batch's
+    /// digest.
     pub(crate) fn wants(&self, record: &RecordView) -> bool {
+        if self.key.is_some() && self.key != record.key {
+            return false;
+        }
+
         let Some(filter) = &self.filter else { return true };
         self.check.note(record.header_slices());
 

@@ -3,9 +3,11 @@
 
 mod consumer;
 mod producer;
+mod reading;
 
 pub use self::{
     consumer::ConsumeError,
     producer::{DeliveryError, PublishError, SendError, TrySendError},
+    reading::{LookupError, TableError},
 };
-pub use crate::cluster::error::{ClientError, TransportError};
+pub use crate::cluster::error::{ClientError, EnvironmentError, TransportError};

@@ -1,46 +1,29 @@
 //! Reads the records that a topic holds now. The end offsets are fixed first, so a scan finishes even while more
 //! records arrive.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    marker::PhantomData,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, marker::PhantomData, sync::Arc};
 
-use busbar_proto::{TopicId, backoff::Backoff, v1};
+use busbar_proto::{TopicId, v1};
 
+pub(super) use crate::consumer::bounds::Span;
 use crate::{
-    admin::{Admin, transactions::Transactions},
     cluster::{Cluster, staleness::Staleness},
-    consumer::{ConsumedRecord, Consumer, ConsumerBuilder, StartAt},
+    consumer::{
+        ConsumedRecord, Consumer, ConsumerBuilder, StartAt,
+        bounds::{self, SpanEnd},
+    },
     error::{ClientError, ConsumeError},
 };
 
 /// Why a read below the high watermark has timed out.
 const NOTHING_SENT: &str = "its leader sent nothing, or an open transaction holds its readers back";
 
-/// The offsets `from..to` of a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
-    pub(super) partition: u32,
-    pub(super) from: u64,
-    pub(super) to: u64,
-}
-
-/// Where the span of a partition ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SpanEnd {
-    HighWatermark,
-    LastStableOffset,
-}
-
 /// Returns each partition's offsets as its leader reports them, and the topic's description.
 pub(super) async fn bounds(
     cluster: &Arc<Cluster>,
     topic: &str,
 ) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
-    find_bounds(cluster, topic, SpanEnd::HighWatermark).await
+    Staleness::allow(bounds::find(cluster, topic, None, SpanEnd::HighWatermark)).await
 }
 
 /// Like [`bounds`], but each span ends before the partition's oldest open transaction.
@@ -48,42 +31,7 @@ pub(super) async fn stable_bounds(
     cluster: &Arc<Cluster>,
     topic: &str,
 ) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
-    find_bounds(cluster, topic, SpanEnd::LastStableOffset).await
-}
-
-/// Describes the topic until every partition has a leader to report its offsets, or the request timeout has passed.
-async fn find_bounds(
-    cluster: &Arc<Cluster>,
-    topic: &str,
-    end: SpanEnd,
-) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
-    let deadline = cluster.env.now() + cluster.request_timeout;
-    let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
-    loop {
-        let described = Staleness::allow(Admin::new(cluster.clone()).describe_topic(topic)).await?;
-        let (described, stable) = if end == SpanEnd::LastStableOffset {
-            Transactions::new(cluster.clone()).with_stable_offsets(described).await
-        } else {
-            (described, BTreeMap::new())
-        };
-
-        // Node 0 means no leader. `with_stable_offsets` also sets 0 where a leader has reported no stable offset.
-        let Some(leaderless) = described.partitions.iter().find(|state| state.leader == 0) else {
-            let span = |state: &v1::PartitionState| Span {
-                partition: state.partition,
-                from: state.log_start,
-                to: stable.get(&state.partition).copied().unwrap_or(state.high_watermark),
-            };
-            return Ok((described.partitions.iter().map(span).collect(), described));
-        };
-
-        if cluster.env.now() >= deadline {
-            let what = format!("find the end of partition {} of {topic:?}", leaderless.partition);
-            let last = "it has no leader; `busbar cluster status` shows leaders".to_owned();
-            return Err(ClientError::Timeout { what, waited: cluster.request_timeout, last });
-        }
-        crate::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
-    }
+    Staleness::allow(bounds::find(cluster, topic, None, SpanEnd::LastStableOffset)).await
 }
 
 /// The topic's id.

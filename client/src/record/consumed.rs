@@ -54,6 +54,11 @@ impl ConsumedRecord {
         self.view.key.as_ref().map_or(0, Bytes::len) + self.value().len() + headers
     }
 
+    /// The memory that a [detached](Self::detached) copy takes.
+    pub(crate) fn detached_bytes(&self) -> usize {
+        size_of::<Self>() + self.payload_bytes()
+    }
+
     /// The topic.
     pub fn topic(&self) -> &str {
         &self.topic

@@ -35,6 +35,8 @@ pub(crate) enum Kind {
     SubscribeStream,
     /// A consumer's timers.
     ConsumerMaintenance,
+    /// Keeps a table up to date.
+    Table,
     /// Fetches the bounds of a partition.
     Bounds,
     /// Reserves memory for a large batch.

@@ -39,6 +39,11 @@ impl Cluster {
         Self::new(addresses, Clock::starting_at(START_MS), LATENCY)
     }
 
+    /// Starts one node whose connections have this delay in each direction.
+    pub(crate) fn distant(latency: Duration) -> Self {
+        Self::new(vec!["127.0.0.1:1".to_owned()], Clock::starting_at(START_MS), latency)
+    }
+
     /// Starts one node that listens on loopback, for `Client::connect` on real time.
     pub(crate) async fn on_tcp() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");

@@ -9,6 +9,7 @@ mod blocking;
 mod broker_outage;
 #[cfg(feature = "testing")]
 mod broker_suite;
+mod catching_up;
 mod chaos;
 mod connecting;
 mod consumer;

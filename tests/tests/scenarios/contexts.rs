@@ -1,12 +1,15 @@
-//! Named contexts with the real program: the commands that manage them, and which cluster a command uses.
+//! Named contexts with the real program: the commands that manage them, and which cluster a command or a
+//! program with `Client::from_env` uses.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Stdio};
 
 use anyhow::ensure;
+use busbar_client::{Client, Permission};
 use busbar_tests::{
     cli::{CommandOutput, command, wait_for_output},
     node::free_address,
     process::ProcessCluster,
+    secure::create_user,
 };
 use serde_json::json;
 
@@ -87,5 +90,62 @@ async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Re
         ensure!(ran.stderr.contains("contexts.toml: line 1"), "no \"contexts.toml: line 1\": {arguments:?}: {ran:?}");
     }
     assert_eq!(fs::read_to_string(&path)?, "current = live");
+    cluster.finish().await
+}
+
+/// Set for a copy of the next test that acts as an application, since a test can't change its own environment.
+const APPLICATION: &str = "TEST_AS_APPLICATION";
+
+/// What an application in `dir` logs and prints, with only these variables.
+async fn application(dir: &Path, variables: &[(&str, &str)]) -> anyhow::Result<String> {
+    let mut copy = tokio::process::Command::new(std::env::current_exe()?);
+    copy.args(["--exact", "contexts::from_env_chooses_as_the_command_does", "--nocapture"]).current_dir(dir);
+    copy.env_clear().env(APPLICATION, "1").env("XDG_CONFIG_HOME", dir).envs(variables.iter().copied());
+    let child = copy.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let output = wait_for_output(child, "the application").await?;
+    Ok(output.stdout + &output.stderr)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_env_chooses_as_the_command_does() -> anyhow::Result<()> {
+    if std::env::var_os(APPLICATION).is_some() {
+        tracing_subscriber::fmt().with_ansi(false).init();
+        println!("connected as {}", Client::from_env().await?.whoami().await?.principal);
+        return Ok(());
+    }
+
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let admin = cluster.client().await?;
+    let ada = create_user(&admin, "ada", &[Permission::Monitor]).await?;
+    let bob = create_user(&admin, "bob", &[Permission::Monitor]).await?;
+    let servers = cluster.servers();
+    let ca = cluster.certificates()?.file("ca.pem");
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path();
+    for (name, token) in [("other", &bob), ("prod", &ada)] {
+        let add = ["context", "add", name, "--server", &servers, "--tls-ca", &ca, "--from-env", "--use"];
+        run(dir, &[("BUSBAR_TOKEN", token)], &add).await?.success()?;
+    }
+
+    let direct = [("BUSBAR_SERVER", &*servers), ("BUSBAR_TLS_CA", &*ca), ("BUSBAR_TOKEN", &*bob)];
+    for (variables, principal, logged) in [
+        (&[][..], "ada", "servers from the context prod"),
+        (&[("BUSBAR_CONTEXT", "other")], "bob", "servers from the context other"),
+        (&direct[2..], "bob", "token from BUSBAR_TOKEN, CA from the context"),
+        (&direct, "bob", "servers from BUSBAR_SERVER"),
+    ] {
+        let whoami = run(dir, variables, &["whoami", "-o", "json"]).await?.success()?.json()?;
+        assert_eq!(whoami["principal"], principal);
+        let said = application(dir, variables).await?;
+        ensure!(said.contains(&format!("connected as {principal}")), "not {principal}: {said}");
+        ensure!(said.contains(logged), "no {logged:?}: {said}");
+        ensure!([&ada, &bob].iter().all(|token| !said.contains(*token)), "a token is logged");
+    }
+
+    // A context's token does not go to the addresses of a variable.
+    let said = application(dir, &direct[..2]).await?;
+    ensure!(said.contains("NO_CREDENTIALS"), "{said}");
+    let said = application(dir, &[("BUSBAR_CONTEXT", "misspelt")]).await?;
+    ensure!(said.contains("the contexts are other,prod"), "{said}");
     cluster.finish().await
 }

@@ -110,6 +110,7 @@ mod simulation;
 mod stock_grpc;
 mod stored_offsets;
 mod subscribe_command;
+mod tables;
 mod tls;
 mod tls_peers;
 mod tls_support;

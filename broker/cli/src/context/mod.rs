@@ -5,15 +5,17 @@ mod file;
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::{Context as _, bail};
-use busbar_client::{Address, Client};
+use busbar_client::{
+    Address, Client,
+    target::{Contexts, contexts_path, has_all},
+};
 use busbar_proto::TopicName;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 
-pub(crate) use self::file::Contexts;
 use crate::{
-    credentials::Credentials,
+    credentials::{CredentialArgs, Credentials},
     output::{self, OutputArgs, Table},
     server::{CONTEXT_VARIABLE, SERVER_VARIABLE},
 };
@@ -58,7 +60,7 @@ struct AddArgs {
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
-    credentials: Credentials,
+    credentials: CredentialArgs,
 }
 
 #[derive(clap::Args)]
@@ -153,16 +155,16 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 fn add(args: AddArgs) -> anyhow::Result<()> {
     let AddArgs { name, server, make_current, force, from_env, output, credentials } = args;
-    let credentials = credentials_to_save(credentials, from_env)?;
+    let credentials = credentials_to_save(credentials.into(), from_env)?;
 
-    let added = Contexts::update(|file| {
+    let added = file::update(|file| {
         if !force && file.contexts.contains_key(&name) {
             bail!("the context {name:?} exists; --force changes it");
         }
         let context = file.contexts.entry(name.clone()).or_default();
         if !credentials.is_empty() {
             context.credentials = credentials;
-        } else if !context.credentials.is_empty() && !context.has_all(&server) {
+        } else if !context.credentials.is_empty() && !has_all(&context.server, &server) {
             output::diagnose("warning: the context keeps its credentials, which now go to the new addresses");
         }
         context.server = server;
@@ -200,7 +202,7 @@ fn credentials_to_save(flags: Credentials, from_env: bool) -> anyhow::Result<Cre
 }
 
 fn make_current(args: UseArgs) -> anyhow::Result<()> {
-    Contexts::update(|file| {
+    file::update(|file| {
         if let Some(name) = &args.name {
             file.get(name)?;
         }
@@ -219,7 +221,7 @@ fn make_current(args: UseArgs) -> anyhow::Result<()> {
 fn list(output: OutputArgs) -> anyhow::Result<()> {
     let file = Contexts::load()?;
     let contexts = file.contexts.keys().map(|name| ContextView::of(&file, name)).collect::<Result<_, _>>()?;
-    let view = ListView { contexts, file: file::path().map(|path| path.display().to_string()) };
+    let view = ListView { contexts, file: contexts_path().map(|path| path.display().to_string()) };
 
     output.print(&view, |view| {
         if view.contexts.is_empty() {
@@ -250,7 +252,7 @@ fn show(args: ShowArgs) -> anyhow::Result<()> {
 
 fn remove(args: RemoveArgs) -> anyhow::Result<()> {
     let RemoveArgs { name, output } = args;
-    let was_current = Contexts::update(|file| {
+    let was_current = file::update(|file| {
         file.get(&name)?;
         file.contexts.remove(&name);
         Ok(file.current.take_if(|current| *current == name).is_some())

@@ -31,7 +31,6 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Subcommand;
 
-use cluster_file::{ClusterFile, NodeEntry};
 pub(crate) use commands::{start_node, stop_node};
 pub(crate) use layout::{Layout, Ports};
 pub(crate) use local::{LocalCluster, Options};
@@ -40,7 +39,7 @@ use process::Process;
 use crate::output::OutputArgs;
 
 /// The default directory of a local cluster.
-const DIR_DEFAULT: &str = ".busbar-dev";
+const DIR_DEFAULT: &str = busbar_client::target::LOCAL_DIR;
 
 #[derive(Default, clap::Args)]
 pub(crate) struct Args {
@@ -120,19 +119,9 @@ struct StopArgs {
     kill: bool,
 }
 
-/// The client addresses of the running nodes of the current directory's local cluster, in `--server` format.
-pub(crate) fn servers_here() -> Option<String> {
-    let layout = DirArgs::default().layout().ok()?;
-    let file = ClusterFile::find(&layout).ok().flatten()?;
-    let runs = |node: &&NodeEntry| Process::of_node(&layout, node.id, node.pid).is_some();
-    let running: Vec<&str> = file.nodes.iter().filter(runs).map(|node| node.address.as_str()).collect();
-    (!running.is_empty()).then(|| running.join(","))
-}
-
-/// The default client addresses of a local cluster in any directory. The first is also the default of `busbar serve`.
-pub(crate) fn servers_default() -> String {
-    let ports = (0..up::NODES_DEFAULT).map(|node| layout::BASE_PORT_DEFAULT + node);
-    ports.map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
+/// Whether the process `pid` runs, and has `argument` on its command line.
+pub(crate) fn has_argument(pid: u32, argument: &str) -> bool {
+    Process::find(pid, argument).is_some()
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
@@ -156,8 +145,8 @@ mod tests {
     #[test]
     fn the_default_servers_include_every_local_node() {
         let ports = Ports::from_base(layout::BASE_PORT_DEFAULT).unwrap();
-        let addresses: Vec<String> = (1..=3).map(|node| ports.address(node)).collect();
-        assert_eq!(servers_default(), addresses.join(","));
+        let addresses: Vec<String> = (1..=u64::from(up::NODES_DEFAULT)).map(|node| ports.address(node)).collect();
+        assert_eq!(busbar_client::target::default_servers(), addresses.join(","));
         assert_eq!(addresses, ["127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402"], "as --help says");
     }
 }

@@ -10,5 +10,6 @@ mod dialer;
 mod error;
 mod options;
 
+pub use self::options::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE};
 pub use error::{TlsError, TlsErrorKind};
 pub(crate) use options::{Pem, TlsOptions};

@@ -21,9 +21,12 @@ use rustls::{
 use super::{TlsError, dialer::TlsDialer};
 use crate::runtime::env::Env;
 
-const CA_VARIABLE: &str = "BUSBAR_TLS_CA";
-const CERT_VARIABLE: &str = "BUSBAR_TLS_CERT";
-const KEY_VARIABLE: &str = "BUSBAR_TLS_KEY";
+/// The variable with the path of the CAs to trust.
+pub const CA_VARIABLE: &str = "BUSBAR_TLS_CA";
+/// The variable with the path of the client's certificate.
+pub const CERT_VARIABLE: &str = "BUSBAR_TLS_CERT";
+/// The variable with the path of the certificate's private key.
+pub const KEY_VARIABLE: &str = "BUSBAR_TLS_KEY";
 
 /// Where certificates or a key come from.
 #[derive(Clone)]
