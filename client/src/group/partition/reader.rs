@@ -203,7 +203,7 @@ impl PartitionReader {
     pub(super) fn waiting_offsets(&self) -> impl Iterator<Item = Offset> {
         let is_in_batch = self.cursor.as_ref().is_some_and(|cursor| self.read_up_to < cursor.records.end());
         let next = self.window.next_offset();
-        let can_read = self.window.has_capacity() && !self.window.stops_before(next);
+        let can_read = self.window.has_capacity() && !self.window.stops_before(next) && !self.waits_for_earlier();
 
         let first_unread = (can_read && (is_in_batch || !self.batches.is_empty())).then_some(next);
         self.window.queued().chain(std::iter::successors(first_unread, |offset| Some(offset.advance(1))))
