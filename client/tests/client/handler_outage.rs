@@ -165,6 +165,13 @@ async fn a_bad_record_with_good_ones_behind_its_key_gets_no_extra_delivery() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_bad_record_in_partition_order_gets_no_extra_delivery() {
+    let stats = work(group_with(10).await.partition_order(), SECOND, |offset| offset == 0).await;
+    assert_eq!(stats.dead_lettered, 1);
+    assert_eq!(stats.nacked, 5);
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_slow_bad_records_let_the_backlog_pass() {
     let stats = work(group_with(10).await, 5 * SECOND, |offset| offset < 2).await;
     assert_eq!(stats.dead_lettered, 2);

@@ -75,6 +75,7 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
     // Invalid options fail at once, and the error names them.
     for (wrong, want) in [
         (&["sub", "orders", "--exec", "true"][..], "--group"),
+        (&["sub", "orders", "--group=g", "--exec=true", "--reject-exit-code=3", "--unavailable-exit-code=2,3"], "both"),
         (&["sub", "orders", "--group", "a b"][..], "a b"),
         (&["sub", "orders", "--group", "g", "--partition", "0"][..], "--partition"),
         (&["sub", "orders", "--group", "g", "--dead-letter", "none"][..], "none"),

@@ -69,6 +69,7 @@ impl Controls {
         let policies = member.cluster.policies.watch().borrow().clone();
         let settings = Self::settings(member, &policies, topic);
         let control = Arc::new(TopicControl::new(topic.into(), settings, controls.events.clone()));
+        control.outage.set_paused(controls.is_group_paused(), &member.clock());
         topics.insert(topic.to_owned(), control.clone());
         control
     }

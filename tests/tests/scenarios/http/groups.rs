@@ -40,6 +40,8 @@ async fn a_record_is_delivered_until_it_is_settled_through_any_node() -> anyhow:
     let late = call(&nodes[2], "ack", json!({"receipts": [expired["receipt"]]})).await?.problem(409, "STALE_CLAIM")?;
     assert_eq!(late["stale"], json!([expired["receipt"]]));
     call(&nodes[0], "extend", json!({"receipts": [returned["receipt"]], "lease_ms": 90_000})).await?.json()?;
+    let contradiction = json!({"receipts": [returned["receipt"]], "delay_ms": 0, "unavailable": true});
+    call(&nodes[2], "nack", contradiction).await?.problem(400, "INVALID_ARGUMENT")?;
     call(&nodes[2], "nack", json!({"receipts": [returned["receipt"]], "delay_ms": 0})).await?.json()?;
     let rejected = pull(&nodes[2], 1, 60_000).await?.remove(0);
     assert_eq!(rejected["attempt"], 3);
