@@ -20,7 +20,7 @@ KAFKA := busbar-python -B tests/kafka
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 WORKSPACE := --workspace --no-default-features
 # The packages that are no default members. Only `test-all` builds them.
-EXTRAS := busbar-models busbar-outbox-examples
+EXTRAS := busbar-models busbar-outbox-examples busbar-prometheus-example
 # The demo and the tests have one feature set, so that each reuses the other's build. jemalloc is not in it.
 CORE := --no-default-features
 # The named packages, with the feature set of CORE.

@@ -206,10 +206,10 @@ pub use self::{
     },
     error::{ClientError, ConsumeError, DeliveryError, PublishError, SendError, TransportError, TrySendError},
     group::{
-        AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,
-        Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
-        GroupStats, HandlerError, Job, LeaseEnd, OffsetUpdate, PartitionClaim, Received, RemovedRecords, Runner,
-        SettleError, Worker, WorkerBuilder,
+        AssignmentChange, AssignmentEvent, BatchWorker, BatchWorkerBuilder, DeadLetterPolicy, Dedup, DeliveryAction,
+        DeliveryEvent, DeliverySettings, Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError,
+        GroupHandle, GroupProgress, GroupStats, HandlerError, Health, HealthStatus, Job, LeaseEnd, OffsetUpdate,
+        PartitionClaim, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
     },
     patterns::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,

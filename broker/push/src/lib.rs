@@ -13,9 +13,11 @@
 //! | `endpoint`, `socket` | the URL, and the connections to it; reading a response that comes early |
 //! | `poster` | what the client's worker does with a record: posts it, and settles it by the verdict |
 //! | `sidecar` | the membership: joins, reports a pause, and stands by while the service is down |
+//! | `health` | logs and exports why the member gets no records |
 //! | `metrics`, `monitor` | the metrics; the port for them and for probes |
 
 mod endpoint;
+mod health;
 mod judge;
 mod limiter;
 mod lone;

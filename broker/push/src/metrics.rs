@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use busbar_client::DeliveryEvent;
+use busbar_client::{DeliveryEvent, HealthStatus};
 use prometheus_client::{
     encoding::text,
     metrics::{
@@ -32,6 +32,7 @@ pub struct Metrics {
     pub(crate) paused: Gauge,
     pub(crate) standby: Gauge,
     pub(crate) ready: Gauge,
+    health: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
 impl Metrics {
@@ -62,6 +63,7 @@ impl Metrics {
             paused: add(&mut registry, "paused", "1 while deliveries wait for the service"),
             standby: add(&mut registry, "standby", "1 while it has left its partitions to other members"),
             ready: add(&mut registry, "ready", "1 from joining the group until the drain"),
+            health: add(&mut registry, "health", "1 for the current status of the group's member"),
             registry,
         }
     }
@@ -69,6 +71,15 @@ impl Metrics {
     pub(crate) fn count(&self, event: &DeliveryEvent) {
         let policy = event.policy.as_ref().map(|policy| policy.name.to_string()).unwrap_or_default();
         self.actions.get_or_create(&vec![("action", event.action.as_str().to_owned()), ("policy", policy)]).inc();
+    }
+
+    /// Moves the 1 from one status to another. A sidecar that is no member has none.
+    pub(crate) fn change_health(&self, from: Option<HealthStatus>, to: Option<HealthStatus>) {
+        for (status, value) in [(from, 0), (to, 1)] {
+            if let Some(status) = status {
+                self.health.get_or_create(&[("status", status.as_str())]).set(value);
+            }
+        }
     }
 
     pub(crate) fn encode(&self) -> String {

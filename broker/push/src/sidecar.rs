@@ -18,7 +18,7 @@ use busbar_proto::NamePattern;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use crate::{ContentMode, Endpoint, Metrics, Secrets, poster::Poster};
+use crate::{ContentMode, Endpoint, Metrics, Secrets, health::HealthReport, poster::Poster};
 
 const TICK: Duration = Duration::from_millis(500);
 /// How long deliveries are paused before a standby. Most restarts of a service are shorter, and not worth two
@@ -128,6 +128,7 @@ impl Membership {
     async fn report(&self, worker: &GroupHandle) -> Infallible {
         let metrics = &self.poster.metrics;
         let earlier_dead_letters = metrics.dead_letters.get();
+        let mut health = HealthReport::new(metrics);
         loop {
             self.poster.reload_secrets();
             self.poster.endpoint.close_idle();
@@ -139,6 +140,7 @@ impl Membership {
             let dead_letters = earlier_dead_letters + worker.stats().dead_lettered;
             metrics.dead_letters.inc_by(dead_letters.saturating_sub(metrics.dead_letters.get()));
 
+            health.update(&worker.health());
             worker.set_push_status(status);
             sleep(TICK).await;
         }

@@ -24,7 +24,12 @@ use tonic::{
     transport,
 };
 
-use super::{address::Address, reachability::Reachability, staleness, tokens::Tokens};
+use super::{
+    address::Address,
+    reachability::{Failure, Reachability},
+    staleness,
+    tokens::Tokens,
+};
 
 /// The id of a client's cluster. Invariant: once set, it never changes.
 #[derive(Debug, Default)]
@@ -159,7 +164,10 @@ impl Service<Request<Body>> for Channel {
                 request.headers_mut().insert(AUTHORIZATION, token.header.clone());
             }
 
-            let response: Result<Response<Body>, StdError> = match connection.call(request).await {
+            let response = connection.call(request).await;
+            let found_id = response.as_ref().ok().and_then(|response| response.headers().get(headers::CLUSTER_ID));
+            let is_other_cluster = cluster_id.as_ref().zip(found_id).is_some_and(|(wanted, found)| wanted != found);
+            let response: Result<Response<Body>, StdError> = match response {
                 Ok(response) => match mismatch(response.headers(), cluster_id.as_ref(), node) {
                     // The wrong node has refused the request unread, as if the right node were down.
                     Some(description) => Err(ConnectError(description.into()).into()),
@@ -171,7 +179,9 @@ impl Service<Request<Body>> for Channel {
             if let Some((reachability, address)) = reachability.as_deref() {
                 match &response {
                     // A `Status` error is a node's refusal, which shows that the node is reachable.
-                    Err(error) if !error.is::<tonic::Status>() => reachability.failed(address, || root_cause(&**error)),
+                    Err(error) if !error.is::<tonic::Status>() => {
+                        reachability.failed(address, Failure { cause: root_cause(&**error), is_other_cluster });
+                    }
                     _ => reachability.responded(),
                 }
             }

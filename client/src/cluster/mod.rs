@@ -14,6 +14,7 @@ pub(crate) mod pool;
 mod probe;
 pub(crate) mod rack;
 pub(crate) mod reachability;
+pub(crate) mod recent_causes;
 pub(crate) mod rpc;
 pub(crate) mod staleness;
 pub(crate) mod tls;

@@ -7,7 +7,10 @@
 //! | `messaging.client.operation.duration` | seconds from a batch's first record until its outcome is known |
 //! | `messaging.client.sent.messages` | records whose outcome is known |
 //! | `messaging.client.consumed.messages` | records delivered to the application, redeliveries included |
-//! | `messaging.process.duration` | seconds spent processing a record |
+//! | `messaging.process.duration` | seconds spent processing a record, or a worker's batch |
+//! | `busbar.client.redelivered.messages` | a group's deliveries other than a record's first |
+//! | `busbar.client.dead_lettered.messages`, `busbar.client.dropped.messages` | records that a member gave up |
+//! | `busbar.client.consumer.lag` | records that the group has not done; see `group::reports::lag` |
 //! | `busbar.client.policy.messages` | records that a policy acted on |
 //!
 //! Invariant: the set of labels is closed: system, operation, topic, group and, for failures, the kind of error.
@@ -51,6 +54,29 @@ pub(crate) fn consumed(topic: &str, group: Option<&str>) {
     let _ = (topic, group);
 }
 
+/// Counts a record that a group's member returns for the `delivery`th time.
+pub(crate) fn delivered(topic: &str, group: &str, delivery: u32) {
+    consumed(topic, Some(group));
+    if delivery > 1 {
+        #[cfg(feature = "opentelemetry")]
+        on::redelivered(topic, group);
+    }
+}
+
+/// What has become of a record that a member gave up.
+#[derive(Clone, Copy)]
+pub(crate) enum GivenUp {
+    DeadLetter,
+    Dropped,
+}
+
+pub(crate) fn given_up(topic: &str, group: &str, how: GivenUp) {
+    #[cfg(feature = "opentelemetry")]
+    on::given_up(topic, group, how);
+    #[cfg(not(feature = "opentelemetry"))]
+    let _ = (topic, group, how);
+}
+
 /// Records the processing time of a record.
 #[cfg(feature = "tracing")]
 pub(crate) fn processed(topic: &str, group: Option<&str>, took: Duration, error: Option<&'static str>) {
@@ -61,14 +87,16 @@ pub(crate) fn processed(topic: &str, group: Option<&str>, took: Duration, error:
 }
 
 #[cfg(feature = "opentelemetry")]
-mod on {
+pub(crate) mod on {
     use std::{sync::OnceLock, time::Duration};
 
     use busbar_proto::policy::PolicyRef;
     use opentelemetry::{
         KeyValue, global,
-        metrics::{Counter, Histogram},
+        metrics::{Counter, Histogram, Meter},
     };
+
+    use super::GivenUp;
 
     /// The bucket boundaries that the conventions recommend.
     const SECONDS: [f64; 14] = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
@@ -78,13 +106,20 @@ mod on {
         sent: Counter<u64>,
         consumed: Counter<u64>,
         process: Histogram<f64>,
+        redelivered: Counter<u64>,
+        dead_lettered: Counter<u64>,
+        dropped: Counter<u64>,
         policy: Counter<u64>,
+    }
+
+    pub(crate) fn meter() -> Meter {
+        global::meter("busbar_client")
     }
 
     fn instruments() -> &'static Instruments {
         static INSTRUMENTS: OnceLock<Instruments> = OnceLock::new();
         INSTRUMENTS.get_or_init(|| {
-            let meter = global::meter("busbar_client");
+            let meter = meter();
             let seconds = |name| meter.f64_histogram(name).with_unit("s").with_boundaries(SECONDS.to_vec()).build();
             let messages = |name| meter.u64_counter(name).with_unit("{message}").build();
             Instruments {
@@ -92,12 +127,20 @@ mod on {
                 sent: messages("messaging.client.sent.messages"),
                 consumed: messages("messaging.client.consumed.messages"),
                 process: seconds("messaging.process.duration"),
+                redelivered: messages("busbar.client.redelivered.messages"),
+                dead_lettered: messages("busbar.client.dead_lettered.messages"),
+                dropped: messages("busbar.client.dropped.messages"),
                 policy: messages("busbar.client.policy.messages"),
             }
         })
     }
 
-    fn labels(operation: &'static str, topic: &str, group: Option<&str>, error: Option<&'static str>) -> Vec<KeyValue> {
+    pub(crate) fn labels(
+        operation: &'static str,
+        topic: &str,
+        group: Option<&str>,
+        error: Option<&'static str>,
+    ) -> Vec<KeyValue> {
         let mut labels = vec![
             KeyValue::new("messaging.system", "busbar"),
             KeyValue::new("messaging.operation.name", operation),
@@ -133,6 +176,18 @@ mod on {
 
     pub(super) fn consumed(topic: &str, group: Option<&str>) {
         instruments().consumed.add(1, &labels("receive", topic, group, None));
+    }
+
+    pub(super) fn redelivered(topic: &str, group: &str) {
+        instruments().redelivered.add(1, &labels("receive", topic, Some(group), None));
+    }
+
+    pub(super) fn given_up(topic: &str, group: &str, how: GivenUp) {
+        let counter = match how {
+            GivenUp::DeadLetter => &instruments().dead_lettered,
+            GivenUp::Dropped => &instruments().dropped,
+        };
+        counter.add(1, &labels("settle", topic, Some(group), None));
     }
 
     pub(super) fn processed(topic: &str, group: Option<&str>, took: Duration, error: Option<&'static str>) {

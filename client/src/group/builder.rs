@@ -467,7 +467,10 @@ impl GroupBuilder {
     /// name), the dead-letter topic does not exist, the group refuses the member, or no broker responds.
     /// With `Latest` or `Time`: a partition has no offset after the request timeout, for example without a leader.
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
-        connect::while_waiting(&self.cluster, || self.clone().start()).await
+        let consumer = connect::while_waiting(&self.cluster, || self.clone().start()).await?;
+        #[cfg(feature = "opentelemetry")]
+        super::reports::lag::start(consumer.handle());
+        Ok(consumer)
     }
 
     fn start(self) -> BoxFuture<'static, Result<GroupConsumer, ClientError>> {

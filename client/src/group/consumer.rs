@@ -26,7 +26,7 @@ use super::{
     queue_worker::QueueWorker,
     received::Received,
     stats::GroupStats,
-    worker::{batches, running},
+    worker::{next_batch, running},
 };
 use crate::{consumer::Item, context, resilience::breaker::BreakerState};
 
@@ -159,7 +159,7 @@ impl GroupConsumer {
     /// # Errors
     /// As [`Self::next`].
     pub async fn next_batch(&mut self, records_max: usize, wait: Duration) -> Result<Vec<Received>, GroupError> {
-        batches::collect(self, records_max, wait).await
+        next_batch::collect(self, records_max, wait).await
     }
 
     /// The records as a stream. The stream ends after [`GroupHandle::stop`] or a permanent error, and closes the
@@ -435,10 +435,6 @@ impl GroupConsumer {
             match next {
                 Next::Record(delivery_id, record, events) => {
                     self.quota -= 1;
-                    let counters = &self.member.counters;
-                    counters.delivered.add(1);
-                    counters.redelivered.add(u64::from(delivery_id.delivery > 1));
-                    counters.tried.add(u64::from(delivery_id.solo));
                     let received = Received::new(record, self.member.clone(), owned.clone(), delivery_id, events);
                     return Polled::Found(Ok(Some(received)));
                 }

@@ -59,13 +59,21 @@ pub enum GroupError {
     /// The tokio runtime that created the client has ended, and the member's tasks with it.
     #[error("{RUNTIME_ENDED}")]
     RuntimeEnded,
+    /// The service of [`Worker::run_service`](crate::Worker::run_service) can take no more calls.
+    #[error("group {group:?}: the handler's service has failed for good: {reason}")]
+    ServiceFailed {
+        /// The group.
+        group: String,
+        /// The error of the service's `poll_ready`.
+        reason: String,
+    },
 }
 
 impl GroupError {
     /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Fenced { .. } | Self::RuntimeEnded => false,
+            Self::Fenced { .. } | Self::RuntimeEnded | Self::ServiceFailed { .. } => false,
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
             Self::Consume(error) => error.is_retryable(),
             Self::Uncommitted { .. } => true,
@@ -92,7 +100,7 @@ impl GroupError {
             Self::Fenced { .. } => Some(Reason::FencedMember),
             Self::Refused { refusal, .. } => Some(refusal.reason),
             Self::Consume(ConsumeError::Refused { refusal, .. }) => Some(refusal.reason),
-            Self::Consume(_) | Self::Uncommitted { .. } | Self::RuntimeEnded => None,
+            Self::Consume(_) | Self::Uncommitted { .. } | Self::RuntimeEnded | Self::ServiceFailed { .. } => None,
         }
     }
 }

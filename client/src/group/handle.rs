@@ -1,11 +1,21 @@
 //! Watches and steers a group consumer from other tasks.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use busbar_proto::ops;
 use futures::future::BoxFuture;
 
-use super::{control::Controls, member::Member, progress::GroupProgress, queue_worker::QueueWorker, stats::GroupStats};
+use super::{
+    control::Controls,
+    health::{self, Health},
+    member::Member,
+    progress::GroupProgress,
+    queue_worker::QueueWorker,
+    stats::GroupStats,
+};
 use crate::{admin::Admin, error::ClientError, queue::Queue, resilience::breaker::BreakerState};
 
 /// A handle to a [`Worker`](crate::Worker) or a [`GroupConsumer`](crate::GroupConsumer), as for a health endpoint. Cheap
@@ -24,6 +34,22 @@ pub struct GroupHandle {
 }
 
 impl GroupHandle {
+    /// Whether the member is connected, has its assignment and makes progress, and why not. The call asks no broker.
+    ///
+    /// A stall is timed from the first call that sees it, so call this regularly, as a probe does.
+    ///
+    /// ```no_run
+    /// # fn example(billing: busbar_client::GroupHandle) {
+    /// let health = billing.health();
+    /// if !health.is_healthy() {
+    ///     println!("{health}"); // unreachable: 10.0.0.7:7400: Connection refused
+    /// }
+    /// # }
+    /// ```
+    pub fn health(&self) -> Health {
+        health::check(self)
+    }
+
     /// This member's counters.
     pub fn stats(&self) -> GroupStats {
         self.member.counters.read()
@@ -43,21 +69,30 @@ impl GroupHandle {
     /// # Errors
     /// No broker responds, or the principal may not describe the group.
     pub async fn lag(&self) -> Result<Option<u64>, ClientError> {
-        self.ask_for_lag().await
+        Ok(self.lag_by_topic().await?.into_values().sum())
     }
 
-    fn ask_for_lag(&self) -> BoxFuture<'_, Result<Option<u64>, ClientError>> {
+    pub(super) fn lag_by_topic(&self) -> BoxFuture<'_, Result<BTreeMap<String, Option<u64>>, ClientError>> {
         Box::pin(async move {
             let cluster = self.member.cluster.clone();
             let group = self.member.options.group.clone();
+            let mut by_topic = BTreeMap::new();
+            let mut add = |topic: &str, lag: Option<u64>| {
+                let sum = by_topic.entry(topic.to_owned()).or_insert(Some(0));
+                *sum = sum.zip(lag).map(|(sum, lag)| sum + lag);
+            };
+
             if self.member.options.is_queue {
                 let total = |it: &ops::QueueBacklog| it.waiting + it.leased + it.delayed + it.given_up;
-                let partitions = Queue::new(cluster, group).describe().await?.partitions;
-                return Ok(partitions.iter().map(|partition| partition.backlog.as_ref().map(total)).sum());
+                for partition in Queue::new(cluster, group).describe().await?.partitions {
+                    add(&partition.topic, partition.backlog.as_ref().map(total));
+                }
+            } else {
+                for partition in Admin::new(cluster).describe_group(group).await?.partitions {
+                    add(&partition.topic, GroupProgress::of(&partition).lag);
+                }
             }
-
-            let partitions = Admin::new(cluster).describe_group(group).await?.partitions;
-            Ok(partitions.iter().map(|partition| GroupProgress::of(partition).lag).sum())
+            Ok(by_topic)
         })
     }
 

@@ -3,12 +3,12 @@
 
 // | module | job |
 // |---|---|
-// | `builder`, `consumer`, `received`, `handle`, `assignment_event`, `stats`, `progress`, `removed`, `error` | the public API |
-// | `worker/` | runs handlers: their types, the loop, their leases, and batches |
+// | `builder`, `consumer`, `received`, `handle`, `health`, `assignment_event`, `stats`, `progress`, `removed`, `error` | the public API |
+// | `worker/` | runs handlers: their types, the loop, their leases, batches, and tower services |
 // | `member/` | the state that a member's tasks share, and the tasks that join, open partitions and commit |
 // | `partition/` | one partition from assignment to release, and the choices among partitions |
 // | `dead_letter/` | the dead-letter policy, and the task that publishes dead letters |
-// | `reports/` | the tasks that report canaries, failures and single records to the coordinator |
+// | `reports/` | the tasks that report canaries, failures and single records to the coordinator, and the lag to the metrics |
 // | `control/` | policies, the breaker and injected faults |
 // | `queue_worker/` | a consumer that is a worker of a queue, in place of a member's tasks |
 // | `rules` | the delivery rules in which `busbar push` differs |
@@ -25,6 +25,7 @@ mod control;
 mod dead_letter;
 mod error;
 mod handle;
+mod health;
 mod hook;
 mod member;
 mod partition;
@@ -40,6 +41,9 @@ mod stored_offsets;
 pub(crate) mod test_delivery;
 mod worker;
 
+#[doc(no_inline)]
+pub use tower::Service;
+
 pub use self::{
     assignment_event::{AssignmentChange, AssignmentEvent},
     builder::GroupBuilder,
@@ -48,6 +52,7 @@ pub use self::{
     dead_letter::{DeadLetterPolicy, Expired},
     error::{GroupError, SettleError},
     handle::GroupHandle,
+    health::{Health, HealthStatus},
     hook::PartitionClaim,
     partition::dedup::Dedup,
     progress::GroupProgress,
@@ -57,6 +62,7 @@ pub use self::{
     stored_offsets::OffsetUpdate,
     worker::{
         Worker, WorkerBuilder,
+        batch::{BatchWorker, BatchWorkerBuilder},
         handler::{FromJob, HandlerError, Job},
         renewal::LeaseEnd,
         runner::Runner,

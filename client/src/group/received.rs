@@ -17,15 +17,15 @@ use busbar_proto::TopicId;
 use tokio::time::Instant;
 
 #[cfg(feature = "testing")]
+use super::test_delivery::TestDelivery;
 use super::{
     control::{Controls, DeliveryEvent, DeliverySettings, Settlement, describe},
     error::SettleError,
     member::Member,
-    partition::AssignedPartition,
+    partition::{AssignedPartition, Next},
     queue_worker::Lease,
     stats::Counter,
     stored_offsets::OffsetUpdate,
-    test_delivery::TestDelivery,
     worker::{
         handler::{HandlerError, Job, Remedy},
         renewal::{LeaseEnd, Renewal},
@@ -104,7 +104,11 @@ impl Received {
         delivery_id: DeliveryId,
         events: Vec<DeliveryEvent>,
     ) -> Self {
-        metrics::consumed(record.topic(), Some(&member.options.group));
+        member.counters.delivered.add(1);
+        member.counters.redelivered.add(u64::from(delivery_id.delivery > 1));
+        member.counters.tried.add(u64::from(delivery_id.solo));
+        metrics::delivered(record.topic(), &member.options.group, delivery_id.delivery);
+
         let delivered_at = member.activity.as_ref().map(|activity| {
             let now = member.cluster.env.now();
             activity.lock().delivered(now);
@@ -121,7 +125,7 @@ impl Received {
         lease: Lease,
         events: Vec<DeliveryEvent>,
     ) -> Self {
-        metrics::consumed(record.topic(), Some(&member.options.group));
+        metrics::delivered(record.topic(), &member.options.group, lease.deliveries);
         Self {
             record,
             member,
@@ -152,6 +156,20 @@ impl Received {
             Source::Window(owned, delivery_id) => Some((owned, *delivery_id)),
             _ => None,
         }
+    }
+
+    /// Takes up to `limit` records that come directly after this one in its key's order, for the same batch. Also
+    /// returns whether the key has a record that can't follow. A queue's leader leases no successors.
+    pub(super) fn successors(&self, limit: usize) -> (Vec<Self>, bool) {
+        let Some((owned, last)) = self.in_window() else { return (Vec::new(), false) };
+        let (successors, holds_up_key, events) = owned.successors(last, limit, &self.member.clock());
+        self.member.handle_events(events);
+
+        let receive = |next| match next {
+            Next::Record(id, record, events) => Some(Self::new(record, self.member.clone(), owned.clone(), id, events)),
+            _ => None,
+        };
+        (successors.into_iter().filter_map(receive).collect(), holds_up_key)
     }
 
     pub(crate) fn is_from_queue(&self) -> bool {
@@ -258,14 +276,18 @@ impl Received {
             tracing::warn!(group, record = self.position(), attempt = self.attempt(), %error, "a delivery has failed");
         }
 
-        let settled = match result {
+        if let Err(late) = self.settle_by(result) {
+            tracing::info!(%late, "a record was settled too late, and is delivered again");
+        }
+    }
+
+    /// [`Self::finish`] without its log lines.
+    pub(super) fn settle_by(self, result: Result<(), HandlerError>) -> Result<(), SettleError> {
+        match result {
             Ok(()) => self.ack(),
             Err(HandlerError { remedy: Remedy::Retry(after), reason }) => self.nack_because(after, reason),
             Err(HandlerError { remedy: Remedy::Reject, reason }) => self.reject(reason),
             Err(HandlerError { remedy: Remedy::Unavailable, reason }) => self.nack_unavailable(reason),
-        };
-        if let Err(late) = settled {
-            tracing::info!(%late, "a record was settled too late, and is delivered again");
         }
     }
 
@@ -493,6 +515,14 @@ impl Received {
             // The check only counts and logs a delay so long that retention will remove the record first.
             let retention = self.member.cluster.retention_of(self.topic());
             self.member.counters.long_delays.check(self.topic(), retention, *delay);
+        }
+
+        if let Settlement::Nack { reason, .. }
+        | Settlement::NackUncounted { reason, .. }
+        | Settlement::NackPastBreaker { reason, .. }
+        | Settlement::Unavailable { reason } = &settlement
+        {
+            self.member.note_failure(reason.clone());
         }
 
         match &self.source {

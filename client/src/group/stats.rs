@@ -186,7 +186,7 @@ impl Counter {
         has_reached_next_power.then_some(total)
     }
 
-    fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }

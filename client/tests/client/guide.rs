@@ -6,6 +6,7 @@ mod excerpts;
 #[cfg(feature = "prost")]
 mod publishing;
 mod reading;
+mod workers;
 
 use std::{fs, path::Path, time::Duration};
 
@@ -32,6 +33,8 @@ const COMPILED: &[&str] = &[
     include_str!("../../examples/orders.rs"),
     include_str!("../../examples/outbox/offsets_postgres.rs"),
     include_str!("../../examples/queue.rs"),
+    include_str!("guide/workers.rs"),
+    include_str!("../../examples/prometheus/monitored_worker.rs"),
 ];
 
 #[derive(Serialize, Deserialize)]

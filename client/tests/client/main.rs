@@ -5,6 +5,8 @@
 //! A loop that never sleeps stops the clock. Only tests of real sockets run on real time.
 
 #[cfg(feature = "testing")]
+mod batch_workers;
+#[cfg(feature = "testing")]
 mod blocking;
 mod broker_outage;
 #[cfg(feature = "testing")]
@@ -35,6 +37,7 @@ mod guide;
 mod handler_outage;
 #[cfg(feature = "testing")]
 mod handler_unavailable;
+mod health;
 mod keyless_dedup;
 mod lingers;
 mod logged;
@@ -68,6 +71,8 @@ mod test_broker;
 #[cfg(feature = "testing")]
 mod test_broker_time;
 mod topic_patterns;
+#[cfg(feature = "testing")]
+mod tower_services;
 mod transactions;
 mod workers;
 

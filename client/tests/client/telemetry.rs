@@ -1,8 +1,8 @@
-//! Tests of the client's OpenTelemetry spans and metrics. There is one test, because the providers are process-wide.
+//! Tests of the client's OpenTelemetry spans and metrics. The providers are global, so each test has a process.
 
 use std::{env, process::Command, time::Duration};
 
-use busbar_client::{Client, Consumer, DeadLetterPolicy, Producer, Reason, Record, TrySendError};
+use busbar_client::{Client, Consumer, DeadLetterPolicy, HandlerError, Job, Producer, Reason, Record, TrySendError};
 use opentelemetry::{
     Context, KeyValue, Value,
     baggage::BaggageExt,
@@ -18,6 +18,7 @@ use opentelemetry_sdk::{
     propagation::{BaggagePropagator, TraceContextPropagator},
     trace::{InMemorySpanExporter, SdkTracerProvider, SpanData},
 };
+use tokio::time::sleep;
 use tracing::Instrument;
 use tracing_subscriber::layer::SubscriberExt;
 
@@ -25,6 +26,8 @@ use crate::{
     fake::{Cluster, PublishFault},
     soon,
 };
+
+const SECOND: Duration = Duration::from_secs(1);
 
 struct Telemetry {
     spans: InMemorySpanExporter,
@@ -83,6 +86,10 @@ impl Telemetry {
                     let points = histogram.data_points();
                     let points = points.filter(|point| point.attributes().any(|label| *label == wanted));
                     total += points.map(|point| point.count()).sum::<u64>();
+                }
+                AggregatedMetrics::U64(MetricData::Gauge(gauge)) => {
+                    let points = gauge.data_points().filter(|point| point.attributes().any(|label| *label == wanted));
+                    total += points.map(|point| point.value()).sum::<u64>();
                 }
                 other => panic!("{name}: {other:?}"),
             }
@@ -344,4 +351,81 @@ async fn spans_are_linked_and_metrics_are_counted() {
     assert!(telemetry.total("messaging.client.operation.duration", ("messaging.operation.type", "send")) >= 6);
     assert_eq!(telemetry.total("messaging.process.duration", topic), 3);
     assert!(telemetry.total("messaging.client.consumed.messages", topic) >= 2);
+}
+
+/// A span around the worker does not take a handler out of its record's trace. A batch is linked to its records.
+async fn a_worker_within_a_span(telemetry: &Telemetry, client: &Client) {
+    let producer = client.producer("t").build().await.expect("a producer");
+    producer.send_and_wait("ok").await.expect("stored");
+    let sent = telemetry.span("send t").span_context;
+
+    let worker = client.group("traced").topics(["t"]).worker().build().await.expect("a member");
+    let handler = async |_: Job| tracing::info_span!("charge").in_scope(|| Ok(()));
+    worker.run(handler, sleep(SECOND)).instrument(tracing::info_span!("service")).await.expect("a clean stop");
+    assert_eq!(telemetry.find("charge").span_context.trace_id(), sent.trace_id());
+    assert_eq!(telemetry.span("process t").parent_span_id, sent.span_id());
+
+    producer.send_and_wait("ok").await.expect("stored");
+    let worker = client.group("batched").topics(["t"]).worker().batches(2, SECOND).build().await.expect("a member");
+    worker.run(async |_: Vec<Job>| anyhow::Ok(()), sleep(SECOND)).await.expect("a clean stop");
+    let batch = telemetry.span("process t");
+    assert_eq!(int(&batch, "messaging.batch.message_count"), 2);
+    assert_eq!(batch.links.links.len(), 2);
+    assert_eq!(batch.links.links[0].span_context.span_id(), sent.span_id());
+}
+
+/// Each kind of failure has its own label, and the lag follows the records until the member stops.
+async fn failures_and_lag(telemetry: &Telemetry, client: &Client) {
+    let producer = client.producer("t").build().await.expect("a producer");
+    for value in ["retry", "reject", "panic", "timeout"] {
+        producer.send_and_wait(value).await.expect("stored");
+    }
+
+    let group = client.group("failing").topics(["t"]).max_deliveries(2);
+    let worker = group.worker().handler_timeout(SECOND).build().await.expect("a member");
+    let of_group = |name| telemetry.total(name, ("messaging.consumer.group.name", "failing"));
+    sleep(20 * SECOND).await;
+    assert_eq!(of_group("busbar.client.consumer.lag"), 6);
+
+    let handler = async |job: Job| match &job.value()[..] {
+        b"retry" => Err(HandlerError::retry("later")),
+        b"reject" => Err(HandlerError::reject("never")),
+        b"panic" => panic!("a bug"),
+        b"timeout" => std::future::pending().await,
+        _ => Ok(()),
+    };
+    let handle = worker.handle();
+    let watch = async {
+        sleep(60 * SECOND).await;
+        assert_eq!(of_group("busbar.client.consumer.lag"), 0);
+        handle.pause();
+        producer.send_and_wait("ok").await.expect("stored");
+        sleep(20 * SECOND).await;
+        assert_eq!(of_group("busbar.client.consumer.lag"), 1);
+    };
+    worker.run(handler, watch).await.expect("a clean stop");
+    assert_eq!(of_group("busbar.client.consumer.lag"), 0, "a member that has left reports nothing");
+
+    let calls = |kind| telemetry.total("messaging.process.duration", ("error.type", kind));
+    assert_eq!(["retry", "reject", "panic", "timeout"].map(calls), [2, 1, 2, 2]);
+    assert_eq!(of_group("busbar.client.redelivered.messages"), 3);
+    assert_eq!(of_group("busbar.client.dead_lettered.messages"), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn workers_are_traced_and_measured() {
+    if ran_in_child_process("telemetry::workers_are_traced_and_measured") {
+        return;
+    }
+    let telemetry = Telemetry::install();
+    let (_cluster, client) = Cluster::with_topic(1).await;
+    a_worker_within_a_span(&telemetry, &client).await;
+    failures_and_lag(&telemetry, &client).await;
+
+    // `process` keeps the label that was released.
+    let mut consumer = client.consumer("t").build().await.expect("a consumer");
+    let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
+    record.process(async { Err::<(), _>(HandlerError::reject("never")) }).await.expect_err("it fails");
+    let released = ("error.type", "busbar_client::group::handler::HandlerError");
+    assert_eq!(telemetry.total("messaging.process.duration", released), 1);
 }

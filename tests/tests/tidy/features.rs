@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, process::Command};
 use serde_json::Value;
 
 /// The packages that are no default members, because the demo and `make test` must not get their dependencies.
-const EXTRAS: [&str; 2] = ["busbar-models", "busbar-outbox-examples"];
+const EXTRAS: [&str; 3] = ["busbar-models", "busbar-outbox-examples", "busbar-prometheus-example"];
 /// Cargo resolves the features of a procedural macro's dependencies separately.
 const MACROS: &str = "busbar-macros";
 

@@ -54,6 +54,12 @@ impl KeyedQueues {
         first
     }
 
+    /// Returns up to `limit` offsets that come after `offset` in its queue.
+    pub(super) fn after(&self, key: u64, offset: Offset, limit: usize) -> Vec<Offset> {
+        let queue = self.0.get(&key).into_iter().flatten().copied();
+        queue.skip_while(|&other| other != offset).skip(1).take(limit).collect()
+    }
+
     /// Returns the offsets in a queue, in order.
     pub(super) fn offsets(&self, key: u64) -> Vec<Offset> {
         self.0.get(&key).map(|records| records.iter().copied().collect()).unwrap_or_default()

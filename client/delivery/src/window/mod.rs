@@ -50,6 +50,7 @@ mod recovery;
 mod runs;
 mod seen;
 mod settlement;
+mod successors;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -77,6 +78,7 @@ pub use self::{
     reading::Truncated,
     recovery::SlotUse,
     settlement::{Snapshot, Version},
+    successors::Successors,
     types::{
         BackoffPolicy, Clock, DeliveryId, DlqEntry, DropCounts, Expired, FailureOutcome, NewRecord, Policy, Stale,
         Upcoming,

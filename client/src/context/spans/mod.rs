@@ -6,7 +6,7 @@
 //! | `create {topic}` | create, producer | an instant: a record that is sent later gets its context |
 //! | `send {topic}` | send, producer (client if the record had a context) | from `send()` to the record's outcome |
 //! | `receive {topic}` | receive, client | an instant: a batch reaches the application |
-//! | `process {topic}` | process, consumer | the application's work on one record |
+//! | `process {topic}` | process, consumer | the application's work on one record, or on a worker's batch |
 //! | `ack`, `nack`, `reject {topic}` | settle, client | settling one record of a group |
 //! | `commit {topic}` | settle, client | waiting until the acknowledgements are committed |
 //!
@@ -20,9 +20,9 @@ mod on;
 mod propagation;
 
 #[cfg(not(feature = "tracing"))]
-pub(crate) use off::{SendSpan, SendSpans, committing, process, received, settling};
+pub(crate) use off::{SendSpan, SendSpans, committing, handling, process, received, settling};
 #[cfg(feature = "tracing")]
-pub(crate) use on::{SendSpan, SendSpans, committing, process, process_span, received, settling};
+pub(crate) use on::{SendSpan, SendSpans, committing, handling, process, process_span, received, settling};
 
 use std::{fmt::Display, future::Future};
 

@@ -63,5 +63,15 @@ pub(crate) fn process<F: Future>(
     processing
 }
 
+pub(crate) fn handling<F: Future>(
+    _records: &[&ConsumedRecord],
+    _group: &str,
+    _policies: Option<String>,
+    call: F,
+    _failure_of: fn(&F::Output) -> Option<(&'static str, &str)>,
+) -> F {
+    call
+}
+
 const _: () = assert!(size_of::<SendSpan>() == 0);
 const _: () = assert!(size_of::<SendSpans>() == 0);

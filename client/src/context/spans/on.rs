@@ -1,6 +1,6 @@
 //! Spans through the `tracing` crate.
 
-use std::{any::type_name, fmt::Display, future::Future};
+use std::{any::type_name, collections::BTreeSet, fmt::Display, future::Future};
 
 use busbar_proto::{Offset, PartitionId, Refusal, batch::BatchHeader};
 use bytes::Bytes;
@@ -264,8 +264,15 @@ pub(crate) async fn committing<T, E: Display>(
 }
 
 pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>, policies: Option<String>) -> Span {
+    let span = unlinked_process_span(record, group, policies);
+    #[cfg(feature = "opentelemetry")]
+    propagation::link(&span, record);
+    span
+}
+
+fn unlinked_process_span(record: &ConsumedRecord, group: Option<&str>, policies: Option<String>) -> Span {
     let topic = record.topic();
-    let span = tracing::info_span!(
+    tracing::info_span!(
         target: "busbar_client::process",
         "process",
         otel.name = format!("process {topic}"),
@@ -282,10 +289,65 @@ pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>, policie
         messaging.busbar.policy = policies,
         messaging.busbar.offset = int(record.offset()),
         error.type = Empty,
-    );
+    )
+}
+
+fn batch_span(topics: &BTreeSet<&str>, group: &str, records: usize) -> Span {
+    let topic = topics.first().copied().filter(|_| topics.len() == 1);
+    tracing::info_span!(
+        target: "busbar_client::process",
+        "process",
+        otel.name = topic.map_or_else(|| "process".to_owned(), |topic| format!("process {topic}")),
+        otel.kind = "consumer",
+        otel.status_code = Empty,
+        otel.status_description = Empty,
+        messaging.system = "busbar",
+        messaging.operation.name = "process",
+        messaging.operation.type = "process",
+        messaging.destination.name = topic,
+        messaging.consumer.group.name = group,
+        messaging.batch.message_count = int(records),
+        error.type = Empty,
+    )
+}
+
+/// Runs a worker's call of its handler in a span, and measures it. `failure_of` gives a failure's kind and text.
+///
+/// A span around the worker lasts as long as the process, so the span of one record is always a child of the record's
+/// send span. A batch has no single parent, and is linked to its records.
+pub(crate) async fn handling<F: Future>(
+    records: &[&ConsumedRecord],
+    group: &str,
+    policies: Option<String>,
+    call: F,
+    failure_of: fn(&F::Output) -> Option<(&'static str, &str)>,
+) -> F::Output {
+    let topics = BTreeSet::from_iter(records.iter().map(|record| record.topic()));
+    let span = match records {
+        [record] => unlinked_process_span(record, Some(group), policies),
+        _ => batch_span(&topics, group, records.len()),
+    };
     #[cfg(feature = "opentelemetry")]
-    propagation::link(&span, record);
-    span
+    propagation::link_handler(&span, records);
+
+    let begun = tokio::time::Instant::now();
+    let ending = call.instrument(span.clone()).await;
+
+    let failure = failure_of(&ending).inspect(|(kind, text)| fail(&span, kind, text));
+    for topic in topics {
+        crate::context::metrics::processed(topic, Some(group), begun.elapsed(), failure.map(|(kind, _)| kind));
+    }
+    ending
+}
+
+/// The `error.type` of `process`: the error's Rust path. Dashboards select by the paths that were released, so a type
+/// of this crate keeps its label when it moves.
+fn error_type<E>() -> &'static str {
+    match type_name::<E>() {
+        "busbar_client::group::worker::handler::HandlerError" => "busbar_client::group::handler::HandlerError",
+        "busbar_client::group::worker::renewal::LeaseEnd" => "busbar_client::group::renewal::LeaseEnd",
+        path => path,
+    }
 }
 
 pub(crate) async fn process<T, E: Display>(
@@ -299,8 +361,8 @@ pub(crate) async fn process<T, E: Display>(
     let processed = processing.instrument(span.clone()).await;
 
     let kind = processed.as_ref().err().map(|error| {
-        fail(&span, type_name::<E>(), error);
-        type_name::<E>()
+        fail(&span, error_type::<E>(), error);
+        error_type::<E>()
     });
     crate::context::metrics::processed(record.topic(), group, begun.elapsed(), kind);
     processed

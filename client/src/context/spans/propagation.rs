@@ -105,21 +105,41 @@ pub(super) fn link_batch(span: &Span, topic: &str, partition: PartitionId, batch
     let received = records.packed().map_while(Result::ok).filter(|view| view.offset >= from).take(LINKS_MAX);
     for view in received.filter(|view| !view.headers.is_empty()) {
         let record = ConsumedRecord::new(topic.clone(), partition, view);
-        let created = global::get_text_map_propagator(|propagator| {
-            propagator.extract_with_context(&Context::new(), &ReadHeaders(&record))
-        });
-        link_to(span, created.span().span_context());
+        link_to(span, context_of(&record).span().span_context());
     }
 }
 
 /// Links a process or settle span to the record's send span, which becomes its parent if there is no current span.
 pub(super) fn link(span: &Span, record: &ConsumedRecord) {
-    let created = global::get_text_map_propagator(|propagator| {
-        propagator.extract_with_context(&Context::new(), &ReadHeaders(record))
-    });
-    let alone = Span::current().is_none() && !Context::current().span().span_context().is_valid();
+    let created = context_of(record);
     link_to(span, created.span().span_context());
-    if alone && let Err(error) = span.set_parent(created) {
+    if is_alone() {
+        set_parent(span, created);
+    }
+}
+
+/// Links the span of a worker's handler to the send spans of its records. A single record's becomes the parent.
+pub(super) fn link_handler(span: &Span, records: &[&ConsumedRecord]) {
+    for record in records.iter().take(LINKS_MAX) {
+        let created = context_of(record);
+        link_to(span, created.span().span_context());
+        if records.len() == 1 && (created.span().span_context().is_valid() || is_alone()) {
+            set_parent(span, created);
+        }
+    }
+}
+
+fn context_of(record: &ConsumedRecord) -> Context {
+    global::get_text_map_propagator(|propagator| propagator.extract_with_context(&Context::new(), &ReadHeaders(record)))
+}
+
+/// Whether no span is current.
+fn is_alone() -> bool {
+    Span::current().is_none() && !Context::current().span().span_context().is_valid()
+}
+
+fn set_parent(span: &Span, parent: Context) {
+    if let Err(error) = span.set_parent(parent) {
         tracing::trace!(%error, "could not set the parent of a process span");
     }
 }

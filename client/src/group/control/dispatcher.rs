@@ -217,6 +217,12 @@ impl<C> Dispatcher<C> {
         }
     }
 
+    /// Whether a batch may take successors, which pass neither [`Self::gate`] nor [`Self::hold`].
+    pub(in crate::group) fn admits_successors(&self, clock: &Clock) -> bool {
+        let has_policy = self.settings.pause_policy.is_some() || self.settings.fault_policy.is_some();
+        !has_policy && (self.settings.breaker.is_none() || self.control.admission(clock.now) == Admission::All)
+    }
+
     /// Whether a full window reads on, to find a record whose success disproves an outage.
     pub(in crate::group) fn reads_beyond<R>(&self, window: &Window<R>, clock: &Clock) -> bool {
         self.control.outage.is_sparing(clock.now) && window.may_read_in_outage()

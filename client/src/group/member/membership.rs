@@ -16,6 +16,8 @@ pub(in crate::group) struct Membership {
     /// 0 until the member has joined.
     pub(in crate::group) member_id: u64,
     pub(in crate::group) coordinator: Option<Address>,
+    /// The coordinator has sent an assignment for `member_id`, which may be empty.
+    pub(in crate::group) has_assignment: bool,
     pub(in crate::group) session_timeout: Duration,
     /// When the coordinator may consider the member dead, unless it responds to another heartbeat first.
     pub(in crate::group) expires_at: Option<Instant>,

@@ -31,7 +31,7 @@ use std::{
 
 use busbar_delivery::{
     outage,
-    window::{Clock, DeliveryId, Policy},
+    window::{Clock, DeliveryId, LEASE_EXPIRED, Policy},
 };
 use busbar_proto::{Refusal, TopicId, TopicSelection, ops::PushStatus};
 use bytes::Bytes;
@@ -50,6 +50,7 @@ use super::{
     control::{Controls, DeliveryEvent, DeliverySettings, EventLog, GroupBreaker, Settlement},
     dead_letter::DlqProducers,
     error::{GroupError, SettleError},
+    health::Vitals,
     hook::Hook,
     partition::{
         AssignedPartition, PartitionEvents, RevokeTimeouts, dedup::Dedup, keyless_warning::KeylessWarning,
@@ -113,6 +114,7 @@ pub(crate) struct Member {
     pub(super) options: Options,
     pub(super) instance: Bytes,
     pub(super) counters: Arc<Counters>,
+    pub(super) vitals: Vitals,
     pub(super) controls: Controls,
     /// Only if the member names a version, and is no worker of a queue.
     pub(super) activity: Option<Mutex<Activity>>,
@@ -179,6 +181,7 @@ impl Member {
             options,
             instance: instance.into(),
             counters,
+            vitals: Vitals::default(),
             controls,
             solo_slot: SoloSlot::default(),
             dlq,
@@ -460,7 +463,13 @@ impl Member {
         }
     }
 
+    /// Remembers a failed delivery for the member's health.
+    pub(super) fn note_failure(&self, reason: Arc<str>) {
+        self.vitals.note_failure(reason, self.counters.acked.get(), self.cluster.env.now());
+    }
+
     pub(super) fn count_expired(&self, leases: u64) {
+        self.note_failure(LEASE_EXPIRED.into());
         if let Some(total) = self.counters.expired.add_noting(leases) {
             let advice = "settle them sooner, or use a worker or next_batch; a batch must fit into window_records, \
                           and a worker's handler must not block";

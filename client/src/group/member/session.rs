@@ -7,10 +7,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -23,6 +20,7 @@ use busbar_proto::{
         member_response::{Event, Joined},
     },
 };
+use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -37,6 +35,7 @@ use crate::{
         address::Address,
         nodes_request,
         pool::{self, StreamPermit},
+        recent_causes::RecentCauses,
     },
     error::{ClientError, TransportError},
     group::error::GroupError,
@@ -59,6 +58,7 @@ const UNKNOWN_TOPIC_ERRORS_MAX: u32 = 20;
 const HINTED_FAILURES_MAX: u32 = 3;
 /// A shorter time without a coordinator or a leader is not logged.
 pub(in crate::group) const OUTAGE_MIN: Duration = Duration::from_secs(5);
+const AWAITS_TOKEN: &str = "the member waits for a valid token, and can't reach its coordinator without one";
 
 /// Why a stream ended.
 enum StreamEnd {
@@ -90,26 +90,30 @@ struct Stream {
 /// Maintains a member's stream to its coordinator.
 pub(in crate::group) struct Session {
     member: Arc<Member>,
-    /// Whether the log has told that the coordinator does not respond.
-    has_warned: AtomicBool,
+    /// Why the coordinator does not respond, as far as the log has told.
+    logged: Mutex<RecentCauses>,
 }
 
 impl Session {
     pub(in crate::group) fn new(member: Arc<Member>) -> Self {
-        Self { member, has_warned: AtomicBool::new(false) }
+        Self { member, logged: Mutex::default() }
     }
 
-    /// Warns once if the member has had no coordinator for longer than an election takes.
+    /// Warns once for each cause if the member has had no coordinator for longer than an election takes.
     fn note_outage(&self, since: Instant, cause: &str) {
-        let is_long = self.member.cluster.env.now() >= since + OUTAGE_MIN;
-        if !is_long || self.has_warned.swap(true, Ordering::Relaxed) {
+        // A call that waits for a token times out unsent, so `cause` would wrongly blame the cluster.
+        let awaits_token = self.member.cluster.pool.tokens.as_ref().is_some_and(|tokens| tokens.awaits_source());
+        let known_cause = if awaits_token { AWAITS_TOKEN } else { cause };
+        known_cause.clone_into(&mut self.member.last_error.lock());
+
+        let now = self.member.cluster.env.now();
+        if now < since + OUTAGE_MIN || !self.logged.lock().is_new(known_cause, now) {
             return;
         }
 
         let group = self.member.options.group.as_str();
-        if self.member.cluster.pool.tokens.as_ref().is_some_and(|tokens| tokens.awaits_source()) {
-            // A call that waits for a token times out unsent, so `cause` would wrongly blame the cluster.
-            tracing::warn!(group, "the member waits for a valid token, and can't reach its coordinator without one");
+        if awaits_token {
+            tracing::warn!(group, "{AWAITS_TOKEN}");
         } else {
             tracing::warn!(group, cause, "the group's coordinator does not respond; retrying");
         }
@@ -162,7 +166,6 @@ impl Session {
                 StreamEnd::Lost { cause, retry_after, unknown_topic } => {
                     tracing::debug!(group = self.member.options.group, cause, "member stream ended");
                     self.note_outage(lost_at, &cause);
-                    self.member.last_error.lock().clone_from(&cause);
                     unknown_topic_errors += u32::from(unknown_topic);
                     if unknown_topic_errors > UNKNOWN_TOPIC_ERRORS_MAX {
                         let refusal = Refusal::new(Reason::UnknownTopic, cause);
@@ -326,7 +329,8 @@ impl Session {
             Event::Joined(joined) => {
                 let sent_at = self.record_response(stream, joined.time_ms);
                 self.on_joined(stream, address, &joined);
-                if self.has_warned.swap(false, Ordering::Relaxed) {
+                self.member.last_error.lock().clear();
+                if self.logged.lock().end() {
                     tracing::info!(group = self.member.options.group, "the group's coordinator responds again");
                 }
                 self.renew(sent_at);
@@ -339,6 +343,7 @@ impl Session {
                 let to_release = assignment.to_release.iter().filter_map(Claim::from_wire).collect();
                 self.member.apply_assignment(Assigned::from_wire(assignment));
                 self.member.release_unowned(to_release);
+                self.member.membership.lock().has_assignment = true;
             }
             Event::Ended(error) => return Some(self.classify(Refusal::from_wire(error))),
         }
@@ -388,6 +393,7 @@ impl Session {
             membership.session_timeout = session_timeout;
             // The previous stream may have lost released claims, so this stream sends them all again.
             membership.sent = 0;
+            membership.has_assignment &= membership.member_id == joined.member_id;
             std::mem::replace(&mut membership.member_id, joined.member_id)
         };
 

@@ -22,7 +22,7 @@ use std::{
 use busbar_delivery::{
     breaker::RecordId,
     outage::RECORDS_MIN,
-    window::{Clock, DeliveryId, Snapshot, Stale, Window},
+    window::{Clock, DeliveryId, Snapshot, Stale, Successors, Window},
 };
 use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
 use parking_lot::Mutex;
@@ -310,6 +310,26 @@ impl AssignedPartition {
         (next, reader.take_events(expired))
     }
 
+    /// Delivers up to `limit` successors of a running delivery; see [`Window::deliver_successors`]. Also returns whether
+    /// the key has a record that can't follow.
+    pub(super) fn successors(
+        &self,
+        last: DeliveryId,
+        limit: usize,
+        clock: &Clock,
+    ) -> (Vec<Next>, bool, PartitionEvents) {
+        let mut inner = self.inner.lock();
+        let is_active = inner.stage == Stage::Active;
+        let Some(reader) = inner.reader.as_mut().filter(|it| is_active && it.dispatcher.admits_successors(clock))
+        else {
+            return (Vec::new(), true, PartitionEvents::default());
+        };
+
+        let Successors { deliveries, holds_up_key } = reader.window.deliver_successors(last, limit, clock);
+        let records = deliveries.into_iter().filter_map(|id| reader.hand_over(id, Turn::Regular, clock)).collect();
+        (records, holds_up_key, reader.take_events(0))
+    }
+
     /// Settles a delivery.
     pub(super) fn settle(
         &self,
@@ -378,6 +398,21 @@ impl AssignedPartition {
         let Some(reader) = &mut inner.reader else { return PartitionEvents::default() };
         reader.window.dead_lettered(offset, clock);
         reader.take_events(0)
+    }
+
+    pub(super) fn is_opening(&self) -> bool {
+        let inner = self.inner.lock();
+        inner.stage == Stage::Active && inner.reader.is_none()
+    }
+
+    /// Why the open partition can't be read, as the rest of a sentence about it.
+    pub(super) fn read_problem(&self) -> Option<&'static str> {
+        self.inner.lock().reader.as_ref()?.problem(self.claim.partition)
+    }
+
+    /// Whether records are in flight, or wait for nothing but the application or a commit.
+    pub(super) fn has_work(&self) -> bool {
+        self.inner.lock().reader.as_ref().is_some_and(|reader| reader.has_work(self.claim.partition))
     }
 
     pub(super) fn is_closed(&self) -> bool {

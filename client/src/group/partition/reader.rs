@@ -12,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_delivery::{
     times::Times,
-    window::{Clock, DropCounts, NewRecord, Window},
+    window::{Clock, DeliveryId, DropCounts, NewRecord, Window},
 };
 use busbar_proto::{
     Offset, PartitionId,
@@ -235,6 +235,32 @@ impl PartitionReader {
         self.options.in_order && self.window.done_up_to() < self.window.next_offset()
     }
 
+    /// See [`AssignedPartition::read_problem`].
+    pub(super) fn problem(&self, partition: PartitionId) -> Option<&'static str> {
+        if self.undecodable_at.is_some_and(|at| at >= self.window.next_offset()) {
+            return Some("stops at a batch that can't be decoded");
+        }
+
+        let is_leaderless = self.core.topic.view().leader(partition).is_none();
+        if is_leaderless {
+            return Some("has no leader");
+        }
+
+        let subscription = self.core.one(partition)?;
+        let subscription = subscription.lock();
+        let is_failing = subscription.failures() > 0 && subscription.readable_end().is_none();
+        is_failing.then_some("is not served by its broker")
+    }
+
+    /// See [`AssignedPartition::has_work`].
+    pub(super) fn has_work(&self, partition: PartitionId) -> bool {
+        let next = self.window.next_offset();
+        let readable_end = self.core.one(partition).and_then(|subscription| subscription.lock().readable_end());
+        let may_read = !self.window.stops_before(next) && !self.waits_for_earlier();
+        let has_unread = may_read && readable_end.is_some_and(|end| next < end);
+        has_unread || self.window.is_blocked() || self.window.unsettled() > 0
+    }
+
     /// Returns the events since the last call. `leases` is the number of leases that expired. Every change of the window
     /// ends with this call, so it also frees the solo slot.
     pub(super) fn take_events(&mut self, leases: u64) -> PartitionEvents {
@@ -331,6 +357,11 @@ impl PartitionReader {
         // `clock` was read before the record was decoded, which can take longer than a short lease lasts.
         let lease_start = Clock { now: self.core.cluster.env.now(), ..*clock };
         let delivery_id = self.window.deliver(&lease_start, slot)?;
+        self.hand_over(delivery_id, turn, clock)
+    }
+
+    /// Completes a delivery that the window has started.
+    pub(super) fn hand_over(&mut self, delivery_id: DeliveryId, turn: Turn, clock: &Clock) -> Option<Next> {
         let record = self.window.record(delivery_id.offset)?.record.clone();
         if delivery_id.solo {
             self.solo.delivered(delivery_id.offset);

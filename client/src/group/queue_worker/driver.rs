@@ -20,7 +20,6 @@ use tokio::time::Instant;
 
 use super::{
     QueueWorker,
-    outage::Outage,
     state::{Pending, Renewal, State},
 };
 use crate::{
@@ -87,7 +86,6 @@ pub(super) struct Driver {
     settling: BTreeSet<Option<NodeId>>,
     calls: FuturesUnordered<BoxFuture<'static, Event>>,
     wake_at: Instant,
-    outage: Outage,
 }
 
 impl Driver {
@@ -109,7 +107,6 @@ impl Driver {
             settling: BTreeSet::new(),
             calls: FuturesUnordered::new(),
             wake_at: now,
-            outage: Outage::default(),
         }
     }
 
@@ -266,9 +263,9 @@ impl Driver {
 
         let queue = self.worker.queue.name();
         if let Some(cause) = self.leaderless() {
-            self.outage.note(queue, cause, now);
+            self.worker.outage.lock().note(queue, cause, now);
         } else if !self.leaders.values().any(|leader| leader.is_failing) {
-            self.outage.end(queue);
+            self.worker.outage.lock().end(queue);
         }
     }
 
@@ -455,7 +452,7 @@ impl Driver {
             }
             Some(error) if is_empty => {
                 tracing::debug!(%node, %error, "no records were leased");
-                self.outage.note(self.worker.queue.name(), format_args!("node {node}: {error}"), now);
+                self.worker.outage.lock().note(self.worker.queue.name(), format!("node {node}: {error}"), now);
                 leader.retry_at = now + leader.backoff.next_jittered(self.worker.member.cluster.env.random(), None);
             }
             _ => leader.backoff.reset(),

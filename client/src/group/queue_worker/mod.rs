@@ -26,7 +26,7 @@ use busbar_proto::Offset;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use self::state::State;
+use self::{outage::Outage, state::State};
 use super::{
     control::{DeliveryAction, Settlement, TopicControl},
     error::{GroupError, SettleError},
@@ -56,6 +56,7 @@ pub(super) struct QueueWorker {
     /// Only `busbar push` has a breaker of its own, for its one topic or pattern.
     breaker: Option<Arc<TopicControl>>,
     state: Mutex<State>,
+    outage: Mutex<Outage>,
     wake_driver: Notify,
 }
 
@@ -170,6 +171,22 @@ impl QueueWorker {
     pub(super) fn has_pending_records(&self) -> bool {
         let state = self.state.lock();
         state.awaits_redelivery || !state.holds_nothing()
+    }
+
+    /// Whether the application waits for a record, and holds none.
+    pub(super) fn is_idle(&self) -> bool {
+        let state = self.state.lock();
+        state.demand.is_waiting && state.holds_nothing()
+    }
+
+    pub(super) fn has_lost_all_topics(&self) -> bool {
+        let topics = self.topics.lock();
+        !topics.is_empty() && topics.iter().all(|topic| topic.view().gone)
+    }
+
+    /// Why some partition leases no records now.
+    pub(super) fn outage_cause(&self) -> Option<String> {
+        self.outage.lock().last_cause.clone()
     }
 
     /// Waits until the settlements so far are confirmed. Fails if an acknowledgement or a rejection has not taken

@@ -137,6 +137,7 @@ impl QueueWorker {
             listed,
             breaker,
             state: Mutex::default(),
+            outage: Mutex::default(),
             wake_driver: Notify::new(),
         })
     }

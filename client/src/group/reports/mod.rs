@@ -4,3 +4,5 @@ pub(super) mod activity;
 pub(super) mod canary;
 pub(super) mod failures;
 pub(super) mod inspector;
+#[cfg(feature = "opentelemetry")]
+pub(super) mod lag;

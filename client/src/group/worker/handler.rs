@@ -141,6 +141,11 @@ impl HandlerError {
         self.remedy == Remedy::Unavailable
     }
 
+    /// The error as tower's layers and `Box<dyn Error>` need it. Converting it back restores its meaning.
+    pub fn into_boxed(self) -> Box<dyn Error + Send + Sync> {
+        anyhow::Error::from(self).into()
+    }
+
     /// The text that a dead letter would have.
     pub fn reason(&self) -> &str {
         &self.reason

@@ -3,21 +3,25 @@
 //! Invariant: a record is settled only after its handler has ended, so no two handlers run for one key. The exception is
 //! a handler that blocks its thread, and so can't be cancelled.
 
-pub(super) mod batches;
+pub(super) mod batch;
+mod call;
 pub(super) mod contained;
 pub(super) mod handler;
+pub(super) mod next_batch;
 pub(super) mod renewal;
 pub(super) mod runner;
 pub(super) mod running;
+mod service;
 
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument as _;
+use tower::Service;
 
 use self::{
-    contained::Contained,
+    batch::BatchWorkerBuilder,
+    call::{CANCEL_TIMEOUT, Ending},
     handler::{FromJob, HandlerError, Job},
     runner::Runner,
 };
@@ -26,11 +30,8 @@ use super::{
 };
 use crate::{
     error::{ClientError, ConsumeError},
-    runtime::{env::FAR, task::spawn_handler},
+    runtime::env::FAR,
 };
-
-/// How long a cancelled handler gets to reach its next await.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Handler = dyn Fn(Job) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync;
 
@@ -74,6 +75,12 @@ impl WorkerBuilder {
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.options.drain_timeout = timeout.min(FAR);
         self
+    }
+
+    /// Makes a [`BatchWorker`](crate::BatchWorker). Its handler gets up to `records_max` records, at most `wait` after
+    /// the first of them has arrived. The concurrency and the handler's timeout then apply to batches.
+    pub fn batches(self, records_max: usize, wait: Duration) -> BatchWorkerBuilder {
+        BatchWorkerBuilder::new(self, records_max, wait)
     }
 
     /// Joins the group.
@@ -123,7 +130,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A handle for other tasks: counters, lag, the assignment, pause, resume and stop.
+    /// A handle for other tasks: health, counters, lag, the assignment, pause, resume and stop.
     pub fn handle(&self) -> GroupHandle {
         self.consumer.handle()
     }
@@ -206,6 +213,24 @@ impl Worker {
         self.run_fallible(move |argument| handler(state.clone(), argument), stop).await
     }
 
+    /// Like [`Self::run_fallible`], for a tower service. Any response acknowledges the record.
+    ///
+    /// Layers such as `Timeout` and `Buffer` need an error that can be boxed: return `anyhow::Error`, or put
+    /// [`HandlerError::into_boxed`] under them. A rejection keeps its meaning through both. A record that waits for the
+    /// service's readiness, or that `LoadShed` refuses, uses up no delivery.
+    ///
+    /// # Errors
+    /// As [`Self::run`]. [`GroupError::ServiceFailed`] if the service's `poll_ready` fails; the worker drains first.
+    pub async fn run_service<A, S>(self, service: S, stop: impl Future + Send) -> Result<(), GroupError>
+    where
+        A: FromJob + 'static,
+        S: Service<A> + Send + 'static,
+        S::Future: Send + 'static,
+        S::Error: Into<HandlerError> + 'static,
+    {
+        service::run(self, service, stop.map(drop)).await
+    }
+
     fn run_boxed(self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let Self { consumer, options } = self;
@@ -240,11 +265,13 @@ impl Runner for HandlerTasks {
     }
 
     fn handle(&self, record: Received) -> impl Future<Output = ()> + Send {
-        supervise(record, self.handler.clone(), self.options.handler_timeout, &self.give_up)
+        let handler = self.handler.clone();
+        let call = move |job| handler(job).map(Ending::Returned);
+        supervise(record, call, self.options.handler_timeout, &self.give_up)
     }
 
     fn is_fatal(&self, error: &ConsumeError) -> bool {
-        matches!(error, ConsumeError::Refused { refusal, .. } if refusal.denies_access())
+        ends_worker(error)
     }
 
     fn cancel(&self) -> bool {
@@ -253,65 +280,24 @@ impl Runner for HandlerTasks {
     }
 }
 
-/// Runs the handler for one record, and settles the record by the result.
-async fn supervise(record: Received, handler: Arc<Handler>, timeout: Duration, give_up: &CancellationToken) {
-    let outcome = record.process(run_handler(&record, handler, timeout, give_up)).await;
-    match outcome {
-        Ok(Ending::Handled) => record.done(),
-        Ok(Ending::Cancelled) => record.give_back(),
-        Err(error) => record.finish(Err(error)),
-    }
-}
-
-enum Ending {
-    Handled,
-    Cancelled,
-}
-
-/// Runs the handler as a task, and renews the lease meanwhile. After a timeout, a lost lease or `give_up`, the task is
-/// aborted and awaited, so that the record is not redelivered while its handler still runs.
-async fn run_handler(
-    record: &Received,
-    handler: Arc<Handler>,
+/// Calls the handler for one record, renews the lease meanwhile, and settles the record by the result.
+async fn supervise<F: Future<Output = Ending> + Send + 'static>(
+    record: Received,
+    handler: impl FnOnce(Job) -> F + Send + 'static,
     timeout: Duration,
     give_up: &CancellationToken,
-) -> Result<Ending, HandlerError> {
+) {
     let job = record.job();
-    // The call is inside the task, so that decoding does not hold up the worker's loop.
-    let handling = async move { Contained::call(|| handler(job)).finish().await };
-    let mut task = spawn_handler(handling.in_current_span());
+    let interruption = give_up.run_until_cancelled(record.renewal().end(timeout));
+    let ending = call::run(&[&record], move || handler(job), interruption).await;
 
-    let lease_end = match give_up.run_until_cancelled(record.keep_leased(timeout, &mut task)).await {
-        Some(Ok(joined)) => {
-            // The task catches panics, so the join fails only when the runtime is ending.
-            let Ok(ended) = joined else { return Ok(Ending::Cancelled) };
-            return result_of(record, ended);
-        }
-        Some(Err(lease_end)) => Some(lease_end),
-        // The worker is stopping, and has given up waiting for its handlers.
-        None => None,
-    };
-
-    task.abort();
-    match crate::time::timeout(CANCEL_TIMEOUT, task).await {
-        // The handler finished before the abort took effect.
-        Ok(Ok(ended)) => return result_of(record, ended),
-        Ok(Err(_aborted)) => {}
-        Err(_timed_out) => {
-            tracing::error!(record = record.position(), "a handler blocks its thread, and can't be cancelled")
-        }
-    }
-
-    // Only the handler's timeout fails the delivery. A stop or a lost lease is not the record's fault.
-    let Some(lease_end) = lease_end else { return Ok(Ending::Cancelled) };
-    match record.renewal().report_cancelled(lease_end) {
-        Some(failure) => Err(failure),
-        None => Ok(Ending::Cancelled),
+    match ending.into_result() {
+        Some(result) => record.finish(result),
+        None => record.give_back(),
     }
 }
 
-/// The outer error of `ended` is the handler's panic.
-fn result_of(record: &Received, ended: Result<Result<(), HandlerError>, HandlerError>) -> Result<Ending, HandlerError> {
-    let result = ended.inspect_err(|_| record.count_panic())?;
-    result.map(|()| Ending::Handled)
+/// Whether this error of one partition ends a worker.
+fn ends_worker(error: &ConsumeError) -> bool {
+    matches!(error, ConsumeError::Refused { refusal, .. } if refusal.denies_access())
 }

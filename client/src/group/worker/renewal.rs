@@ -6,7 +6,7 @@
 //! A lease that a policy sets is meant as a timeout for the work. In a rebalance, a partition waits for unsettled
 //! records for `revoke_timeouts.settle`, and for records with a renewed lease for up to `revoke_timeouts.renewed`.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -48,6 +48,21 @@ impl Renewal {
             done = work => Ok(done),
             end = self.renew(limit) => Err(end),
             error = self.cut_off() => Err(LeaseEnd::Lost(error)),
+        }
+    }
+
+    /// Renews the lease until it ends, as [`Self::during`] does.
+    pub(super) async fn end(self, limit: Duration) -> LeaseEnd {
+        let Err(end) = self.during(limit, std::future::pending::<Infallible>()).await;
+        end
+    }
+
+    /// Renews the lease without any limit, until it is lost.
+    pub(super) async fn until_lost(self) -> LeaseEnd {
+        tokio::select! {
+            biased;
+            end = self.renew_for(Duration::MAX) => end,
+            error = self.cut_off() => LeaseEnd::Lost(error),
         }
     }
 
@@ -125,9 +140,13 @@ impl Renewal {
     }
 
     async fn renew(&self, limit: Duration) -> LeaseEnd {
+        self.renew_for(self.limit_or(limit)).await
+    }
+
+    /// How long the work may take: a policy's lease, or else `limit`.
+    pub(super) fn limit_or(&self, limit: Duration) -> Duration {
         let settings = self.source.settings(&self.member, &self.record);
-        let limit = if settings.lease_policy.is_some() { settings.lease } else { limit };
-        self.renew_for(limit).await
+        if settings.lease_policy.is_some() { settings.lease } else { limit }
     }
 
     /// Renews the lease until `limit` has passed or an extension fails.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::running::Running;
 use crate::{
     error::ConsumeError,
-    group::{consumer::GroupConsumer, error::GroupError, received::Received},
+    group::{consumer::GroupConsumer, error::GroupError, member::Member, received::Received},
     runtime::env::FAR,
 };
 
@@ -88,23 +88,39 @@ pub(in crate::group) async fn work(
             Ok(None) => break Ok(()),
             // The other partitions are still read.
             Err(GroupError::Consume(error)) if !runner.is_fatal(&error) => {
-                tracing::warn!(group = member.options.group, %error, "a partition can't be read; retrying");
-                retry_at = Some(env.now() + READ_ERROR_PAUSE);
+                retry_at = Some(pause_after(&member, &error));
             }
             Err(error) => break Err(error),
         }
     };
 
+    drain(consumer, running, drain_timeout, || runner.cancel()).await;
+    ended
+}
+
+/// Logs that a partition can't be read, and returns when to ask for the next record.
+pub(super) fn pause_after(member: &Member, error: &ConsumeError) -> Instant {
+    tracing::warn!(group = member.options.group, %error, "a partition can't be read; retrying");
+    member.cluster.env.now() + READ_ERROR_PAUSE
+}
+
+/// Ends the deliveries, and waits for the running handlers. For `cancel`, see [`Runner::cancel`].
+pub(super) async fn drain(
+    consumer: &mut GroupConsumer,
+    mut running: Running<impl Future<Output = ()>>,
+    drain_timeout: Duration,
+    cancel: impl FnOnce() -> bool,
+) {
+    let member = consumer.handle().member;
     member.stopping.cancel();
     // A queue's worker now releases its prefetched records, so that other workers get them during the drain.
     consumer.begin_closing();
     if crate::time::timeout(drain_timeout.min(FAR), running.finish()).await.is_err() {
         let handlers = running.count();
         tracing::warn!(group = member.options.group, handlers, ?drain_timeout, "the stop cancels handlers");
-        let handlers_end_by_themselves = runner.cancel();
+        let handlers_end_by_themselves = cancel();
         if handlers_end_by_themselves {
             running.finish().await;
         }
     }
-    ended
 }

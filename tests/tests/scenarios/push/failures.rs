@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use busbar_client::Record;
-use busbar_tests::{http, wait::eventually};
+use busbar_tests::{http, relocate::wipe, wait::eventually};
 
 use super::{LIMIT, QUICK, Setup, shows};
 
@@ -177,5 +177,25 @@ async fn a_canary_may_ask_for_a_pause_and_is_rolled_back_when_it_fails() -> anyh
     })
     .await?;
     assert!(setup.dead_letters().await?.is_empty());
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_that_outlives_its_cluster_names_each_cause_and_stays_ready() -> anyhow::Result<()> {
+    let mut setup = Setup::start().await?;
+    let mut sidecar = setup.push(&[]).await?;
+    let health = |status| format!(r#"busbar_push_health{{topic="orders",group="billing",status="{status}"}} 1"#);
+    shows(&setup.monitor, "/metrics", &health("healthy")).await?;
+
+    setup.cluster.kill(1).await?;
+    sidecar.wait_for_stderr("no broker responds").await?;
+    shows(&setup.monitor, "/metrics", &health("unreachable")).await?;
+
+    wipe(&setup.cluster, 1)?;
+    setup.cluster.restart(1).await?;
+    sidecar.wait_for_stderr("the node there has cluster id").await?;
+    sidecar.wait_for_stderr("wrong_cluster").await?;
+    shows(&setup.monitor, "/metrics", &health("wrong_cluster")).await?;
+    shows(&setup.monitor, "/readyz", "ok").await?;
     setup.cluster.finish().await
 }

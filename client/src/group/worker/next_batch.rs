@@ -57,7 +57,7 @@ pub(in crate::group) async fn collect(
 /// Lets each partition's *window*, which limits the records that are read and not done, hold a whole batch. The
 /// application settles nothing while the batch is collected, so a smaller window would cut the batch short. Partitions
 /// that open later take the size from `batch_records`.
-fn widen_windows(member: &Member, records: usize) {
+pub(super) fn widen_windows(member: &Member, records: usize) {
     if member.batch_records.fetch_max(records, Ordering::AcqRel) < records {
         for owned in member.partitions() {
             owned.with_window(|window| window.widen(records));
