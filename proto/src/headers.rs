@@ -18,6 +18,8 @@ pub const HTTP_CLIENT_PREFIX: &str = "http:";
 pub const THINNED_BATCHES: &str = "busbar-thinned-batches";
 /// Set to `true` on a `Subscribe` stream by a client that reads batches above 8 MiB.
 pub const LARGE_BATCHES: &str = "busbar-large-batches";
+/// Set to `true` on a `Subscribe` stream by a client that wants `Opened` again whenever the log start has moved.
+pub const LOG_STARTS: &str = "busbar-log-starts";
 /// Set to `true` on a `Publish` stream by a client that reads [throttle notices](crate::throttle_notice), and on the
 /// response by a broker that will send them.
 pub const THROTTLE_NOTICES: &str = "busbar-throttle-notices";

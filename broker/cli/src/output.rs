@@ -7,6 +7,7 @@ use std::{
 };
 
 use busbar_views::marked_as_stale;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
 use crate::{progress, staleness};
@@ -88,6 +89,15 @@ impl fmt::Display for UsageError {
 }
 
 impl std::error::Error for UsageError {}
+
+/// Whether the reader of stdout or stderr has left, so that a write there would fail.
+pub(crate) fn has_lost_reader() -> bool {
+    let stdout = io::stdout();
+    let stderr = io::stderr();
+    let mut streams = [PollFd::new(&stdout, PollFlags::OUT), PollFd::new(&stderr, PollFlags::OUT)];
+    let is_polled = poll(&mut streams, Some(&Timespec::default())).is_ok();
+    is_polled && streams.iter().any(|stream| stream.revents().intersects(PollFlags::ERR | PollFlags::HUP))
+}
 
 /// Whether the error means that stdout was closed, as in `busbar sub orders | head`.
 pub(crate) fn is_closed(error: &anyhow::Error) -> bool {

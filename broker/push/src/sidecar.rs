@@ -70,6 +70,9 @@ impl Sidecar {
         let Options { is_queue, drain_timeout, .. } = options;
         let metrics = options.metrics.clone();
         let group = group.topics([options.topic.as_str()]).for_push().on_event(move |event| metrics.count(event));
+        // A queue's brokers count the removed records themselves.
+        let removed = options.metrics.removed.clone();
+        let group = if is_queue { group } else { group.on_removed(move |gone| _ = removed.inc_by(gone.records)) };
         // Every request has a timeout, and until then no other member may post its key.
         let group = group.rebalance_timeout(Duration::MAX);
         let consumer = group.clone().build().await?;

@@ -49,4 +49,11 @@ impl Applied {
     pub(crate) fn trims_everything(&self) -> bool {
         matches!(self, Self::Partition(applied) if applied.is_emptied)
     }
+
+    /// Whether the entry may have moved a partition's log start, which is in the bucket if the topic has one.
+    pub(crate) fn may_move_log_start(&self) -> bool {
+        use partition::Applied::{RemoteChanged, Trimmed};
+        let Self::Partition(applied) = self else { return false };
+        applied.sections.iter().any(|section| matches!(section, Trimmed { .. } | RemoteChanged))
+    }
 }

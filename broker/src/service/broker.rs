@@ -73,7 +73,7 @@ pub struct Handlers {
     pub queues: QueueHandler,
     pub queue_admin: QueueAdmin,
     pub transactions: TransactionHandler,
-    pub inspections: InspectionHandler,
+    pub inspections: Arc<InspectionHandler>,
     pub acls: AclHandler,
     pub canaries: CanaryHandler,
     pub metadata: MetadataHandler,
@@ -100,19 +100,20 @@ impl Broker {
         let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());
         let monitoring = MonitoringHandler::new(node.clone(), authenticator.clone(), authorizer.clone());
         let clients = monitoring.traffic.clients.clone();
+        let inspections = Arc::new(InspectionHandler::new(node.clone(), authorizer.clone()));
 
         Self(Erased::new(Handlers {
             publish: PublishHandler::new(node.clone()),
             producers: ProducerHandler::new(node.clone(), authorizer.clone()),
             fetch: FetchHandler::new(node.clone(), authorizer.clone()),
             groups: GroupHandler::new(node.clone(), authorizer.clone(), rollbacks.clone()),
-            group_edits: GroupEditHandler::new(node.clone(), authorizer.clone()),
+            group_edits: GroupEditHandler::new(node.clone(), authorizer.clone(), inspections.clone()),
             group_admin: AuthorizedGroupAdmin::new(node.clone(), authorizer.clone()),
             kafka_groups: KafkaGroups::new(node.clone(), authorizer.clone()),
             queues: QueueHandler::new(node.clone(), authorizer.clone(), clients.clone()),
             queue_admin: QueueAdmin::new(node.clone(), authorizer.clone()),
             transactions: TransactionHandler::new(node.clone(), authorizer.clone()),
-            inspections: InspectionHandler::new(node.clone(), authorizer.clone()),
+            inspections,
             acls: AclHandler::new(authorizer.clone()),
             canaries: CanaryHandler::new(node.clone(), authorizer.clone(), rollbacks),
             metadata: MetadataHandler::new(node.clone(), authorizer.clone()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Access, Cleanup, Operation};
+use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Operation};
 use busbar_proto::{Offset, Reason, Refusal, TopicId, limits::TRIM_PARTITIONS_MAX, ops};
 use futures::future::{BoxFuture, join_all};
 
@@ -44,6 +44,13 @@ pub async fn delete_records(
     if last_stable < wanted_start {
         // Kafka's response has no field for a message, so the reason is logged.
         tracing::warn!(topic, partition = %replica.partition(), %last_stable, "an open transaction limits a deletion");
+    }
+
+    if let Some(DerivedTopic::Journal { origin }) = DerivedTopic::of(topic) {
+        tracing::warn!(
+            topic,
+            "deleting from a replay journal: replayed and discarded dead letters of {origin} become pending again"
+        );
     }
 
     let before = offset.map_or(Before::End, Before::Offset);

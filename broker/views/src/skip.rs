@@ -56,8 +56,8 @@ impl SkippedRecord {
 
         let restart = response.restarts_members.then(|| {
             format!(
-                "the member that reads {topic}/{partition} restarts from its last commit, so records in progress are \
-                 delivered again; restart the member if its handler hangs"
+                "the member that reads {topic}/{partition} can't skip the record itself, so it restarts from its last \
+                 commit, and records in progress are delivered again; restart the member if it hangs"
             )
         });
         Ok(Self {

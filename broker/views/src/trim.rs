@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use busbar_client::{Admin, ClientError, StartAt, admin::TrimReport};
+use busbar_client::{Admin, ClientError, LossWarning, StartAt, admin::TrimReport};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -109,7 +109,7 @@ impl Trim<'_> {
             topic: self.topic.to_owned(),
             dry_run: self.dry_run,
             records: partitions.iter().map(|partition| partition.records).sum(),
-            warnings: warnings(&partitions, &report.unreached_nodes),
+            warnings: warnings(&partitions, report),
             partitions,
             failures: failures.collect(),
             check_interval_ms: report.check_interval_ms,
@@ -118,10 +118,13 @@ impl Trim<'_> {
     }
 }
 
-fn warnings(partitions: &[TrimmedPartition], unreached_nodes: &[u64]) -> Vec<String> {
+fn warnings(partitions: &[TrimmedPartition], report: &TrimReport) -> Vec<String> {
     let mut warnings = Vec::new();
     if partitions.iter().any(|partition| partition.records > 0) {
         warnings.push("a trim also deletes any records that a group or queue has not finished".to_owned());
+        if let Some(dead_letters) = &report.journal_of {
+            warnings.push(LossWarning::TrimmedJournal { dead_letters }.to_string());
+        }
     }
 
     let held_back = partitions.iter().filter(|partition| partition.held_back).count();
@@ -132,7 +135,7 @@ fn warnings(partitions: &[TrimmedPartition], unreached_nodes: &[u64]) -> Vec<Str
         ));
     }
 
-    for node in unreached_nodes {
+    for node in &report.unreached_nodes {
         warnings.push(format!("node {node} was not reached, and frees the disk space at its next periodic erasure"));
     }
     warnings

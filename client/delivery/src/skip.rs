@@ -63,6 +63,21 @@ pub fn in_group(committed: Offset, state: &[u8], record: Offset) -> Result<Skip,
     Ok(Skip::Commit { offset, state })
 }
 
+/// Changes a running member's state to what it would commit for an orderly release. The member that restarts from the
+/// result then suspects no record of a crash.
+pub fn as_released(committed: Offset, state: &[u8]) -> Result<Bytes, StateError> {
+    let mut state = State::decode(committed, state)?;
+    state.delivered_up_to = committed;
+    state.retried_up_to = Offset::ZERO;
+
+    // A solo delivery is counted before it starts.
+    for history in state.history.values_mut().filter(|history| history.in_flight) {
+        history.deliveries = history.deliveries.saturating_sub(1);
+        history.in_flight = false;
+    }
+    Ok(state.encode(committed))
+}
+
 /// Skips `record` in a queue's state. The leases of the other records go on.
 pub fn in_queue(committed: Offset, state: &[u8], record: Offset, now_ms: i64) -> Result<Skip, StateError> {
     let mut saved = SavedQueue::decode(committed, state, now_ms)?;
@@ -140,6 +155,18 @@ mod tests {
                 assert!(state.first() <= bytes.first(), "the version has grown");
             }
         }
+    }
+
+    #[test]
+    fn a_restart_for_a_skip_leaves_no_trace_of_a_crash() {
+        let solo = DeliveryHistory { in_flight: true, ..FAILED };
+        let history = [(at(10), solo), (at(11), FAILED)].into();
+        let running = State { delivered_up_to: at(80), retried_up_to: at(20), history, ..State::default() };
+
+        let released = as_released(at(10), &running.encode(at(10))).unwrap();
+
+        let history = [(at(10), DeliveryHistory { deliveries: 2, ..FAILED }), (at(11), FAILED)].into();
+        assert_eq!(State::decode(at(10), &released), Ok(State { history, ..State::fresh(at(10)) }));
     }
 
     #[test]

@@ -520,7 +520,8 @@ impl Admin {
     }
 
     /// Marks one record as finished in a consumer group or a queue, without a dead letter. The committed state of all
-    /// other records stays. The member that holds the partition restarts from its last commit.
+    /// other records stays. Their handlers go on, unless the member that holds the partition does not respond or is older
+    /// than 0.6.0: that member restarts from its last commit.
     ///
     /// # Errors
     /// The group does not read the record, or the cluster is below feature level 12. A Kafka group can skip only the

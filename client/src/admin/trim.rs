@@ -15,7 +15,9 @@ use crate::{
     Admin, StartAt,
     admin::placement::{change, explain_old_broker},
     cluster::{channel::Channel, rpc::Rpc as _},
+    data_loss::LossWarning,
     error::ClientError,
+    patterns::dead_letters::topic_of_journal,
 };
 
 /// The pause before the leaders of the remaining partitions are looked up again.
@@ -63,6 +65,8 @@ pub struct TrimReport {
     pub check_interval_ms: u64,
     /// The time within which all deleted records leave the leaders' disks.
     pub erased_within_ms: u64,
+    /// Set if the topic is the replay journal of this dead-letter topic; see [`LossWarning::TrimmedJournal`].
+    pub journal_of: Option<String>,
 }
 
 impl TopicTrim {
@@ -92,7 +96,11 @@ impl TopicTrim {
             let cluster = &self.admin.cluster;
             let mut topic = self.admin.describe_topic(&self.topic).await?;
             let mut pending = self.select(&topic)?;
-            let mut report = TrimReport::default();
+            let mut report = TrimReport { journal_of: self.journal_of().await, ..TrimReport::default() };
+            if let Some(dead_letters) = report.journal_of.as_deref().filter(|_| !self.is_dry_run) {
+                LossWarning::TrimmedJournal { dead_letters }.log();
+            }
+
             let deadline = cluster.env.now() + cluster.request_timeout;
 
             loop {
@@ -115,6 +123,14 @@ impl TopicTrim {
             }
             report.into_result()
         })
+    }
+
+    /// The dead-letter topic whose replay journal the topic is. A dead-letter topic can have any name.
+    async fn journal_of(&self) -> Option<String> {
+        let dead_letters = topic_of_journal(&self.topic)?;
+        let described = self.admin.describe_topic(dead_letters).await;
+        let is_missing = described.is_err_and(|error| error.reason() == Some(Reason::UnknownTopic));
+        (!is_missing).then(|| dead_letters.to_owned())
     }
 
     /// Asks the replicas of the trimmed partitions to free the disk space, because retention frees only closed segments.

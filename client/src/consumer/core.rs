@@ -218,6 +218,7 @@ impl Core {
         {
             let stream = self.stream_to(route.leader);
             let opening = subscription.subscribe(stream.id, now);
+            subscription.may_read_follower = any_replica;
             let topic_id = Bytes::copy_from_slice(self.topic.view().id.as_bytes());
             let is_queued = stream.subscribe(topic_id, opening, &self.selection, any_replica);
             if !is_queued {
@@ -293,9 +294,17 @@ impl Core {
         }
 
         match event {
+            // The broker repeats the event when the log start moves.
+            Event::Opened(opened) if subscription.is_open() => {
+                self.follow_log_start(&subscription, Offset::new(opened.log_start));
+            }
             Event::Opened(opened) => {
+                self.follow_log_start(&subscription, Offset::new(opened.log_start));
                 let skipped = subscription.skipped();
                 subscription.opened(Offset::new(opened.start_offset), Offset::new(opened.high_watermark));
+                // The subscription may have opened without credit, and the application may have read since.
+                let credit = subscription.refill();
+                self.grant(&mut subscription, credit);
                 self.inbox.put(subscription.removed_since(skipped).map(Item::Batch));
                 self.changed.notify_waiters();
                 self.source_opened(subscription.partition(), stream.node);
@@ -311,6 +320,27 @@ impl Core {
             Event::CaughtUp(caught_up) => subscription.caught_up(Offset::new(caught_up.high_watermark)),
             Event::Passed(passed) => self.pass(&mut subscription, stream, passed),
             Event::Ended(error) => self.ended(&mut subscription, stream.node, Refusal::from_wire(error)),
+        }
+    }
+
+    /// Handles the log start that a subscription's node has reported.
+    fn follow_log_start(self: &Arc<Self>, subscription: &Subscription, reported: Offset) {
+        if subscription.log_start().is_none_or(|known| reported <= known.get()) {
+            return;
+        }
+
+        if subscription.may_read_follower {
+            // A follower that is catching up may not know of the older records in the bucket, so the leader decides.
+            self.fetch_log_start(subscription.partition());
+        } else {
+            self.raise_log_start(subscription, reported);
+        }
+    }
+
+    fn raise_log_start(&self, subscription: &Subscription, log_start: Offset) {
+        if let Some(known) = subscription.log_start() {
+            known.raise(log_start);
+            self.inbox.wake();
         }
     }
 
@@ -429,6 +459,8 @@ impl Core {
     fn handle_bounds(self: &Arc<Self>, partition: PartitionId, log_start: Offset, high_watermark: Offset) {
         let Some(subscription) = self.one(partition) else { return };
         let mut subscription = subscription.lock();
+        self.raise_log_start(&subscription, log_start);
+
         let StartAt::Offset(wanted) = subscription.next() else { return };
         // An open subscription has found a replica that still has the record.
         if wanted >= log_start.get() || subscription.readable_end().is_some() {

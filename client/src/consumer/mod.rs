@@ -26,6 +26,7 @@ pub(crate) mod fetch_budget;
 mod filter_check;
 mod growth;
 mod inbox;
+mod log_start;
 pub(crate) mod lookup;
 mod multi;
 pub(crate) mod opening;
@@ -62,6 +63,7 @@ use self::{backlog::Ends, opening::AssignmentEpoch, subscription::Subscription};
 pub(crate) use self::{
     core::Core,
     inbox::{Inbox, Item},
+    log_start::LogStart,
 };
 pub use crate::record::ConsumedRecord;
 pub(crate) use crate::record::FetchedBatch;

@@ -101,6 +101,7 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
     // Tell the broker that this client reads batches with gaps from compaction, and batches above 8 MiB.
     request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
     request.metadata_mut().insert(headers::LARGE_BATCHES, MetadataValue::from_static("true"));
+    request.metadata_mut().insert(headers::LOG_STARTS, MetadataValue::from_static("true"));
     let mut events = match pool::broker(channel.only(id.node)).subscribe(request).await {
         Ok(events) => events.into_inner(),
         Err(status) => return failed(core, id, &status),

@@ -27,6 +27,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
+    log_start::LogStart,
     opening::{AssignmentEpoch, Opening, StreamId, SubscriptionId},
     start::{OnLoss, StartAt},
 };
@@ -110,6 +111,10 @@ pub(crate) struct Subscription {
     overloads: u32,
     /// The replica last read lags behind the position, so the leader is read next.
     lagged: bool,
+    /// Set for a group's member, which drops the fetched records that a trim or retention has removed.
+    log_start: Option<LogStart>,
+    /// The current opening allows a follower to serve it.
+    pub(super) may_read_follower: bool,
 }
 
 impl Subscription {
@@ -134,7 +139,22 @@ impl Subscription {
             errors_in_a_row: 0,
             overloads: 0,
             lagged: false,
+            log_start: None,
+            may_read_follower: false,
         }
+    }
+
+    /// Makes the subscription keep `log_start` current.
+    pub(crate) fn following(self, log_start: LogStart) -> Self {
+        Self { log_start: Some(log_start), ..self }
+    }
+
+    pub(super) fn log_start(&self) -> Option<&LogStart> {
+        self.log_start.as_ref()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open { .. })
     }
 
     /// Sets the assignment epoch, and continues the previous assignment's opening counter so that no id is reused.
@@ -240,9 +260,14 @@ impl Subscription {
         }
     }
 
-    /// Whether the subscription may be opened: it is idle and half of the window is free.
+    /// Whether the subscription may be opened: it is idle and half of the window is free. One that follows the log start
+    /// opens without credit too, or a paused member would miss a trim after an election.
     pub(crate) fn is_due(&self) -> bool {
-        self.phase == Phase::Idle && self.held <= self.window / 2
+        self.phase == Phase::Idle && (self.has_room() || self.log_start.is_some())
+    }
+
+    fn has_room(&self) -> bool {
+        self.held <= self.window / 2
     }
 
     /// Opens the subscription on a stream. Requires [`Self::is_due`].
@@ -250,7 +275,7 @@ impl Subscription {
         assert!(self.is_due(), "a subscription is opened once");
         // Wraps within the id's bits above the partition. A stream that old has long been closed.
         self.opening = self.opening.wrapping_add(1);
-        let credit = self.window.saturating_sub(self.held);
+        let credit = if self.has_room() { self.window - self.held } else { 0 };
         self.granted = credit as i64;
         self.phase = Phase::Opening { stream, since: now };
         Opening { id: self.id(), from: self.next, credit }

@@ -425,8 +425,8 @@ impl GroupBuilder {
         self
     }
 
-    /// Calls `handle` when retention has removed records that the group had not read. The member continues at the log
-    /// start. The call comes from within [`GroupConsumer::next`], before any later record of the partition. Default:
+    /// Calls `handle` when a trim or retention has removed records that the group had not finished. The member continues
+    /// at the log start. The call comes from within [`GroupConsumer::next`], before the partition's next record. Default:
     /// the records are only logged, and counted in [`GroupStats::skipped`](crate::GroupStats::skipped).
     ///
     /// ```no_run

@@ -277,7 +277,7 @@ impl Received {
         }
 
         if let Err(late) = self.settle_by(result) {
-            tracing::info!(%late, "a record was settled too late, and is delivered again");
+            tracing::info!(%late, "a record was settled too late");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The report that retention removed records before the group had read them.
+//! The report that a trim or retention removed records before the group had finished them.
 
 use std::{fmt, ops::Range};
 
@@ -6,7 +6,7 @@ use busbar_proto::PartitionId;
 
 use busbar_delivery::window::Truncated;
 
-/// Records that retention removed before the group had read them; see
+/// Records that a trim or retention removed before the group had finished them; see
 /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
 ///
 /// ```no_run
@@ -41,6 +41,9 @@ impl fmt::Display for RemovedRecords {
         let noun = if *records == 1 { "record" } else { "records" };
         let first = offsets.start;
         let last = offsets.end.saturating_sub(1);
-        write!(f, "retention removed {records} unread {noun} of {topic}/{partition}, at offsets {first} to {last}")
+        write!(
+            f,
+            "a trim or retention removed {records} unfinished {noun} of {topic}/{partition}, at offsets {first} to {last}"
+        )
     }
 }

@@ -59,7 +59,7 @@ pub struct GroupStats {
     /// How often reading the delayed records that are due was put off, because the broker was overloaded or waited for
     /// its bucket. The records are late, and none is skipped.
     pub deferred_rescans: u64,
-    /// Records that retention removed before they were read; see
+    /// Records that a trim or retention removed before they were done; see
     /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
     pub skipped: u64,
     /// Nacks and releases whose delay is longer than the topic's retention, which will remove the record first.

@@ -99,9 +99,32 @@ async fn poisonous_suspects_are_not_blamed_on_the_candidates_of_other_partitions
 
     let mut letters = cluster.values_by_partition("t.dlq").concat();
     letters.sort();
-    // A crash between a dead letter and its commit stores the letter twice.
-    letters.dedup();
     assert_eq!(letters, ["2", "21", "43"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_of_several_poison_records_in_a_row_becomes_one_dead_letter() {
+    const POISON: std::ops::Range<u64> = 2..6;
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 1, 10);
+
+    // Each poison record may cause seven crashes.
+    for _ in 0..=7 * POISON.count() {
+        let mut consumer = joined(member(&client).dead_letter(DeadLetterPolicy::Default).max_deliveries(5)).await;
+        let mut held = None;
+        while let Ok(record) = tokio::time::timeout(Duration::from_secs(2), consumer.next()).await {
+            let record = record.expect("no error").expect("not closed");
+            if POISON.contains(&record.offset()) {
+                held = Some(record);
+                break;
+            }
+            record.ack().expect("the delivery is current");
+        }
+        crash(&cluster, consumer);
+        drop(held);
+    }
+
+    assert_eq!(cluster.values_by_partition("t.dlq").concat(), ["2", "3", "4", "5"]);
 }
 
 #[tokio::test(start_paused = true)]

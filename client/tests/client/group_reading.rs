@@ -195,7 +195,7 @@ async fn removed_records_are_reported_even_if_none_follows() {
         () = until("commit", &cluster, |cluster| committed(cluster, 0) == Some(400)) => {}
     }
     let texts: Vec<_> = reports.lock().expect("not poisoned").iter().map(ToString::to_string).collect();
-    assert_eq!(texts, ["retention removed 300 unread records of t/0, at offsets 0 to 399"]);
+    assert_eq!(texts, ["a trim or retention removed 300 unfinished records of t/0, at offsets 0 to 399"]);
     assert_eq!(consumer.stats().skipped, 300);
 }
 

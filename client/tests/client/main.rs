@@ -74,6 +74,7 @@ mod topic_patterns;
 #[cfg(feature = "testing")]
 mod tower_services;
 mod transactions;
+mod trims;
 mod workers;
 
 use std::{future::Future, time::Duration};

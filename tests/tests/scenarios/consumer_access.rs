@@ -11,7 +11,7 @@ use busbar_tests::{
     cli::Busbar,
     process::ProcessCluster,
     secure::{Credentials, create_user},
-    wait::within,
+    wait::{eventually, within},
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -75,5 +75,53 @@ async fn denials_end_consumers_and_lose_no_record() -> anyhow::Result<()> {
     let ran = sub.wait().await?;
     ensure!(ran.code == Some(1), "exit code is not 1: {ran:?}");
     ensure!(ran.stderr.contains("PERMISSION_DENIED"), "no \"PERMISSION_DENIED\" in: {ran:?}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strict_journal_takes_a_right_on_the_original_topic() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[("security.strict_replay_journals", "true")]).await?;
+    let admin = cluster.client().await?;
+    for topic in ["orders", "reports"] {
+        admin.admin().create_topic(topic, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    }
+    let producer = admin.producer("orders").build().await?;
+    let mut billing = admin.group("billing").topics(["orders"]).build().await?;
+    let mut reject_one = async || {
+        let stored = billing.stats().dead_lettered;
+        producer.send(Record::new("a")).await?.await?;
+        next(&mut billing).await?.reject("no")?;
+        eventually(LIMIT, "a dead letter", || async {
+            ensure!(billing.stats().dead_lettered > stored);
+            Ok(())
+        })
+        .await
+    };
+    let with_right = async |name, right| {
+        let (_, credentials) = user(&cluster, name, &[Permission::Subscribe("orders".into()), right]).await?;
+        anyhow::Ok(Busbar::new(cluster.servers()).with(credentials))
+    };
+    let discard = ["dlq", "discard", "orders.dlq", "--group", "billing", "-o", "json"];
+    let replay = ["dlq", "replay", "orders.dlq", "--to", "reports", "-o", "json"];
+
+    reject_one().await?;
+    let owner = with_right("owner", Permission::Manage("orders".into())).await?;
+    assert_eq!(owner.run(&discard).await?.success()?.json()?["discarded"], 1);
+
+    reject_one().await?;
+    let stats = with_right("stats", Permission::Publish("reports".into())).await?;
+    for line in [&discard[..], &replay, &["pub", "orders.dlq.replays", "end"]] {
+        let ran = stats.run(line).await?;
+        ensure!(ran.code == Some(1), "exit code is not 1: {ran:?}");
+        ensure!(ran.stderr.contains("is not allowed"), "no denial in: {ran:?}");
+    }
+
+    let shop = with_right("shop", Permission::Publish("orders".into())).await?;
+    let replayed = shop.run(&["dlq", "replay", "orders.dlq", "-o", "json"]).await?.success()?.json()?;
+    assert_eq!(replayed["replayed"], 1);
+
+    let janitor = with_right("janitor", Permission::Manage("orders.dlq.replays".into())).await?;
+    let trimmed = janitor.run(&["topic", "trim", "orders.dlq.replays", "--before", "end"]).await?.success()?;
+    ensure!(trimmed.stderr.contains("replayed or discarded are pending again"), "no warning in: {trimmed:?}");
     cluster.finish().await
 }

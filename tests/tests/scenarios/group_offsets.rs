@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{GroupConsumer, PullOptions, Received, Settle, StartAt};
+use busbar_client::{GroupConsumer, PullOptions, Received, Settle, SettleError, StartAt};
 use busbar_tests::{
     cli::{Busbar, CommandOutput},
     process::ProcessCluster,
     wait::{eventually, within},
 };
+use rustix::process::Signal;
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -55,10 +56,12 @@ async fn a_live_member_loses_only_the_skipped_record() -> anyhow::Result<()> {
     assert!(attempt(&busbar, "group skip g t/0/4").await?.stderr.contains("has no offset 4"));
     assert!(run(&busbar, "group reset copy --to-group g").await?.stderr.contains("up to 2 records"));
 
-    assert_eq!(run(&busbar, "group skip g t/0/0").await?.stdout, "skipped t/0/0 in group g\n");
-    let again = next(&mut member).await?;
-    assert_eq!(again.offset(), unfinished.offset());
-    again.ack()?;
+    let skipped = run(&busbar, "group skip g t/0/0").await?;
+    assert_eq!(skipped.stdout, "skipped t/0/0 in group g\n");
+    assert_eq!(skipped.stderr, "");
+    assert_eq!(json(&busbar, "group describe g").await?["partitions"][0]["committed"], 2);
+    assert!(matches!(stuck.ack(), Err(SettleError::Skipped { offset: 0, .. })));
+    unfinished.ack()?;
     member.commit().await?;
     assert_eq!(json(&busbar, "group describe g").await?["partitions"][0]["committed"], 4);
 
@@ -67,8 +70,62 @@ async fn a_live_member_loses_only_the_skipped_record() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
-    drop([stuck, unfinished]);
     member.close().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skips_pauses_and_trims_leave_a_running_handler_alone() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    run(&busbar, "group set q --lease 10m --key-order true").await?;
+    let client = cluster.client().await?;
+    let mut member = client.group("g").topics(["t"]).lease(10 * LIMIT).build().await?;
+    let mut worker = client.group("q").topics(["t"]).queue().build().await?;
+    let running = [next(&mut member).await?, next(&mut worker).await?];
+    next(&mut member).await?.nack(10 * LIMIT)?;
+
+    for group in ["g", "q"] {
+        for action in [format!("skip {group} t/0/1"), format!("skip {group} t/0/2"), format!("pause {group}")] {
+            run(&busbar, &format!("group {action}")).await?;
+        }
+    }
+    run(&busbar, "topic trim t --before end").await?;
+
+    for (record, consumer) in running.into_iter().zip([&member, &worker]) {
+        record.ack()?;
+        consumer.commit().await?;
+        assert_eq!(consumer.stats().stale, 0);
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_by_a_skip_or_a_reset_is_no_crash() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    let command = "echo got $BUSBAR_OFFSET >&2; exec sleep 600";
+    let mut sub = busbar.start(&["sub", "t", "--group", "g", "--exec", command])?;
+    sub.wait_for_stderr("got 0").await?;
+    let client = cluster.client().await?;
+    let suspects = async || {
+        let partition = client.admin().describe_group("g").await?.partitions.remove(0);
+        let committed = partition.committed.context("nothing is committed")?;
+        let state =
+            busbar_delivery::state::State::decode(busbar_proto::Offset::new(committed.offset), &committed.state)?;
+        anyhow::Ok(state.delivered_up_to.get() - committed.offset)
+    };
+    assert_ne!(suspects().await?, 0);
+
+    // A frozen member can't skip the record itself.
+    sub.signal(Signal::STOP)?;
+    assert!(run(&busbar, "group skip g t/0/2").await?.stderr.contains("restarts from its last commit"));
+    assert_eq!(suspects().await?, 0);
+    run(&busbar, "group reset g --to 0 --force").await?;
+    assert_eq!(suspects().await?, 0);
+
+    for signal in [Signal::TERM, Signal::INT, Signal::CONT] {
+        sub.signal(signal)?;
+    }
+    sub.wait().await?;
     cluster.finish().await
 }
 

@@ -89,6 +89,36 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_closed_stdout_and_a_second_signal_use_up_no_delivery() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let busbar = Busbar { servers: cluster.servers() };
+    busbar.text(&["topic", "create", "t", "--replicas", "1"]).await?;
+    busbar.text(&["pub", "t", "a"]).await?;
+
+    for member in [&["sub", "t", "--group", "g"][..], &["sub", "t", "--group", "q", "--queue"]] {
+        for handler in [&["--exec", "cat"][..], &[]] {
+            let (reader, writer) = std::io::pipe()?;
+            drop(reader);
+            let child = command(&busbar.arguments(&[member, handler].concat())).stdout(writer).spawn()?;
+            wait_for_output(child, "sub").await?.success()?;
+        }
+
+        let hanging = [member, &["--exec", "echo started >&2; exec sleep 600"]].concat();
+        let mut sub = busbar_tests::cli::Busbar::new(cluster.servers()).start(&hanging)?;
+        sub.wait_for_stderr("started").await?;
+        sub.signal(Signal::TERM)?;
+        sub.wait_for_stderr("waiting for the command for t/0/0").await?;
+        sub.signal(Signal::TERM)?;
+        // A command that still ran would keep the output open.
+        assert_eq!(sub.wait().await?.code, Some(1));
+
+        let attempt = busbar.text(&[member, &["-n", "1", "--exec", "echo $BUSBAR_ATTEMPT"]].concat()).await?;
+        assert_eq!(attempt, "1\n", "{member:?}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_expired_group_is_logged_and_counted() -> anyhow::Result<()> {
     let cluster =
         ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.offsets_retention_ms", "200"), ("groups.shards", "1")])

@@ -139,7 +139,10 @@ async fn describe_and_sub_tell_which_unread_records_retention_removed() -> anyho
     let start = partition["log_start"].as_u64().context("no log start")?;
     assert_eq!(partition["removed"], json!({"records": start - 1, "first_offset": 1, "last_offset": start - 1}));
     assert_eq!(partition["lag"], 6002 - start);
-    ensure!(ran.stderr.contains(&format!("removed {} unread records of t/0, at offsets 1 to", start - 1)), "{ran:?}");
+    ensure!(
+        ran.stderr.contains(&format!("removed {} unfinished records of t/0, at offsets 1 to", start - 1)),
+        "{ran:?}"
+    );
 
     let ran = node.run("sub t --group g -n 1 -o json").await?.success()?;
     let offset = ran.json()?["offset"].as_u64().context("no offset")?;

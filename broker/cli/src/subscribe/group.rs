@@ -1,5 +1,6 @@
 //! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed or its
-//! command has succeeded. On a signal the member finishes the current record, commits and leaves the group.
+//! command has succeeded. On a signal the member finishes the current record, commits and leaves the group. A second
+//! signal kills the command.
 
 use std::{process::ExitCode, sync::OnceLock, time::Duration};
 
@@ -157,14 +158,13 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
 
     let handler = Handler::new(&args, consumer.handle());
     let mut idle: Vec<_> = args.topics().into_iter().map(|topic| IdleCheck::new(&client, topic)).collect();
-    // The handler stops by itself at `--count`. This future stops it on a signal, or once the group has reached all
-    // limits. Meanwhile the idle checks explain on stderr why no records arrive.
+    // The handler stops by itself at `--count`. This future stops it once the group has reached all limits.
+    // Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
         let stopped = loop {
             let reaching = Limit::reached_by_group(&client, &limits, group.as_str());
             tokio::select! {
                 biased;
-                () = signals.next() => break args.interrupted(),
                 // Each record restarts the two branches below, so they make requests only while no records arrive.
                 () = handler.next_record() => {}
                 reached = reaching, if args.until.is_some() => break reached,
@@ -174,8 +174,12 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         handler.stop(stopped);
     };
 
-    // A signal waits for the running command, however long it takes.
-    let worked = Worker::run_with(consumer, &handler, Duration::MAX, stop).await;
+    // The first signal waits for the running command, however long it takes.
+    let worked = tokio::select! {
+        biased;
+        error = handler.obey(&mut signals) => return Err(error),
+        worked = Worker::run_with(consumer, &handler, Duration::MAX, stop) => worked,
+    };
     let done = handler.into_result()?;
     worked?;
 

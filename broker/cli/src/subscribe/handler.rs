@@ -1,8 +1,9 @@
 //! What the worker of `sub --group` does with a record: prints it or runs its command, one at a time, and settles it.
 
 use std::{
+    io,
     sync::{
-        Once, OnceLock,
+        Mutex, Once, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -12,7 +13,14 @@ use busbar_client::{ConsumeError, GroupHandle, LeaseEnd, Received, Runner};
 use tokio::sync::Notify;
 
 use super::{Args, group::GroupArgs};
-use crate::{exec::Exec, output::diagnose};
+use crate::{
+    exec::Exec,
+    output::{self, diagnose},
+    signals::ShutdownSignals,
+};
+
+/// How long the member gets to commit and leave after the second signal.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Handler<'a> {
     args: &'a Args,
@@ -21,6 +29,9 @@ pub(super) struct Handler<'a> {
     /// The records that count for `--count`.
     done: AtomicU64,
     started: Notify,
+    /// The record whose command is running.
+    running: Mutex<Option<String>>,
+    kill: Notify,
     count_notice: Once,
     /// The first error that has stopped the worker.
     failure: OnceLock<anyhow::Error>,
@@ -38,6 +49,8 @@ impl<'a> Handler<'a> {
             worker,
             done: AtomicU64::new(0),
             started: Notify::new(),
+            running: Mutex::default(),
+            kill: Notify::new(),
             count_notice: Once::new(),
             failure: OnceLock::new(),
         }
@@ -55,6 +68,23 @@ impl<'a> Handler<'a> {
         self.worker.stop();
     }
 
+    /// Stops the worker at the first signal, and kills its command at the second. Returns the error to exit with if the
+    /// worker has not ended soon after that.
+    pub(super) async fn obey(&self, signals: &mut ShutdownSignals) -> anyhow::Error {
+        signals.next().await;
+        if self.worker.is_running() {
+            self.stop(self.args.interrupted());
+        }
+        if let Some(place) = self.running.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
+            diagnose(format_args!("notice: waiting for the command for {place}; a second signal kills it"));
+        }
+
+        signals.next().await;
+        self.kill.notify_one();
+        tokio::time::sleep(LEAVE_TIMEOUT).await;
+        anyhow::anyhow!("stopped by a second signal before the last commit; some records may be delivered again")
+    }
+
     /// The number of records that count for `--count`, or the error that stopped the worker.
     pub(super) fn into_result(self) -> anyhow::Result<u64> {
         let done = self.done.into_inner();
@@ -68,7 +98,7 @@ impl<'a> Handler<'a> {
         }
 
         self.count_notice.call_once(|| {
-            let place = format!("{}/{}/{}", record.topic(), record.partition(), record.offset());
+            let place = place_of(record);
             diagnose(format_args!(
                 "notice: {place}: {reason}, and --count counts only successes; with --until end and --max-deliveries, a \
                  group's run ends despite failures"
@@ -78,14 +108,15 @@ impl<'a> Handler<'a> {
 
     /// Prints the record or runs its command, and settles it. Returns whether the record counts for `--count`.
     ///
-    /// A late settlement is not an error: the record is redelivered to this or another member. A command that can't be
-    /// started is an error, because it would fail for every record.
+    /// A late settlement is not an error: the record is redelivered to this or another member. An error is a failure of
+    /// `sub` itself, such as a closed stdout or a command that can't be started, and so uses up no delivery.
     async fn process(&self, record: Received) -> anyhow::Result<bool> {
-        let outcome = match &self.exec {
-            Some(exec) => run_command(exec, &self.args.group, &record).await?,
-            None => {
-                self.args.printing.print(&record, self.args.output)?;
-                Outcome::Succeeded
+        let outcome = match self.print_or_run(&record).await {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                // The record is delivered again even if the release is too late.
+                let _ = record.release(Duration::ZERO, format!("busbar sub has stopped: {error}"));
+                return Err(error);
             }
         };
 
@@ -114,6 +145,34 @@ impl<'a> Handler<'a> {
         }
         Ok(has_succeeded && settled.is_ok())
     }
+
+    async fn print_or_run(&self, record: &Received) -> anyhow::Result<Outcome> {
+        let Some(exec) = &self.exec else {
+            self.args.printing.print(record, self.args.output)?;
+            return Ok(Outcome::Succeeded);
+        };
+
+        let place = place_of(record);
+        self.set_running(Some(place.clone()));
+        let ran = tokio::select! {
+            biased;
+            ran = run_command(exec, &self.args.group, record) => ran,
+            () = self.kill.notified() => Err(anyhow::anyhow!("a second signal killed the command for {place}")),
+        };
+        self.set_running(None);
+
+        // The command writes to this process's stdout and stderr. Without their reader, it fails for every record.
+        let outcome = ran?;
+        if !matches!(outcome, Outcome::Succeeded | Outcome::Lost) && output::has_lost_reader() {
+            diagnose(format_args!("notice: stopping, because the output is closed; {place} stays in its group"));
+            return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
+        }
+        Ok(outcome)
+    }
+
+    fn set_running(&self, place: Option<String>) {
+        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = place;
+    }
 }
 
 impl Runner for Handler<'_> {
@@ -140,6 +199,10 @@ impl Runner for Handler<'_> {
     fn is_fatal(&self, _: &ConsumeError) -> bool {
         true
     }
+}
+
+fn place_of(record: &Received) -> String {
+    format!("{}/{}/{}", record.topic(), record.partition(), record.offset())
 }
 
 enum Outcome {
@@ -173,11 +236,11 @@ async fn run_command(exec: &Exec, args: &GroupArgs, record: &Received) -> anyhow
             let lease = humantime::format_duration(lease);
             let origin = policy.map(|policy| format!(" ({policy})")).unwrap_or_default();
             let reason = format!("its command was killed when its lease of {lease} ran out{origin}");
-            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
+            diagnose(format_args!("notice: {}: {reason}", place_of(record)));
             Ok(Outcome::Failed(reason))
         }
         Err(LeaseEnd::Lost(error)) => {
-            diagnose(format_args!("notice: a command was killed, because its record is delivered again: {error}"));
+            diagnose(format_args!("notice: a command was killed, because its lease is lost: {error}"));
             Ok(Outcome::Lost)
         }
     }

@@ -2,7 +2,7 @@
 
 use busbar_broker::service::{
     ClientProtocol, RequestContext,
-    fetch::{BatchSupport, FetchEvent, FetchRequest, StartAt},
+    fetch::{ClientSupport, FetchEvent, FetchRequest, StartAt},
     groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
     validate,
 };
@@ -94,7 +94,7 @@ pub(super) fn config_change(request: &v1::AlterTopicRequest) -> ConfigChange {
     ConfigChange { retention_bytes, retention_ms, max_batch_bytes: max_batch_bytes.map(or_default) }
 }
 
-pub(super) fn fetch_request(open: &Open, support: BatchSupport) -> Result<FetchRequest, Refusal> {
+pub(super) fn fetch_request(open: &Open, support: ClientSupport) -> Result<FetchRequest, Refusal> {
     let from = match open.from {
         Some(WireFrom::Offset(offset)) => StartAt::Offset(Offset::new(offset)),
         Some(WireFrom::Latest(_)) => StartAt::Latest,

@@ -3,7 +3,12 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use busbar_broker::service::{Broker, fetch::BatchSupport, producers::ProducerInstance, validate};
+use busbar_broker::service::{
+    Broker,
+    fetch::{BatchSupport, ClientSupport},
+    producers::ProducerInstance,
+    validate,
+};
 use busbar_machine::catalog::Access;
 use busbar_macros::grpc_service;
 use busbar_proto::{
@@ -87,7 +92,8 @@ impl broker_server::Broker for DataService {
         let is_set = |name: &'static str| request.metadata().get(name).is_some_and(|value| value == "true");
         // The client says which batches it can read as they are stored. `thinned` covers batches with gaps from
         // compaction, transactional batches and those with an append time; `large` covers those above 8 MiB.
-        let support = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(headers::LARGE_BATCHES) };
+        let batches = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(headers::LARGE_BATCHES) };
+        let support = ClientSupport { batches, log_starts: is_set(headers::LOG_STARTS) };
         let (context, requests) = convert::split(request);
 
         let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, support);

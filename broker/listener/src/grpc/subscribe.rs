@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use busbar_broker::service::{
     Broker, RequestContext,
-    fetch::{BatchSupport, Credit, FetchEvent, FetchSink},
+    fetch::{ClientSupport, Credit, FetchEvent, FetchSink},
 };
 use busbar_proto::{
     Offset, Reason, Refusal,
@@ -98,7 +98,7 @@ pub(super) fn run(
     context: RequestContext,
     connection: Arc<TrackedConnection>,
     requests: Streaming<SubscribeRequest>,
-    support: BatchSupport,
+    support: ClientSupport,
 ) -> (impl Stream<Item = Result<SubscribeResponse, Status>> + Send, Demand) {
     let (queue, stream) = Queue::new();
     let demand = queue.demand();
@@ -126,7 +126,7 @@ async fn serve(
     connection: &Arc<TrackedConnection>,
     mut requests: Streaming<SubscribeRequest>,
     queue: &Queue,
-    support: BatchSupport,
+    support: ClientSupport,
 ) -> Result<(), Status> {
     let mut open: HashMap<u32, Subscription> = HashMap::new();
     while let Some(request) = requests.message().await? {
@@ -190,7 +190,7 @@ fn start(
     broker: Arc<Broker>,
     context: RequestContext,
     open: Open,
-    support: BatchSupport,
+    support: ClientSupport,
     sink: QueueSink,
     permit: OwnedSemaphorePermit,
 ) -> Subscription {

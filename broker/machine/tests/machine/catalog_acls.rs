@@ -95,6 +95,26 @@ fn one_line_of_rules_covers_the_patterns_and_nothing_else() {
 }
 
 #[test]
+fn a_strict_journal_is_implied_only_by_a_right_on_the_original_topic() {
+    let journal = [Publish("t.dlq.replays"), CreateTopic("t.dlq.replays"), Producer("dlq-replay.t.dlq")];
+    for (rule, is_allowed) in [
+        ("allow a publish other", false),
+        ("allow a publish t.dlq", false),
+        ("allow a group g", false),
+        ("allow a publish t", true),
+        ("allow a manage t", true),
+        ("allow a publish t.dlq.replays", true),
+        ("allow a admin", true),
+    ] {
+        let catalog = with_rules(["allow a subscribe t", rule]);
+        let rights = catalog.acls().rights_of("a".into()).with_strict_journals(true);
+        for access in journal {
+            assert_eq!(rights.decide(access).is_allowed(), is_allowed, "{rule}: {access}");
+        }
+    }
+}
+
+#[test]
 fn only_an_exact_rule_opens_a_derived_topic_without_its_origin() {
     let private = replies("t", "web");
     let derived = [Subscribe("t.dlq"), Subscribe(&private)];

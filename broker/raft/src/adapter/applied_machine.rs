@@ -23,12 +23,17 @@ pub struct AppliedState {
 pub struct AppliedMachine<M> {
     machine: RwLock<M>,
     applied: watch::Sender<AppliedState>,
+    trims: watch::Sender<()>,
 }
 
 impl<M: Machine> AppliedMachine<M> {
     /// Starts with `machine` and nothing applied.
     pub fn new(machine: M) -> Self {
-        Self { machine: RwLock::new(machine), applied: watch::Sender::new(AppliedState::default()) }
+        Self {
+            machine: RwLock::new(machine),
+            applied: watch::Sender::new(AppliedState::default()),
+            trims: watch::Sender::new(()),
+        }
     }
 
     /// Locks the machine for reading. Hold the guard briefly and never across an await, because apply waits for it.
@@ -39,6 +44,11 @@ impl<M: Machine> AppliedMachine<M> {
     /// Returns a watch of the applied state.
     pub fn watch(&self) -> watch::Receiver<AppliedState> {
         self.applied.subscribe()
+    }
+
+    /// Returns a watch that changes when a log start may have moved. Unlike [`Self::watch`], records don't wake it.
+    pub fn watch_trims(&self) -> watch::Receiver<()> {
+        self.trims.subscribe()
     }
 
     pub fn applied(&self) -> AppliedState {
@@ -65,7 +75,11 @@ pub trait Applier: Send + Sync + 'static {
 
 impl<M: Machine> Applier for AppliedMachine<M> {
     fn apply(&self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
-        self.machine.write().apply(at, head)
+        let applied = self.machine.write().apply(at, head)?;
+        if applied.may_move_log_start() {
+            self.trims.send_replace(());
+        }
+        Ok(applied)
     }
 
     fn advance(&self, at: LogPosition) {
@@ -96,6 +110,7 @@ impl<M: Machine> Applier for AppliedMachine<M> {
         persist()?;
 
         *self.machine.write() = replacement;
+        self.trims.send_replace(());
         Ok(())
     }
 

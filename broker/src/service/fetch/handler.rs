@@ -68,8 +68,16 @@ pub struct FetchRequest {
     pub filter: Option<Filter>,
     /// Whether a follower may serve the subscription.
     pub any_replica: bool,
+    pub support: ClientSupport,
+}
+
+/// What a client has declared for all subscriptions of its stream.
+#[derive(Clone, Copy)]
+pub struct ClientSupport {
     /// The batches that the client reads as they are stored.
-    pub support: BatchSupport,
+    pub batches: BatchSupport,
+    /// Whether the client wants to hear of each new log start.
+    pub log_starts: bool,
 }
 
 /// The offsets of a partition on its leader.
@@ -200,8 +208,9 @@ impl FetchHandler {
         let Self { node, throttle, read_ahead, .. } = self;
         let counters = &*node.metrics.topic(topic);
         let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, counters, any_replica };
-        let reader = reader.filtered(filter).reading_thinned(support.thinned).reading_large(support.large);
-        subscription.run(reader, &replica).await
+        let reader =
+            reader.filtered(filter).reading_thinned(support.batches.thinned).reading_large(support.batches.large);
+        subscription.run(reader, &replica, support.log_starts).await
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.

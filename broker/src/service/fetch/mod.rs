@@ -21,7 +21,7 @@ mod throttle;
 
 pub use credit::Credit;
 pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
-pub use handler::{FOLLOWER_LAG_WAIT, FetchHandler, FetchRequest, StableOffsets, StartAt};
+pub use handler::{ClientSupport, FOLLOWER_LAG_WAIT, FetchHandler, FetchRequest, StableOffsets, StartAt};
 pub use large::{guarded, may_be_large};
 pub use sink::{FetchEvent, FetchSink};
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 /// What a subscription reports to its client.
 pub enum FetchEvent {
-    /// The first event: reading starts at `start_offset`.
+    /// The first event: reading starts at `start_offset`. A client can ask to get it again with each new log start.
     Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset },
     /// Consecutive record batches, as stored.
     Batches { batches: Bytes, high_watermark: Offset },

@@ -71,10 +71,16 @@ enum Delivered {
 
 impl<S: FetchSink> Subscription<'_, S> {
     /// Sends records until the client is gone or the replica can't serve it.
-    pub(super) async fn run(&self, mut reader: Reader, replica: &Replica) -> Result<(), Refusal> {
+    pub(super) async fn run(
+        &self,
+        mut reader: Reader,
+        replica: &Replica,
+        reports_log_starts: bool,
+    ) -> Result<(), Refusal> {
         let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica)?;
         let (log_start, high_watermark) = replica.bounds();
-        let opened = FetchEvent::Opened { start_offset: reader.next_offset(), log_start, high_watermark };
+        let start_offset = reader.next_offset();
+        let opened = FetchEvent::Opened { start_offset, log_start, high_watermark };
         if !self.sink.send(opened).await {
             return Ok(());
         }
@@ -88,12 +94,33 @@ impl<S: FetchSink> Subscription<'_, S> {
                 refusal = unable_to_serve(replica.group().watch_leadership(), self.any_replica) => Err(refusal),
                 () = self.sink.closed() => Ok(()),
                 refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
+                () = self.report_log_starts(replica, start_offset, log_start), if reports_log_starts => Ok(()),
             }
         });
         tokio::select! {
             biased;
             ended = interrupted => ended,
             ended = self.send_records(&mut reader, &mut pacer) => ended,
+        }
+    }
+
+    /// Sends each log start after `reported`, until the client is gone. That takes no credit, because a client without
+    /// credit holds the most records that a trim can remove.
+    async fn report_log_starts(&self, replica: &Replica, start_offset: Offset, mut reported: Offset) {
+        let mut trims = replica.group().machine().watch_trims();
+        loop {
+            let (log_start, high_watermark) = replica.bounds();
+            if log_start > reported {
+                reported = log_start;
+                if !self.sink.send(FetchEvent::Opened { start_offset, log_start, high_watermark }).await {
+                    return;
+                }
+            }
+
+            // The sender lives as long as the replica.
+            if trims.changed().await.is_err() {
+                return;
+            }
         }
     }
 

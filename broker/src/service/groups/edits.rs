@@ -1,9 +1,13 @@
 //! Skips single records, and creates empty groups. Only a group's coordinator serves these requests.
 //!
-//! A skip edits the partition's last commit, and the member or the queue then restarts from the edited commit. So a
-//! skip needs no help from a member, which may hang or be of an older release.
+//! The member that holds the partition is asked to skip the record, so that its other deliveries go on. Without such a
+//! member, or if it hangs or is of an older release, the skip edits the partition's last commit. The member or the
+//! queue then restarts from the edited commit.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_delivery::skip::{self, Skip};
 use busbar_machine::{
@@ -11,21 +15,29 @@ use busbar_machine::{
     group::{Command, Committed, Edit, Outcome, PartitionKey, ReplaceCommit},
 };
 use busbar_macros::boxed;
-use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, ops::SkipRecordResponse};
+use busbar_proto::{
+    GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, ops::SkipRecordResponse,
+};
 
 use super::{
     admin::LedGroups,
     handler::require_native_name,
+    inspection::InspectionHandler,
     router::{ShardRouter, unknown_group},
 };
 use crate::{
     cluster::LocalNode,
+    env::clock::{deadline_after, timer_now},
     groups::Shard,
     service::{RequestContext, authorization::Authorizer},
 };
 
 /// How often a skip is computed again because a commit has overtaken it. The second attempt usually succeeds.
 const ATTEMPTS_MAX: usize = 4;
+/// How long a member gets to skip a record and to commit that.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the coordinator looks for that commit.
+const COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request to mark one record as finished in a group.
 pub struct SkipRecord {
@@ -61,6 +73,8 @@ struct Plan {
     response: SkipRecordResponse,
     /// `None` if the record is already finished.
     replacement: Option<ReplaceCommit>,
+    /// The native member that holds the partition.
+    holder: Option<MemberId>,
 }
 
 /// Serves `busbar group skip`, and the creation of a group for a reset.
@@ -68,11 +82,12 @@ pub struct GroupEditHandler {
     node: Arc<LocalNode>,
     router: ShardRouter,
     authorizer: Arc<Authorizer>,
+    inspections: Arc<InspectionHandler>,
 }
 
 impl GroupEditHandler {
-    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node, authorizer }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, inspections: Arc<InspectionHandler>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer, inspections }
     }
 
     /// Creates a group without members and offsets. Idempotent.
@@ -105,11 +120,11 @@ impl GroupEditHandler {
         shard.read_barrier().await?;
         let key = self.locate(request).await?;
         if request.dry_run {
-            return Ok(self.plan(&shard, key, request)?.response);
+            return self.try_skip(&shard, key, request).await;
         }
 
         let resource = format!("{} {}", request.group, request.location());
-        self.authorizer.audit().record(context, "group.skip", &resource, self.commit_skip(&shard, key, request)).await
+        self.authorizer.audit().record(context, "group.skip", &resource, self.try_skip(&shard, key, request)).await
     }
 
     /// Finds the record's partition. An offset beyond the log's end is refused, or a future record would be skipped.
@@ -134,23 +149,79 @@ impl GroupEditHandler {
         Ok(PartitionKey { topic: id, partition: *partition })
     }
 
-    /// Proposes the edited commit, which applies only if the commit that `plan` has read is still the current one. A
-    /// busy reader would outdate every attempt. So outside Kafka groups, a failed attempt also ends the reader's claim
-    /// on the partition, which lets the next attempt through.
-    async fn commit_skip(
+    /// Skips the record through the partition's holder if possible, and otherwise by an edit. A dry run changes nothing.
+    async fn try_skip(
         &self,
         shard: &Shard,
         key: PartitionKey,
         request: &SkipRecord,
     ) -> Result<SkipRecordResponse, Refusal> {
+        let was_held = false;
+        let Plan { mut response, holder, .. } = self.plan(shard, key, request, was_held)?;
+        if !response.skipped {
+            return Ok(response);
+        }
+
+        if let Some(holder) = holder
+            && self.skip_by_member(shard, key, request, holder).await?
+        {
+            response.restarts_members = false;
+        } else if !request.dry_run {
+            response = self.edit_commit(shard, key, request).await?;
+        }
+
+        if response.skipped && !request.dry_run {
+            tracing::warn!(group = %request.group, record = %request.location(), "skipped a record on request");
+            self.node.metrics.reset_skipped_records.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(response)
+    }
+
+    /// Returns whether the member has committed the skip in time or, in a dry run, is able to skip.
+    async fn skip_by_member(
+        &self,
+        shard: &Shard,
+        key: PartitionKey,
+        request: &SkipRecord,
+        holder: MemberId,
+    ) -> Result<bool, Refusal> {
+        let deadline = deadline_after(MEMBER_TIMEOUT);
+        let member = (request.group.clone(), holder);
+        let has_agreed = self.inspections.offer_skip(member, (key, request.offset), request.dry_run, deadline).await?;
+        if !has_agreed || request.dry_run {
+            return Ok(has_agreed);
+        }
+
+        // Only a commit outlasts a crash of the member.
+        while timer_now() < deadline {
+            tokio::time::sleep(COMMIT_CHECK_INTERVAL).await;
+            let position = shard.read().group(&request.group).and_then(|group| group.partitions().get(&key).cloned());
+            let Some(current) = position.and_then(|position| position.committed) else { break };
+            let skipped = skip::in_group(current.offset, &current.state, request.offset);
+            if matches!(skipped, Ok(Skip::AlreadyFinished | Skip::InDelayedRange)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Proposes the edited commit, which applies only if the commit that `plan` has read is still the current one. A
+    /// busy reader would outdate every attempt. So outside Kafka groups, a failed attempt also ends the reader's claim
+    /// on the partition, which lets the next attempt through.
+    async fn edit_commit(
+        &self,
+        shard: &Shard,
+        key: PartitionKey,
+        request: &SkipRecord,
+    ) -> Result<SkipRecordResponse, Refusal> {
+        let mut was_held = false;
         for _ in 0..ATTEMPTS_MAX {
-            let Plan { response, replacement } = self.plan(shard, key, request)?;
+            let Plan { response, replacement, holder } = self.plan(shard, key, request, was_held)?;
             let Some(replacement) = replacement else { return Ok(response) };
+            was_held |= holder.is_some();
 
             let outcome = shard.propose(&Command::Edit(Box::new(Edit::Replace(replacement)))).await?;
             if outcome == Outcome::Edited {
-                tracing::warn!(group = %request.group, record = %request.location(), "skipped a record on request");
-                self.node.metrics.reset_skipped_records.fetch_add(1, Ordering::Relaxed);
                 return Ok(response);
             }
         }
@@ -159,13 +230,15 @@ impl GroupEditHandler {
         Err(request.refusal("new commits overtake each attempt; try again, or stop the group first"))
     }
 
-    fn plan(&self, shard: &Shard, key: PartitionKey, request: &SkipRecord) -> Result<Plan, Refusal> {
+    /// `was_held` says that an earlier attempt has taken the partition from a running member.
+    fn plan(&self, shard: &Shard, key: PartitionKey, request: &SkipRecord, was_held: bool) -> Result<Plan, Refusal> {
         let machine = shard.read();
         let group = machine.group(&request.group).ok_or_else(|| unknown_group(&request.group))?;
         let is_queue = group.queue().is_some();
         let is_kafka = group.kafka().is_some();
         let position = group.partitions().get(&key).cloned().unwrap_or_default();
-        let restarts_members = position.holder.is_some() || (is_kafka && group.member_count() > 0);
+        let holder = position.holder.filter(|_| !is_queue && !is_kafka);
+        let restarts_members = was_held || position.holder.is_some() || (is_kafka && group.member_count() > 0);
         // A queue's state takes long to decode.
         drop(machine);
 
@@ -177,6 +250,10 @@ impl GroupEditHandler {
 
         let skipped = if is_queue {
             skip::in_queue(current.offset, &current.state, request.offset, self.node.clock.unix_ms())
+        } else if was_held || holder.is_some() {
+            // A running member's commit looks like a crash to the next owner, and crashes make dead letters.
+            let released = skip::as_released(current.offset, &current.state);
+            released.and_then(|state| skip::in_group(current.offset, &state, request.offset))
         } else {
             skip::in_group(current.offset, &current.state, request.offset)
         };
@@ -203,6 +280,6 @@ impl GroupEditHandler {
             committed,
             force: request.force,
         });
-        Ok(Plan { response, replacement })
+        Ok(Plan { response, replacement, holder })
     }
 }

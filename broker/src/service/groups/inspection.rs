@@ -1,6 +1,6 @@
 //! Passes questions about single records to the group members that own them, and their answers back. It runs on the
 //! leader of the group's shard, in memory only. For a queue it asks the partition's leader.
-//! The members of a paused group confirm the pause in the same way.
+//! The members of a paused group confirm the pause in the same way, and an owner is asked to skip a record.
 //!
 //! The broker can't call a member, so each member keeps a long poll open. A poll brings the answers to earlier
 //! questions, and returns with new ones.
@@ -128,6 +128,23 @@ impl InspectionHandler {
         Ok(response)
     }
 
+    /// Asks a partition's owner to skip a record or, in a dry run, whether it could. Returns whether the member has
+    /// agreed by the deadline. The caller has checked the rights.
+    pub(super) async fn offer_skip(
+        &self,
+        member: MemberKey,
+        (key, offset): (PartitionKey, Offset),
+        is_dry_run: bool,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        let mut question = about_record(key, offset);
+        question.skips = !is_dry_run;
+
+        let (id, answer) = self.exchange.lock().add_question(member, question)?;
+        let _remove = OnDrop(|| drop(self.exchange.lock().questions.remove(&id)));
+        Ok(matches!(tokio::time::timeout_at(deadline, answer).await, Ok(Ok(Some(inspection))) if inspection.can_skip))
+    }
+
     /// The group's pause, if there is one, with the members that do not confirm it.
     pub async fn describe_pause(
         &self,
@@ -252,6 +269,14 @@ impl InspectionHandler {
     }
 }
 
+fn about_record(key: PartitionKey, offset: Offset) -> InspectionQuestion {
+    let mut question = InspectionQuestion::default();
+    question.topic_id = Bytes::copy_from_slice(key.topic.as_bytes());
+    question.partition = key.partition.get();
+    question.offset = offset.get();
+    question
+}
+
 fn check(answers: &[InspectionAnswer]) -> Result<(), Refusal> {
     let is_short = |inspection: &RecordInspection| {
         let texts =
@@ -278,11 +303,7 @@ impl Exchange {
         key: PartitionKey,
         offset: Offset,
     ) -> Result<(u64, oneshot::Receiver<Option<RecordInspection>>), Refusal> {
-        let mut question = InspectionQuestion::default();
-        question.topic_id = Bytes::copy_from_slice(key.topic.as_bytes());
-        question.partition = key.partition.get();
-        question.offset = offset.get();
-        self.add_question(member, question)
+        self.add_question(member, about_record(key, offset))
     }
 
     fn add_question(

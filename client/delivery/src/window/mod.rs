@@ -130,7 +130,7 @@ pub struct Window<R> {
     ready: BTreeSet<Offset>,
     /// Records queued for redelivery or taken back by a rescan, by the version that must be committed first.
     redeliveries: BTreeSet<(Version, Offset)>,
-    /// Records queued for a solo delivery.
+    /// Records queued for a solo turn: for a delivery or, if they have used up their deliveries, for a dead letter.
     poison_candidates: BTreeSet<Offset>,
     solo_offset: Option<Offset>,
     /// `ready` is served before `redeliveries`.
@@ -343,6 +343,7 @@ impl<R> Window<R> {
     pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
         self.postponed.runs.advance(self.stop, clock.now);
         self.wake_unavailable(clock.now);
+        self.recovery.awaited_letters.retain(|_, until| clock.now < *until);
 
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
@@ -439,8 +440,15 @@ impl<R> Window<R> {
             return None;
         }
         let offset = loop {
+            if !self.recovery.awaited_letters.is_empty() {
+                return None;
+            }
+
             let offset = self.poison_candidates.pop_first()?;
-            if self.is_expired(offset, clock) {
+            if self.entries.get(&offset)?.phase == Phase::PendingDlq {
+                self.pending_dlq.push(offset);
+                self.recovery.await_letter(offset, clock.now);
+            } else if self.is_expired(offset, clock) {
                 self.discard_expired(offset, clock)
             } else {
                 break offset;
@@ -502,7 +510,7 @@ impl<R> Window<R> {
 
     /// The first of `ready`, if it may be delivered now.
     fn peek_ready(&self, slot: Option<SlotUse>) -> Option<Offset> {
-        if self.has_candidate_due() || self.is_suspect_held(slot) {
+        if self.has_candidate_due() || self.is_suspect_held(slot) || self.recovery.letter_outcome > self.durable {
             return None;
         }
         // Records that a rescan took back come first, even while they wait for their commit.
@@ -623,7 +631,8 @@ impl<R> Window<R> {
         let held = self.redeliveries_held.filter(|at| *at > clock.now);
         let pass = self.postponed.runs.wake_at();
         let probe = self.unavailable.wake_at(clock.now);
-        [self.timers.first().map(|&(at, _)| at), due, held, pass, probe].into_iter().flatten().min()
+        let letter = self.recovery.awaited_letters.values().min().copied();
+        [self.timers.first().map(|&(at, _)| at), due, held, pass, probe, letter].into_iter().flatten().min()
     }
 
     /// The end of the longest lease that the application has extended.
@@ -634,8 +643,13 @@ impl<R> Window<R> {
 
     /// The number of records that are leased, or whose dead letter this member will store.
     pub fn unsettled(&self) -> usize {
-        let unsettled = |phase| matches!(phase, Phase::Leased { .. } | Phase::PendingDlq);
-        self.entries.values().filter(|entry| unsettled(entry.phase)).count() - self.withheld.len()
+        let is_unsettled = |(offset, entry): &(&Offset, &Entry<R>)| match entry.phase {
+            Phase::Leased { .. } => true,
+            // A partition that is being released starts no solo turn.
+            Phase::PendingDlq => !self.poison_candidates.contains(offset),
+            _ => false,
+        };
+        self.entries.iter().filter(is_unsettled).count() - self.withheld.len()
     }
 }
 
@@ -701,7 +715,7 @@ impl<R> Window<R> {
     }
 
     fn has_candidate_due(&self) -> bool {
-        self.solo_offset.is_some() || !self.poison_candidates.is_empty()
+        self.solo_offset.is_some() || !self.poison_candidates.is_empty() || !self.recovery.awaited_letters.is_empty()
     }
 
     /// The first of the ready records, if it is a suspect.
@@ -735,7 +749,7 @@ impl<R> Window<R> {
     fn suspects_need_commit(&self) -> bool {
         // While candidates remain, the announcement of the next one commits the outcome too.
         let has_last_outcome = self.recovery.solo_outcome > self.durable && !self.is_in_solo_mode();
-        has_last_outcome || self.recovery.batch_version > self.durable
+        has_last_outcome || self.recovery.batch_version.max(self.recovery.letter_outcome) > self.durable
     }
 
     /// The bound below which the next owner must deliver unfinished records solo. The bound falls as deliveries end, so

@@ -36,7 +36,7 @@ const STATE_RESERVE_BYTES: usize = 4 << 10;
 /// The most spilled records that keep a key or an identity in memory.
 const PLACES_MAX: usize = 100_000;
 
-/// Unfinished records that retention removed.
+/// Unfinished records that a trim or retention removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Truncated {
     pub offsets: Range<Offset>,
@@ -153,21 +153,66 @@ impl<R> Window<R> {
         self.change();
     }
 
-    /// Gives up the unread and the spilled records below the log start. Records in the window are still delivered.
-    pub fn truncate(&mut self, log_start: Offset) -> Option<Truncated> {
-        let unread_from = self.next_offset.max(self.done_up_to);
-        let first_range = self.ranges.as_slice().first();
-        let mut start = first_range.map_or(unread_from, |range| range.start.min(unread_from));
-        let mut records = self.done.missing_within(unread_from, log_start) + self.ranges.truncate(log_start);
+    /// Gives up the unfinished records below the log start, without dead letters. A leased record stays, because its
+    /// handler may still succeed. If that delivery fails, the next call gives the record up.
+    pub fn truncate(&mut self, log_start: Offset, clock: &Clock) -> Option<Truncated> {
+        if log_start <= self.first_unfinished(self.done_up_to) {
+            return None;
+        }
+
+        let mut start = self.next_offset.max(self.done_up_to);
+        let mut records = self.done.missing_within(start, log_start.max(start));
+        if let Some(first) = self.ranges.as_slice().first().filter(|range| range.start < log_start) {
+            start = start.min(first.start);
+            records += self.ranges.truncate(log_start);
+            self.change();
+        }
 
         while let Some(first) = self.postponed.runs.first_offset().filter(|first| *first < log_start) {
             start = start.min(first);
             records += self.drop_spilled(first, log_start);
         }
 
+        let waiting = self.entries.range(..log_start).filter(|(_, entry)| !matches!(entry.phase, Phase::Leased { .. }));
+        for offset in waiting.map(|(&offset, _)| offset).collect::<Vec<_>>() {
+            start = start.min(offset);
+            records += u64::from(self.withdraw(offset, clock));
+        }
+
         self.skip_new_to(log_start);
-        self.change();
         (records > 0).then_some(Truncated { offsets: start..log_start, records })
+    }
+
+    /// Finishes one record without a dead letter, for an operator. Every other delivery goes on. Returns false if the
+    /// record may wait in a delayed range, which can't leave one out, or if the committed state has no room for the skip.
+    pub fn skip(&mut self, offset: Offset, clock: &Clock) -> bool {
+        if self.withdraw(offset, clock) {
+            return true;
+        }
+        if self.is_done(offset) {
+            return self.ranges.as_slice().iter().all(|range| range.waiting_within(offset, offset.advance(1)) == 0);
+        }
+
+        // The record splits a run or a gap between done records, which adds to the state.
+        if self.state_bytes(self.entries.len()) > STATE_BYTES_MAX {
+            return false;
+        }
+        if self.drop_spilled(offset, offset.advance(1)) == 0 {
+            self.inherited.remove(&offset);
+            self.finish_range(offset, offset.advance(1));
+        }
+        true
+    }
+
+    /// Finishes a record in any phase, also one that waits for its dead letter. Returns false if it has no entry.
+    fn withdraw(&mut self, offset: Offset, clock: &Clock) -> bool {
+        let Some(entry) = self.entries.get(&offset) else { return false };
+        if entry.phase == Phase::PendingDlq {
+            self.pending_dlq.retain(|other| *other != offset);
+            self.withheld.retain(|other| *other != offset);
+        }
+        self.discard(offset, clock);
+        true
     }
 
     /// Passes a record to the rescan. Returns whether it is taken back, so that it is no longer done.
@@ -376,6 +421,7 @@ impl<R> Window<R> {
         let may_be_due = !times.is_early(clock.shared_ms.saturating_add(CLOCK_SKEW_MAX_MS));
         let key = key.filter(|_| self.policy.by_key);
         let exhausted = deliveries >= self.policy.deliveries_max;
+        let suspicion = if may_be_due && !was_spilled { self.recovery.suspicion_of(offset) } else { Suspicion::None };
         let entry = Entry {
             record,
             timestamp_ms,
@@ -389,7 +435,7 @@ impl<R> Window<R> {
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
             since: if was_spilled { self.taken_back } else { Version::default() },
             renewed: false,
-            suspicion: if may_be_due && !was_spilled { self.recovery.suspicion_of(offset) } else { Suspicion::None },
+            suspicion,
             // A record counts as a duplicate until it is admitted as the first with its identity.
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
@@ -402,7 +448,12 @@ impl<R> Window<R> {
             None => true,
         };
         if exhausted {
-            self.pending_dlq.push(offset);
+            if suspicion == Suspicion::None {
+                self.pending_dlq.push(offset);
+            } else {
+                // The dead letter takes a solo turn, so that no other suspect crashes the member while it is stored.
+                self.poison_candidates.insert(offset);
+            }
             // Later records with its key wait until its dead letter is stored.
             if let Some(key) = key {
                 self.key_queues.push(key, offset);

@@ -10,10 +10,17 @@
 //!
 //! Invariant: no suspect is in flight in any partition of the member from the announcement of a solo delivery
 //! until its outcome is committed. Otherwise a poisonous suspect would use up a harmless candidate's deliveries.
+//!
+//! The solo turn of a record that is given up lasts until its dead letter is stored, and the record is committed as
+//! done. Otherwise each crash by the next poison record would store that dead letter again.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use busbar_proto::Offset;
+use tokio::time::Instant;
 
 use super::{LOOKAHEAD_MAX, LOOKAHEAD_MIN, State, Version};
 use crate::planted;
@@ -23,6 +30,8 @@ use crate::planted;
 const BATCHES: u64 = 16;
 /// Bounds the poison candidates that a second crash leaves, however large the application's batches are.
 pub(super) const BATCH_RECORDS_MAX: usize = 4096;
+/// How long a solo turn waits for its dead letter. A dead-letter topic that is down must not stop the other records.
+pub(super) const LETTER_WAIT: Duration = Duration::from_secs(10);
 
 /// How far a record is suspected of crashing its consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +66,10 @@ pub(super) struct Recovery {
     pub(super) leased_suspects: BTreeSet<Offset>,
     /// The version that includes the outcome of the last solo delivery.
     pub(super) solo_outcome: Version,
+    /// The records whose solo turn waits for their dead letter, and until when.
+    pub(super) awaited_letters: BTreeMap<Offset, Instant>,
+    /// The version in which the last of those records is done.
+    pub(super) letter_outcome: Version,
 }
 
 impl Recovery {
@@ -91,6 +104,10 @@ impl Recovery {
         } else {
             Suspicion::None
         }
+    }
+
+    pub(super) fn await_letter(&mut self, offset: Offset, now: Instant) {
+        self.awaited_letters.insert(offset, now + LETTER_WAIT);
     }
 
     /// Withdraws the batch, so that an orderly release does not count as a crash for undelivered suspects.

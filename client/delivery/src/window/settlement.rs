@@ -278,13 +278,16 @@ impl<R> Window<R> {
         self.change();
         self.unavailable.forget(offset);
         if let Some(entry) = self.entries.get_mut(&offset) {
-            entry.suspicion = Suspicion::None;
+            let suspicion = std::mem::replace(&mut entry.suspicion, Suspicion::None);
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::PendingDlq;
             if self.is_canary && entry.deliveries.total > 0 {
-                self.withheld.push(offset)
-            } else {
-                self.pending_dlq.push(offset)
+                return self.withheld.push(offset);
+            }
+
+            self.pending_dlq.push(offset);
+            if suspicion == Suspicion::Candidate {
+                self.recovery.await_letter(offset, clock.now);
             }
         }
     }
@@ -293,6 +296,10 @@ impl<R> Window<R> {
     fn unschedule(&mut self, offset: Offset) {
         if self.solo_offset.take_if(|solo| *solo == offset).is_some() {
             self.recovery.solo_outcome = self.change();
+        }
+        if self.recovery.awaited_letters.remove(&offset).is_some() {
+            self.recovery.letter_outcome = self.change();
+            self.recovery.solo_outcome = self.recovery.letter_outcome;
         }
         self.recovery.leased_suspects.remove(&offset);
 
@@ -310,7 +317,10 @@ impl<R> Window<R> {
                 self.redeliveries.remove(&(entry.since, offset));
                 self.poison_candidates.remove(&offset);
             }
-            Phase::Duplicate | Phase::Announced { .. } | Phase::PendingDlq => {}
+            Phase::PendingDlq => {
+                self.poison_candidates.remove(&offset);
+            }
+            Phase::Duplicate | Phase::Announced { .. } => {}
         }
     }
 

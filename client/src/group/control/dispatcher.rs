@@ -486,6 +486,11 @@ impl<C> Dispatcher<C> {
         window.extend(id.offset, id.delivery, by, now)
     }
 
+    /// Drops the injected duplicates that wait, because one may be the copy of a record that is skipped or removed.
+    pub(in crate::group) fn drop_duplicates<R>(&mut self, window: &mut Window<R>) {
+        self.faults.drop_duplicates(window);
+    }
+
     /// When the first lease of a duplicate ends; `None` if the application holds none.
     pub(in crate::group) fn duplicate_lease_end(&self) -> Option<Instant> {
         self.faults.lease_end()

@@ -67,7 +67,7 @@ impl DlqTask {
         }
     }
 
-    /// Publishes one dead letter. Retries until it is stored or the member loses the partition.
+    /// Publishes one dead letter. Retries until it is stored, or no longer wanted.
     ///
     /// A letter that is too large loses one part after another, and a letter for a compacted topic gets a key. Both are
     /// sent again at once. Other errors are retried with backoff, unless only an operator can fix them.
@@ -81,7 +81,7 @@ impl DlqTask {
 
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut omittable_parts = OMIT_ORDER.into_iter();
-        while !owned.is_closed() {
+        while self.is_wanted(&owned, offset) {
             let Some(producer) = self.member.dlq.producer(&owned.topic) else {
                 if self.member.dlq.keeps() {
                     self.open(&owned, offset, &mut backoff).await;
@@ -143,6 +143,17 @@ impl DlqTask {
                 tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
             }
         }
+    }
+
+    /// Whether the record still waits for its dead letter. The member may have lost the partition, or an operator may
+    /// have skipped the record. A removed record gets no dead letter either, because that copy would defeat an erasure.
+    fn is_wanted(&self, owned: &AssignedPartition, offset: Offset) -> bool {
+        if owned.is_removed(offset) {
+            self.member.handle_events(owned.drop_removed(&self.member.clock()));
+            self.member.inbox.wake();
+            self.member.wake_committer.notify_one();
+        }
+        owned.with_window(|window| window.dlq_entry(offset).is_some()) == Some(true)
     }
 
     /// Builds the dead letter of a record; `None` if the partition is closed or the record no longer waits for one.

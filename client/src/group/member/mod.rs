@@ -434,6 +434,7 @@ impl Member {
             malformed,
             duplicates,
             expired,
+            removed,
             deferred_rescans,
         } = events;
 
@@ -443,6 +444,7 @@ impl Member {
             (&counters.malformed, malformed),
             (&counters.duplicates, duplicates),
             (&counters.expired_records, expired),
+            (&counters.skipped, removed),
             (&counters.deferred_rescans, deferred_rescans),
         ] {
             if count > 0 {
@@ -498,9 +500,8 @@ impl Member {
         });
     }
 
-    /// Counts and logs records that retention removed, and tells the application. No lock may be held.
+    /// Logs records that a trim or retention removed, and tells the application. No lock may be held.
     pub(super) fn report_removed(&self, removed: &RemovedRecords) {
-        self.counters.skipped.add(removed.records);
         tracing::warn!(group = self.options.group, "{removed}");
         if let Some(handler) = &self.options.on_removed {
             handler.call(removed);

@@ -139,7 +139,8 @@ impl PartitionOpener {
 
         let subscribe = |core: &Core, from: Offset| {
             let from = StartAt::Offset(from.get());
-            core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), owned.assignment_epoch);
+            let subscription = Subscription::new(partition, from, OnLoss::Earliest, bytes_max);
+            core.add(subscription.following(owned.log_start.clone()), owned.assignment_epoch);
         };
         let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&core.topic);
         let dedup = self.member.options.dedup.clone();

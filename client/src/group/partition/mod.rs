@@ -24,7 +24,11 @@ use busbar_delivery::{
     outage::RECORDS_MIN,
     window::{Clock, DeliveryId, Snapshot, Stale, Successors, Window},
 };
-use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
+use busbar_proto::{
+    Offset,
+    backoff::Backoff,
+    ops::{RecordInspection, RecordStage},
+};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +45,7 @@ use super::{
     stored_offsets::Tracker,
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
+    consumer::{ConsumedRecord, Core, FetchedBatch, LogStart, opening::AssignmentEpoch},
     error::ConsumeError,
 };
 
@@ -148,6 +152,7 @@ pub(crate) struct AssignedPartition {
     pub(super) claim: Claim,
     pub(super) topic: Arc<str>,
     pub(super) control: Arc<TopicControl>,
+    pub(super) log_start: LogStart,
     /// Cancelled when the partition is released or lost.
     pub(super) closed: CancellationToken,
     /// Set before the partition opens, if the application stores its offset.
@@ -162,7 +167,7 @@ pub(super) enum Next {
     /// The topic's breaker allows one probe, which any of its partitions may deliver.
     ProbeDue,
     Error(ConsumeError),
-    /// Retention removed records. The partition may have more to deliver.
+    /// A trim or retention removed records. The partition may have more to deliver.
     Removed(RemovedRecords),
     /// No record is available until the next wakeup, or until this time.
     Nothing(Option<Instant>),
@@ -187,6 +192,8 @@ pub(super) struct PartitionEvents {
     pub(super) duplicates: u64,
     /// Records dropped because they expired.
     pub(super) expired: u64,
+    /// Records dropped because a trim or retention removed them.
+    pub(super) removed: u64,
     /// Rescans of delayed records that were put off.
     pub(super) deferred_rescans: u64,
 }
@@ -211,7 +218,16 @@ impl AssignedPartition {
         let revoke_hook = if has_revoke_hook { RevokeHook::NotStarted } else { RevokeHook::Absent };
         let inner = Inner { stage: Stage::Active, revoke_hook, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
         let closed = CancellationToken::new();
-        Self { assignment_epoch, claim, topic, control, closed, tracker: OnceLock::new(), inner: Mutex::new(inner) }
+        Self {
+            assignment_epoch,
+            claim,
+            topic,
+            control,
+            log_start: LogStart::default(),
+            closed,
+            tracker: OnceLock::new(),
+            inner: Mutex::new(inner),
+        }
     }
 
     pub(super) fn track(&self, tracker: Arc<Tracker>) {
@@ -345,7 +361,8 @@ impl AssignedPartition {
         let expired = reader.tick(clock);
         let is_ack = matches!(settlement, Settlement::Ack);
         let result = reader.dispatcher.settle(&mut reader.window, delivery_id, settlement, clock);
-        let result = result.map_err(|Stale| self.expired(delivery_id));
+        let is_skipped = reader.skipped_in_flight.remove(&delivery_id.offset);
+        let result = result.map_err(|Stale| self.stale(delivery_id, is_skipped));
         if let Some(tracker) = self.tracker().filter(|_| is_ack && result.is_ok()) {
             tracker.acked(delivery_id.offset);
         }
@@ -372,7 +389,30 @@ impl AssignedPartition {
 
         let expired = reader.tick(clock);
         let result = reader.dispatcher.extend(&mut reader.window, delivery_id, by, clock.now);
-        (result.map_err(|Stale| self.expired(delivery_id)), reader.take_events(expired))
+        let is_skipped = reader.skipped_in_flight.contains(&delivery_id.offset);
+        (result.map_err(|Stale| self.stale(delivery_id, is_skipped)), reader.take_events(expired))
+    }
+
+    /// Finishes a record for an operator, and asks for a commit. `None` if the partition can't do that.
+    pub(super) fn skip(&self, offset: Offset, clock: &Clock) -> Option<PartitionEvents> {
+        let mut inner = self.inner.lock();
+        let reader = inner.unsealed()?;
+        let is_in_flight = reader.window.inspect(offset, clock).stage() == RecordStage::InFlight;
+        if !reader.window.skip(offset, clock) {
+            return None;
+        }
+
+        if is_in_flight {
+            reader.skipped_in_flight.insert(offset);
+            self.control.cancel_probe(|probe| probe == (self.claim.partition, offset));
+        }
+        reader.dispatcher.drop_duplicates(&mut reader.window);
+        Some(PartitionEvents { urgent: true, ..reader.take_events(0) })
+    }
+
+    /// Whether a trim or retention has removed the record from the log.
+    pub(super) fn is_removed(&self, offset: Offset) -> bool {
+        offset < self.log_start.get()
     }
 
     pub(super) fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
@@ -381,15 +421,28 @@ impl AssignedPartition {
         SettleError::Revoked { topic, partition, offset: delivery_id.offset.get() }
     }
 
-    fn expired(&self, delivery_id: DeliveryId) -> SettleError {
+    fn stale(&self, delivery_id: DeliveryId, is_skipped: bool) -> SettleError {
         let topic = self.topic.to_string();
         let partition = self.claim.partition.get();
-        SettleError::Expired { topic, partition, offset: delivery_id.offset.get(), delivery: delivery_id.attempt }
+        let offset = delivery_id.offset.get();
+        if is_skipped {
+            SettleError::Skipped { topic, partition, offset }
+        } else {
+            SettleError::Expired { topic, partition, offset, delivery: delivery_id.attempt }
+        }
     }
 
     /// Runs `access` on the window, if the partition is open.
     pub(super) fn with_window<T>(&self, access: impl FnOnce(&mut Window<BufferedRecord>) -> T) -> Option<T> {
         self.inner.lock().reader.as_mut().map(|reader| access(&mut reader.window))
+    }
+
+    /// Gives up the records below the log start, for a caller that can't wait for the application to ask for a record.
+    pub(super) fn drop_removed(&self, clock: &Clock) -> PartitionEvents {
+        let mut inner = self.inner.lock();
+        let Some(reader) = &mut inner.reader else { return PartitionEvents::default() };
+        reader.truncate(self.log_start.get(), clock);
+        reader.take_events(0)
     }
 
     /// Marks a record as done after its dead letter was stored or dropped by policy.

@@ -8,11 +8,15 @@
 //! Invariants: a batch counts against the partition's credit until each of its records is done or detached from it. A
 //! batch that cannot be decoded is passed only as a dead letter.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_delivery::{
     times::Times,
-    window::{Clock, DeliveryId, DropCounts, NewRecord, Window},
+    window::{Clock, DeliveryId, DropCounts, NewRecord, Truncated, Window},
 };
 use busbar_proto::{
     Offset, PartitionId,
@@ -133,6 +137,14 @@ pub(super) struct PartitionReader {
     pub(in crate::group) core: Arc<Core>,
     pub(in crate::group) window: Window<BufferedRecord>,
     pub(in crate::group) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
+    /// The records that an operator has skipped, and that the application still holds.
+    pub(super) skipped_in_flight: BTreeSet<Offset>,
+    /// The highest log start that the window was truncated to.
+    log_start: Offset,
+    /// The removed records that the application has not heard of.
+    unreported: Option<Truncated>,
+    /// Records that were dropped as removed, since the last call of `take_events`.
+    removed: u64,
     options: ReadOptions,
     solo: SoloAccess,
     batches: VecDeque<FetchedBatch>,
@@ -169,6 +181,10 @@ impl PartitionReader {
             dispatcher: Dispatcher::new(owned.claim.partition, owned.control.clone(), &mut window),
             read_up_to: window.next_offset(),
             window,
+            skipped_in_flight: BTreeSet::new(),
+            log_start: Offset::ZERO,
+            unreported: None,
+            removed: 0,
             options,
             solo,
             batches: VecDeque::new(),
@@ -275,6 +291,7 @@ impl PartitionReader {
             leases,
             filtered: std::mem::take(&mut self.filtered),
             malformed: std::mem::take(&mut self.malformed),
+            removed: std::mem::take(&mut self.removed),
             deferred_rescans: std::mem::take(&mut self.deferred_rescans),
             duplicates,
             expired,
@@ -288,11 +305,38 @@ impl PartitionReader {
         expired.len() as u64
     }
 
+    /// Gives up the unfinished records below the log start, and counts them.
+    pub(super) fn truncate(&mut self, log_start: Offset, clock: &Clock) {
+        if log_start > self.log_start {
+            self.log_start = log_start;
+            self.dispatcher.drop_duplicates(&mut self.window);
+        }
+
+        let Some(mut truncated) = self.window.truncate(self.log_start, clock) else { return };
+        self.removed += truncated.records;
+        if let Some(earlier) = self.unreported.take() {
+            truncated.offsets.start = truncated.offsets.start.min(earlier.offsets.start);
+            truncated.records += earlier.records;
+        }
+        self.unreported = Some(truncated);
+    }
+
+    /// Truncates the window, and returns the notice of all removed records that the application has not heard of.
+    fn report_removed(&mut self, owned: &AssignedPartition, log_start: Offset, clock: &Clock) -> Option<Next> {
+        self.truncate(log_start, clock);
+        let truncated = self.unreported.take()?;
+        Some(Next::Removed(RemovedRecords::new(&owned.topic, owned.claim.partition, truncated)))
+    }
+
     /// Returns the next record for the application.
     ///
     /// Records are decoded only on demand: the reader alternates between asking the window for a delivery and reading
     /// one more record, until the window delivers, the window is full, or nothing more has been fetched.
     pub(in crate::group) fn next(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
+        if let Some(notice) = self.report_removed(owned, owned.log_start.get(), clock) {
+            return notice;
+        }
+
         match self.dispatcher.gate(&mut self.window, turn, clock) {
             Gate::Pass => {}
             Gate::Duplicate(delivery_id, record, event) => return Next::Record(delivery_id, record, vec![event]),
@@ -428,7 +472,7 @@ impl PartitionReader {
             }
         }
         self.opener = BatchOpener::default();
-        self.open_batch(owned, fetched, records)
+        self.open_batch(owned, fetched, records, clock)
     }
 
     /// Decides how to reach `position` once all fetched batches are read. Returns `None` if the position has changed.
@@ -498,6 +542,7 @@ impl PartitionReader {
         owned: &AssignedPartition,
         fetched: FetchedBatch,
         records: Option<BatchRecords>,
+        clock: &Clock,
     ) -> Option<Next> {
         let core = self.core.clone();
         let partition = owned.claim.partition;
@@ -506,8 +551,7 @@ impl PartitionReader {
 
         self.read_up_to = fetched.from;
         if fetched.follows_removed {
-            let truncated = self.window.truncate(fetched.from)?;
-            return Some(Next::Removed(RemovedRecords::new(&owned.topic, partition, truncated)));
+            return self.report_removed(owned, fetched.from, clock);
         }
 
         self.window.skip_to(fetched.from);

@@ -1,5 +1,5 @@
-//! The task that answers questions about single records, which the coordinator passes on for `busbar why`. It keeps one
-//! call open, so an unasked member pays nothing per record.
+//! The task that answers questions about single records, which the coordinator passes on for `busbar why` and
+//! `busbar group skip`. It keeps one call open, so an unasked member pays nothing per record.
 
 use std::{sync::Arc, time::Duration};
 
@@ -103,7 +103,13 @@ impl Inspector {
                 && owned.claim.partition.get() == question.partition
         })?;
 
-        let mut inspection = owned.inspect(Offset::new(question.offset), &self.member.clock())?;
+        let offset = Offset::new(question.offset);
+        if question.skips {
+            self.skip(&owned, offset)?;
+        }
+
+        let mut inspection = owned.inspect(offset, &self.member.clock())?;
+        inspection.can_skip = true;
         if matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued) {
             self.add_obstacle(&owned, &mut inspection);
         }
@@ -113,6 +119,18 @@ impl Inspector {
         }
         inspection.dead_letter_topic = Some(self.member.dlq.topic_of(&owned.topic).unwrap_or_default());
         Some(inspection)
+    }
+
+    /// Finishes a record for `busbar group skip`. After `None`, the coordinator edits the last commit instead.
+    fn skip(&self, owned: &AssignedPartition, offset: Offset) -> Option<()> {
+        let events = owned.skip(offset, &self.member.clock())?;
+        let group = self.member.options.group.as_str();
+        tracing::warn!(group, topic = %owned.topic, partition = %owned.claim.partition, %offset, "an operator has skipped a record");
+
+        self.member.handle_events(events);
+        // The next record with its key may be delivered now.
+        self.member.inbox.wake();
+        Some(())
     }
 
     /// Adds what holds back a waiting record from outside its partition's window.

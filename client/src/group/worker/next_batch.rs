@@ -23,6 +23,29 @@ pub(in crate::group) async fn collect(
 ) -> Result<Vec<Received>, GroupError> {
     let member = consumer.handle().member;
     widen_windows(&member, records_max.min(RECORDS_MAX));
+
+    loop {
+        let mut batch = fill(consumer, &member, records_max, wait).await?;
+        if batch.is_empty() {
+            return Ok(batch);
+        }
+
+        // A trim may have come during the wait. The window drops the records that it gets back.
+        let is_removed =
+            |record: &mut Received| record.in_window().is_some_and(|(owned, id)| owned.is_removed(id.offset));
+        batch.extract_if(.., is_removed).for_each(Received::give_back);
+        if !batch.is_empty() {
+            return Ok(batch);
+        }
+    }
+}
+
+async fn fill(
+    consumer: &mut GroupConsumer,
+    member: &Member,
+    records_max: usize,
+    wait: Duration,
+) -> Result<Vec<Received>, GroupError> {
     let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
 
     // Otherwise a lease would expire, or a rebalance take a record, before the application has seen it.

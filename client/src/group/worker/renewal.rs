@@ -106,7 +106,7 @@ impl Renewal {
                 Some(HandlerError::retry(format!("its handler was cancelled after {limit:?}")))
             }
             LeaseEnd::Lost(error) => {
-                tracing::warn!(%error, "a handler is cancelled, because its record is delivered again");
+                tracing::warn!(%error, "a handler is cancelled, because its lease is lost");
                 None
             }
         }

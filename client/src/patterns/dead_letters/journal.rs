@@ -49,6 +49,11 @@ pub(super) fn name_of(topic: &str) -> String {
     format!("{topic}{SUFFIX}")
 }
 
+/// The dead-letter topic that a journal of this name would belong to.
+pub(crate) fn topic_of_journal(journal: &str) -> Option<&str> {
+    journal.strip_suffix(SUFFIX).filter(|topic| !topic.is_empty())
+}
+
 /// One record of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Entry {

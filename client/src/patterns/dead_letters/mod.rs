@@ -24,6 +24,7 @@ mod routing;
 
 use std::sync::Arc;
 
+pub(crate) use self::journal::topic_of_journal;
 pub use self::{
     discard::DiscardReport,
     error::DeadLetterError,

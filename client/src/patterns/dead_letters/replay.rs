@@ -93,7 +93,7 @@ impl DeadLetters {
     ///
     /// Each record is published as it was originally, with an added header `busbar-dlq-replayed` that holds the dead
     /// letter's location. The dead letters stay in their topic. The replay is recorded in the topic `<topic>.replays`,
-    /// which is created if it is missing.
+    /// which is created once the topic has a dead letter.
     ///
     /// A warning is logged before the first record for a [compacted](ReplayReport::compacted) topic.
     /// [`Self::plan_replay`] names such topics without a change.
@@ -118,6 +118,10 @@ impl DeadLetters {
         to: Option<String>,
     ) -> BoxFuture<'_, Result<ReplayReport, DeadLetterError>> {
         Box::pin(async move {
+            if let Some(others) = self.count_without_dead_letters().await? {
+                return Ok(ReplayReport { others, ..ReplayReport::default() });
+            }
+
             let mut replay = Replay::open(self).await?;
             replay.resume_unfinished(to.as_deref()).await?;
             // Use the history already read: another node may not know a new journal topic yet.
@@ -126,6 +130,19 @@ impl DeadLetters {
             replay.report.others = letters.non_dead_letters();
             Ok(replay.report)
         })
+    }
+
+    /// The number of the topic's records, if it has neither a dead letter nor a journal. A replay of such a topic, as
+    /// of `orders` in place of `orders.dlq`, must not leave a journal behind.
+    async fn count_without_dead_letters(&self) -> Result<Option<u64>, DeadLetterError> {
+        let journal = bounds(&self.cluster, &journal::name_of(&self.topic)).await;
+        if !journal.is_err_and(|error| error.reason() == Some(Reason::UnknownTopic)) {
+            return Ok(None);
+        }
+
+        let mut letters = self.read_with(History::default(), DeadLetterFilter::all()).await?;
+        let first = letters.next().await?;
+        Ok(first.is_none().then(|| letters.non_dead_letters()))
     }
 }
 

@@ -93,8 +93,10 @@ impl Leases {
         }
     }
 
-    /// Reads the new records, and ends the leases, delays and lifetimes that are over.
+    /// Reads the new records, drops the trimmed ones, and ends the leases, delays and lifetimes that are over.
     pub(super) fn advance(&mut self, log: &Log, clock: &Clock) {
+        self.dropped += log.start.saturating_sub(self.next);
+        self.next = self.next.max(log.start);
         self.read_new_jobs(log, clock);
 
         for offset in self.unavailable.take_due(clock.now) {
@@ -113,7 +115,10 @@ impl Leases {
             }
 
             let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
-            if is_waiting && job.times.is_expired(clock.shared_ms) {
+            if offset < log.start && !matches!(job.phase, Phase::Leased { .. }) {
+                self.unavailable.forget(job.record.offset);
+                dropped_offsets.push(offset);
+            } else if is_waiting && job.times.is_expired(clock.shared_ms) {
                 self.unavailable.forget(job.record.offset);
                 job.give_up_as_expired(clock);
                 if !self.rules.keeps_expired {

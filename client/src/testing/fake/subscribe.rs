@@ -36,6 +36,7 @@ enum Next {
     Send { batch: Bytes, end: u64, fault: SubscribeFault, high_watermark: u64 },
     Pass(Passed),
     CaughtUp { high_watermark: u64 },
+    LogStart(Opened),
     End(Refusal),
 }
 
@@ -71,18 +72,17 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
 
 impl Subscription {
     async fn run(self) {
-        let mut next = match self.begin() {
-            Ok((next, opened)) => {
-                self.send(Event::Opened(opened)).await;
-                next
-            }
+        let mut opened = match self.begin() {
+            Ok(opened) => opened,
             Err(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
         };
+        self.send(Event::Opened(opened)).await;
 
+        let mut next = opened.start_offset;
         let mut last_sent = None;
         loop {
             let step = tokio::select! {
-                step = self.shared.until(|state| self.look(state, next, last_sent)) => step,
+                step = self.shared.until(|state| self.look(state, opened, next, last_sent)) => step,
                 () = self.events.closed() => return,
             };
 
@@ -96,6 +96,10 @@ impl Subscription {
                     *self.credit.lock() -= limits::PASSED_CREDIT_BYTES as i64;
                     self.send(Event::Passed(passed)).await;
                 }
+                Next::LogStart(moved) => {
+                    opened = moved;
+                    self.send(Event::Opened(moved)).await;
+                }
                 Next::End(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
                 Next::Send { batch, end, fault, high_watermark } => {
                     if !self.deliver(batch, fault, high_watermark).await {
@@ -107,7 +111,7 @@ impl Subscription {
         }
     }
 
-    fn begin(&self) -> Result<(u64, Opened), Refusal> {
+    fn begin(&self) -> Result<Opened, Refusal> {
         let mut state = self.shared.state.lock();
         let partition = state.by_id(&self.open.topic_id, self.open.partition)?;
         let log_start = partition.log.start;
@@ -125,7 +129,7 @@ impl Subscription {
             Some(From::AtTimeMs(time_ms)) => partition.log.at_time(time_ms).unwrap_or(high_watermark),
             Some(From::Earliest(_)) | None => log_start,
         };
-        Ok((start_offset, Opened { start_offset, log_start, high_watermark }))
+        Ok(Opened { start_offset, log_start, high_watermark })
     }
 
     /// Returns the offset up to which this node may serve the partition.
@@ -144,7 +148,7 @@ impl Subscription {
 
     /// The step for a reader at offset `next`; `None` to wait for records or credit. `last_sent` is the high watermark
     /// of the last `CaughtUp`, which is sent only once for each watermark.
-    fn look(&self, state: &mut State, next: u64, last_sent: Option<u64>) -> Option<Next> {
+    fn look(&self, state: &mut State, opened: Opened, next: u64, last_sent: Option<u64>) -> Option<Next> {
         let partition = match state.by_id(&self.open.topic_id, self.open.partition) {
             Ok(partition) => partition,
             Err(refusal) => return Some(Next::End(refusal)),
@@ -155,6 +159,9 @@ impl Subscription {
             Err(refusal) => return Some(Next::End(refusal)),
         };
 
+        if opened.log_start < partition.log.start {
+            return Some(Next::LogStart(Opened { log_start: partition.log.start, high_watermark, ..opened }));
+        }
         if next < partition.log.start {
             return Some(Next::End(Refusal::new(Reason::OffsetOutOfRange, "retention moved the log start")));
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use busbar_client::{Client, DeadLetterFilter, DeadLetterPolicy, Reason};
+use busbar_client::{Client, DeadLetterFilter, DeadLetterPolicy, Reason, StartAt};
 
 use super::{SHORT, dead_letters, next, options, summaries, text, topic_with, until};
 
@@ -76,4 +76,29 @@ pub(super) async fn dead_letters_are_stored_and_replayed(client: &Client, name: 
     let again = next(&mut member).await?;
     ensure!((again.offset(), again.attempt()) == (2, 1), "{again:?}");
     Ok(())
+}
+
+pub(super) async fn a_trim_reaches_the_records_that_wait_for_a_retry(
+    client: &Client,
+    name: &str,
+) -> anyhow::Result<()> {
+    topic_with(client, name, ["a", "b"]).await?;
+    let mut member = client.group(name).topics([name]).build().await?;
+    let mut worker = client.group(format!("{name}.queue")).topics([name]).queue().build().await?;
+    for consumer in [&mut member, &mut worker] {
+        for _ in 0..2 {
+            next(consumer).await?.nack(Duration::from_secs(3600))?;
+        }
+        consumer.commit().await?;
+    }
+
+    client.admin().trim_topic(name, StartAt::Latest).run().await?;
+
+    until(async || {
+        ensure!(member.try_next()?.is_none(), "the member gets a trimmed record");
+        ensure!(worker.try_next()?.is_none(), "the worker gets a trimmed record");
+        let queue = client.queue(worker.group()).describe().await?;
+        Ok(member.stats().skipped == 2 && queue.partitions[0].dropped == 2)
+    })
+    .await
 }

@@ -59,9 +59,17 @@ pub struct Rights<'a> {
     pub(super) principal: &'a str,
     pub(super) native: Vec<&'a Rule>,
     pub(super) kafka: Vec<&'a KafkaRule>,
+    pub(super) has_strict_journals: bool,
 }
 
 impl<'a> Rights<'a> {
+    /// If `is_strict`, the replay journal of `T.dlq` is implied only by the right to publish to or manage `T`. Otherwise
+    /// the right to publish to any topic implies it.
+    #[must_use]
+    pub fn with_strict_journals(self, is_strict: bool) -> Self {
+        Self { has_strict_journals: is_strict, ..self }
+    }
+
     /// Decides a request.
     pub fn decide(&self, access: Access<'_>) -> Decision<'a> {
         self.decide_with(access, None)
@@ -84,7 +92,7 @@ impl<'a> Rights<'a> {
 
     /// Decides a request by whichever kinds of rules apply to the caller. With `producers`, the catalog's producer
     /// names, native rules also let an outbox relay claim a name that is available to the caller.
-    pub(in crate::catalog) fn decide_with(&self, access: Access<'_>, producers: Option<&Producers>) -> Decision<'a> {
+    pub fn decide_with(&self, access: Access<'_>, producers: Option<&Producers>) -> Decision<'a> {
         if let Access::Transaction(id) | Access::DescribeTransaction(id) = access
             && let Some(owner) = TransactionalId::temporary_owner(id)
             && owner == PrincipalTag::of(self.principal).as_str()
@@ -97,7 +105,8 @@ impl<'a> Rights<'a> {
             return kafka.decide(access);
         }
 
-        let native = NativeRights { principal: self.principal, rules: &self.native, limited_by: None };
+        let Self { principal, has_strict_journals, .. } = *self;
+        let native = NativeRights { principal, rules: &self.native, limited_by: None, has_strict_journals };
         let by_native = native.decide_with(access, producers);
         if self.kafka.is_empty() || matches!(by_native, Decision::Denied(_)) {
             return by_native;

@@ -106,7 +106,7 @@ impl Acls {
         let native = own.chain(self.by_prefix.iter().filter(|rule| rule.applies_to(principal))).collect();
         let named = requester.users().filter_map(|(user, _)| self.kafka.get(user)).flatten();
         let kafka = named.filter(|rule| requester.is_named_by(&rule.acl) && requester.is_at(&rule.acl.host)).collect();
-        Rights { all: self, principal, native, kafka }
+        Rights { all: self, principal, native, kafka, has_strict_journals: false }
     }
 
     pub(in crate::catalog) fn add(

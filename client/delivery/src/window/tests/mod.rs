@@ -2,6 +2,7 @@
 
 mod dedup_model;
 mod model;
+mod operator;
 mod postponed;
 mod recovery;
 mod spill;
@@ -273,6 +274,7 @@ fn after_two_crashes_poison_candidates_are_committed_and_delivered_one_by_one() 
     assert_eq!(last.deliver(), Some((0, 3)));
     let mut end = last.next_owner(&snapshot);
     end.take(0..4);
+    assert_eq!(end.deliver(), None, "the dead letter takes the solo turn");
     assert_eq!(end.window.take_pending_dlq(9), [Offset::ZERO], "three deliveries, the last one never settled");
     let dlq_entry = end.window.dlq_entry(Offset::ZERO).expect("a pending dead letter");
     assert_eq!(dlq_entry.deliveries, 3);

@@ -100,7 +100,7 @@ fn spilled_records_that_the_log_has_lost_free_their_keys() {
     assert_eq!(work(&mut fixture, &log, |_| Some(HOUR)).len(), 3);
     fixture.advance(HOUR);
     // Retention has removed the first record, and compaction the second.
-    assert_eq!(fixture.window.truncate(Offset::new(1)).map(|removed| removed.records), Some(1));
+    assert_eq!(fixture.window.truncate(Offset::new(1), &fixture.clock).map(|removed| removed.records), Some(1));
     assert_eq!(fixture.deliver(), Some((3, 1)));
     assert!(fixture.ack(3, 1).is_ok());
     assert!(fixture.take_of_key(2, log[2]));

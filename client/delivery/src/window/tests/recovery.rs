@@ -157,3 +157,60 @@ fn an_old_successor_of_a_fast_member_isolates_no_more_than_its_own_lookahead() {
 
     assert_eq!(run(&mut successor_of_0_4(&crashed), 60_000, u64::MAX).solo, 4096);
 }
+
+/// An owner for which records 0 and 1 are poison candidates, and 0 has crashed its owner in this many deliveries.
+fn with_candidates(deliveries: u32) -> Fixture {
+    let history = [(Offset::ZERO, DeliveryHistory { deliveries, in_flight: true, ..DeliveryHistory::NONE })].into();
+    let end = Offset::new(2);
+    Fixture::new(policy(), 0, State { delivered_up_to: end, retried_up_to: end, history, ..State::default() })
+}
+
+/// Asks for a delivery, commits, and asks again.
+fn deliver_with_commit(owner: &mut Fixture) -> Option<(u64, u32)> {
+    let first = owner.deliver();
+    owner.commit();
+    first.or_else(|| owner.deliver())
+}
+
+#[test]
+fn the_next_candidate_waits_until_a_dead_letter_is_stored_and_committed() {
+    for is_rejected in [false, true] {
+        let mut owner = with_candidates(if is_rejected { 1 } else { 3 });
+        owner.take(0..2);
+        if is_rejected {
+            assert_eq!(deliver_with_commit(&mut owner), Some((0, 2)));
+            owner.window.reject(Offset::ZERO, 2, "no".into(), &owner.clock).expect("leased");
+        }
+
+        assert_eq!(deliver_with_commit(&mut owner), None);
+        assert_eq!(owner.window.take_pending_dlq(9), [Offset::ZERO]);
+        owner.window.dead_lettered(Offset::ZERO, &owner.clock);
+        assert_eq!(owner.deliver(), None);
+
+        assert_eq!(owner.commit().offset, Offset::new(1));
+        assert_eq!(owner.deliver(), Some((1, 1)));
+    }
+}
+
+#[test]
+fn a_poison_records_dead_letter_waits_for_the_slot_and_holds_up_no_release() {
+    let mut owner = with_candidates(3);
+    owner.take(0..1);
+
+    assert_eq!(owner.window.deliver(&owner.clock, None), None);
+
+    assert!(!owner.window.has_pending_dlq());
+    assert_eq!(owner.window.unsettled(), 0);
+}
+
+#[test]
+fn a_dead_letter_that_cannot_be_stored_stops_the_others_only_for_a_while() {
+    let mut owner = with_candidates(3);
+    owner.take(0..2);
+    assert_eq!(deliver_with_commit(&mut owner), None);
+    assert_eq!(owner.window.wake_at(&owner.clock), Some(owner.clock.now + crate::window::recovery::LETTER_WAIT));
+
+    owner.advance(crate::window::recovery::LETTER_WAIT);
+
+    assert_eq!(deliver_with_commit(&mut owner), Some((1, 1)));
+}

@@ -205,9 +205,9 @@ fn after_a_crash_only_the_records_that_were_taken_back_are_suspects() {
 fn retention_counts_spilled_and_unread_records_but_not_finished_ones() {
     let mut partition = Partition::new(10, (0..100).map(|n| (n % 2 == 1).then_some(HOUR_MS)).collect());
     partition.work_until(START_MS);
-    let truncated = partition.fixture.window.truncate(Offset::new(130));
+    let truncated = partition.fixture.window.truncate(Offset::new(130), &partition.fixture.clock);
     assert_eq!(truncated, Some(Truncated { offsets: Offset::new(1)..Offset::new(130), records: 50 + 30 }));
-    assert_eq!(partition.fixture.window.truncate(Offset::new(130)), None);
+    assert_eq!(partition.fixture.window.truncate(Offset::new(130), &partition.fixture.clock), None);
     assert_eq!(partition.fixture.commit().offset, Offset::new(130));
 }
 

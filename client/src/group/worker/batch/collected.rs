@@ -171,7 +171,7 @@ impl Batch {
         }
 
         if let Err(late) = record.settle_by(result) {
-            tracing::debug!(%late, "a record was settled too late, and is delivered again");
+            tracing::debug!(%late, "a record was settled too late");
             self.release_successors(index);
         }
     }
