@@ -12,7 +12,7 @@ use std::{
 
 use busbar_client::{
     BatchWorkerBuilder, Client, ClientError, FromJob, GroupBuilder, GroupError, GroupHandle, HandlerError, Job, Record,
-    TopicOptions, testing::TestBroker,
+    StartAt, TopicOptions, testing::TestBroker,
 };
 use parking_lot::Mutex;
 use tokio::{task::JoinHandle, time::sleep};
@@ -121,6 +121,21 @@ async fn a_batch_ends_at_its_size_or_its_time_however_few_keys_there_are() {
             database.assert_keys_in_order(keys);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_gets_no_record_that_was_trimmed_while_its_batch_filled() {
+    let client = broker_with(3, 10).await;
+    let database = Database::default();
+    let builder = client.group("g").topics(["t"]).worker().batches(10, 5 * SECOND);
+    let _worker = database.start(builder, async |_| Ok(())).await;
+    sleep(SECOND).await;
+
+    client.admin().trim_topic("t", StartAt::Latest).run().await.expect("trimmed");
+    publish(&client, 3..4, 10).await;
+
+    database.wait_for(1).await;
+    assert_eq!(database.values(), [3]);
 }
 
 #[tokio::test(start_paused = true)]

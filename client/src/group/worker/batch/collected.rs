@@ -142,14 +142,16 @@ impl Batch {
         holds_up_key
     }
 
-    /// The records of `part` that a call may get. Those that another member has or waits for are given back.
+    /// The records of `part` that a call may get. Those that another member has or waits for are given back, and so are
+    /// those that a trim has removed meanwhile.
     pub(super) fn runnable(&mut self, part: Range<usize>) -> Vec<usize> {
         let mut indexes = Vec::new();
         for index in part {
             let Some(record) = &self.records[index] else { continue };
-            let is_revoking = record.in_window().is_some_and(|(owned, _)| owned.is_revoking());
+            let is_leaving =
+                record.in_window().is_some_and(|(owned, id)| owned.is_revoking() || owned.is_removed(id.offset));
             // An extension tells at once whether the lease still runs.
-            if is_revoking || self.leases.is_lost[index] || record.extend(Duration::ZERO).is_err() {
+            if is_leaving || self.leases.is_lost[index] || record.extend(Duration::ZERO).is_err() {
                 self.give_back(index);
             } else {
                 indexes.push(index);
