@@ -1,4 +1,4 @@
-//! Lists the records that the group `billing` gave up, with the reasons, and replays them to their original topic. That
+//! Lists the records that the group `billing` gave up, with the reasons, and replays them to that group alone. That
 //! helps with records that failed during an outage. Each dead letter is replayed once, however often this program is
 //! run or interrupted.
 //!
@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_client::{Client, DeadLetterFilter};
+use busbar_client::{Client, DeadLetterFilter, GroupReplay};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -29,7 +29,9 @@ async fn main() -> anyhow::Result<()> {
     }
     println!("reasons: {reasons:?}");
 
-    let report = dead.replay(DeadLetterFilter::pending().of_group("billing"), None).await?;
-    println!("{} dead letters replayed to {:?}", report.replayed(), report.to.keys());
+    let letters = DeadLetterFilter::pending().of_group("billing");
+    let report = dead.replay_to_group(letters, GroupReplay::default()).await?;
+    println!("{} dead letters replayed", report.replayed());
+    report.warnings.iter().for_each(|warning| println!("warning: {warning}"));
     Ok(())
 }

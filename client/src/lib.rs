@@ -213,10 +213,10 @@ pub use self::{
     },
     patterns::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
-        DiscardReport, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay, RelayBuilder,
-        RelayError, RelayHandle, RelayStats, ReplayReport, Replier, ReplierStats, ReplyError, Request, RequestError,
-        RequestReport, RequestStatus, Requester, RequesterBuilder, RequesterStats, Responder, ResponderBuilder,
-        ResponderError, ShadowBuilder, ShadowError, ShadowFollower, ShadowStats,
+        DiscardReport, GroupReplay, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay,
+        RelayBuilder, RelayError, RelayHandle, RelayStats, ReplayReport, Replier, ReplierStats, ReplyError, Request,
+        RequestError, RequestReport, RequestStatus, Requester, RequesterBuilder, RequesterStats, Responder,
+        ResponderBuilder, ResponderError, ShadowBuilder, ShadowError, ShadowFollower, ShadowStats,
     },
     producer::{
         Attempt, AttemptOutcome, BreakerState, BrokerStats, CircuitBreaker, Delivered, Delivery, DeliveryReport,

@@ -9,6 +9,8 @@ pub const CLUSTER_ID: &str = "busbar-cluster-id";
 pub const NODE_ID: &str = "busbar-node-id";
 /// The version that a consumer group member names when it opens its stream. Policies select canaries by it.
 pub const MEMBER_VERSION: &str = "busbar-member-version";
+/// Set to `true` on a `Member` stream by a client that reads its group's replay topics.
+pub const REPLAY_TOPICS: &str = "busbar-replay-topics";
 /// The name that a client gives itself in its requests. Operators see the client and its rates under this name.
 pub const CLIENT_NAME: &str = "busbar-client-name";
 /// The start of the [`CLIENT_NAME`] of a client that publishes for callers of the HTTP API.

@@ -39,6 +39,8 @@ pub mod offset;
 pub mod pattern;
 pub mod policy;
 #[doc(hidden)]
+pub mod replay_topic;
+#[doc(hidden)]
 pub mod size;
 #[cfg(test)]
 mod testing;

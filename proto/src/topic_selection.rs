@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{NamePattern, Reason, Refusal, TopicName, limits};
+use crate::{NamePattern, Reason, Refusal, TopicName, limits, replay_topic::ReplayTopic};
 
 /// The length of the tag in the name of a principal's reply topic.
 const REPLY_TAG_BYTES: usize = 32;
@@ -100,11 +100,12 @@ impl TopicSelection {
     }
 }
 
-/// Whether a name is that of a default dead-letter topic, of its journal, or of a default reply topic.
+/// Whether a name is that of a default dead-letter topic, of its journal, of a replay topic, or of a default reply topic.
 fn is_derived(name: &str) -> bool {
     let is_tag = |tag: &str| tag.len() == REPLY_TAG_BYTES && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
     [".dlq", ".dlq.replays", ".replies"].iter().any(|suffix| name.ends_with(suffix))
         || name.rsplit_once(".replies.").is_some_and(|(_, tag)| is_tag(tag))
+        || ReplayTopic::of(name).is_some()
 }
 
 /// Refuses a pattern that no topic can match, such as a regular expression. Its reader would wait for ever.
@@ -131,6 +132,7 @@ mod tests {
         for name in ["o.eu", "o.dlq.eu", "o.replays", "o.replies.eu"] {
             assert!(selection.matches(name), "{name}");
         }
+        assert!(!selection.matches("o.eu.for-group.billing.replay"));
         let private_replies = format!("o.eu.replies.{}", "0f".repeat(16));
         for name in ["o", "o.named", "o.test.1", "o.failed", "o.dlq", "o.a.dlq.replays", "o.replies", &private_replies]
         {

@@ -204,6 +204,9 @@ test("dead letters are read, explained and replayed, only those selected", async
   await click(dialog, "Close");
   await letters.filter({ hasText: MARKUP }).getByRole("checkbox").check();
   await click(page, "Replay 1 selected");
+  await shows(dialog, "To mailer in mails");
+  await shows(dialog, "Group mailer has no running member");
+  await dialog.getByLabel("Replay to").selectOption("topic");
   await shows(dialog, "To mails");
   assert.equal((await cluster.read("mails")).length, 3);
   await click(dialog, "Replay");
@@ -214,6 +217,27 @@ test("dead letters are read, explained and replayed, only those selected", async
   );
   await page.getByRole("navigation").getByRole("link", { name: "Dead letters" }).click();
   await eventually(async () => assert.match(await rows(page, "Dead-letter topics").innerText(), /mailer.*\t2\t1\t0$/s));
+});
+
+test("a dead letter is replayed to its group, with a corrected value", async () => {
+  await createTopic("prices");
+  await cluster.publish("prices", [{ value: "7,25" }]);
+  const member = ["sub", "prices", "--group", "pricing", "--until", "end"];
+  await cluster.run([...member, "--max-deliveries", "1", "--exec", "exit 3"]);
+  const page = await open("dead-letters/prices.dlq");
+  const dialog = page.getByRole("dialog");
+  const letters = rows(page, "Dead letters");
+  await letters.getByRole("checkbox").check();
+  await click(page, "Replay 1 selected");
+  await dialog.getByLabel("Corrected value").fill("7.25");
+  await shows(dialog, "To pricing in prices");
+  await click(dialog, "Replay");
+  await shows(page, "Nothing is waiting");
+  assert.equal((await cluster.read("prices")).length, 1);
+  assert.deepEqual(
+    (await cluster.read("prices.for-group.pricing.replay")).map(({ value }) => value),
+    ["7.25"],
+  );
 });
 
 test("a policy is validated, applied, changed and rolled back", async () => {

@@ -2,15 +2,18 @@
 //! client library (`DeadLetters`) does the work; this module has the arguments and the output.
 
 use std::{
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, UNIX_EPOCH},
 };
 
-use anyhow::ensure;
-use busbar_client::{Client, DeadLetterFilter, DeadLetterRecord};
-use busbar_proto::{GroupName, TopicName};
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, DeadLetterFilter, DeadLetterRecord, GroupReplay};
+use busbar_proto::{GroupName, TopicName, limits::LARGE_BATCH_BYTES_MAX};
 use busbar_views::{
-    dead_letters::{self, DeadLetterTopic, Discard, Metadata, Replay, ReplayTarget},
+    dead_letters::{self, DeadLetterTopic, Discard, Metadata, Recipient, Replay, ReplayTarget},
     record::RecordView,
 };
 use clap::{Subcommand, builder::NonEmptyStringValueParser};
@@ -37,8 +40,8 @@ enum Command {
     List(ListArgs),
     /// Print dead letters with their metadata, oldest first
     Show(ShowArgs),
-    /// Publish dead letters again, each once, to their source topic or another one. The next replay finishes an
-    /// interrupted one, even after a crash
+    /// Replay dead letters, each once: with --to-group to the group that gave them up, otherwise to all groups of a
+    /// topic. The next replay finishes an interrupted one, even after a crash
     Replay(ReplayArgs),
     /// Give up waiting dead letters, so that replays leave them out. The records stay in the topic
     Discard(DiscardArgs),
@@ -104,6 +107,18 @@ struct ShowArgs {
 struct ReplayArgs {
     #[command(flatten)]
     selection: SelectionArgs,
+    /// Replay each dead letter only to the group or queue that gave it up; no other reader gets the record again
+    #[arg(long, conflicts_with = "to")]
+    to_group: bool,
+    /// Correct the value of the one dead letter that is selected
+    #[arg(long, value_name = "TEXT", requires = "to_group", conflicts_with = "to", allow_hyphen_values = true)]
+    value: Option<String>,
+    /// Like --value, with the exact bytes of this file
+    #[arg(long, value_name = "FILE", requires = "to_group", conflicts_with_all = ["to", "value"])]
+    value_file: Option<PathBuf>,
+    /// Replay the dead letters from this topic even if they have no matching original record
+    #[arg(long, value_name = "TOPIC", requires = "to_group", conflicts_with = "to")]
+    trust: Option<TopicName>,
     /// Publish to this topic, partitioned by key [default: each dead letter's source topic and partition]
     #[arg(long, value_name = "TOPIC")]
     to: Option<TopicName>,
@@ -126,6 +141,34 @@ struct DiscardArgs {
     dry_run: bool,
     #[command(flatten)]
     common: CommonArgs,
+}
+
+impl ReplayArgs {
+    fn recipient(&self) -> anyhow::Result<Recipient> {
+        if !self.to_group {
+            return Ok(Recipient::Topic(self.to.as_ref().map(ToString::to_string)));
+        }
+
+        let mut options = GroupReplay::default();
+        if let Some(value) = &self.value {
+            options = options.value(value.clone());
+        }
+        if let Some(path) = &self.value_file {
+            options = options.value(read_value(path).with_context(|| format!("--value-file {}", path.display()))?);
+        }
+        if let Some(topic) = &self.trust {
+            options = options.trust(topic.as_str());
+        }
+        Ok(Recipient::Group(options))
+    }
+}
+
+fn read_value(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let most = u64::from(LARGE_BATCH_BYTES_MAX);
+    let mut value = Vec::new();
+    let bytes = File::open(path)?.take(most + 1).read_to_end(&mut value)?;
+    ensure!(bytes as u64 <= most, "no topic takes a value of more than {most} bytes");
+    Ok(value)
 }
 
 impl SelectionArgs {
@@ -325,6 +368,7 @@ async fn show(args: ShowArgs) -> anyhow::Result<()> {
 async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::waiting() };
     let selection = args.selection.narrow(selection);
+    let recipient = args.recipient()?;
     let client = args.common.server.connect().await?;
     args.selection.check_position(&client).await?;
     if args.to.as_ref() == Some(&args.selection.topic) {
@@ -333,10 +377,11 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
 
     let dead = client.dead_letters(args.selection.topic.as_str());
     output::report_data_loss();
-    let done = Replay::run(&dead, selection, args.to.as_ref().map(ToString::to_string), args.dry_run).await?;
+    let done = Replay::run(&dead, selection, recipient, args.dry_run).await?;
     if done.dry_run {
         done.warnings.iter().for_each(|warning| output::diagnose(format_args!("warning: {warning}")));
     }
+    done.group_warnings.iter().for_each(|warning| output::diagnose(format_args!("warning: {warning}")));
 
     // Also count the selected letters that were not replayed: unusable ones (`left_out`), those of deleted topics
     // (`homeless`), and those without a matching original record (`unverified`).
@@ -373,8 +418,9 @@ fn replayed_text(done: &Replay) -> String {
     let verb = if done.dry_run { "would be replayed" } else { "replayed" };
     let noun = if done.replayed == 1 { "letter" } else { "letters" };
     let mut text = format!("{} {noun} {verb}", done.replayed);
-    for (place, ReplayTarget { topic, letters }) in done.to.iter().enumerate() {
-        text.push_str(&format!("{} {letters} to {topic}", if place == 0 { ":" } else { "," }));
+    for (place, ReplayTarget { topic, group, letters }) in done.to.iter().enumerate() {
+        let target = group.as_ref().map_or_else(|| topic.clone(), |group| format!("group {group} in {topic}"));
+        text.push_str(&format!("{} {letters} to {target}", if place == 0 { ":" } else { "," }));
     }
 
     for (count, what) in [
@@ -382,7 +428,8 @@ fn replayed_text(done: &Replay) -> String {
         (done.compacted, "of them are for compacted topics"),
         (done.left_out, "can't be replayed: they are too large, truncated or undecodable, or lack a required key"),
         (done.homeless, "came from deleted topics: replay them to another topic with --to"),
-        (done.unverified, "have no matching original record: if you trust them, name the topic with --to"),
+        (done.unverified, "have no matching original record: if you trust them, name the topic with --to or --trust"),
+        (done.refused, "can't be replayed to their group"),
         (done.others, "records are not dead letters"),
     ] {
         if count > 0 {
@@ -409,7 +456,7 @@ mod tests {
             let replayed = to.iter().map(|target| target.letters).sum();
             replayed_text(&Replay { dry_run, replayed, taken_up, left_out, to, ..Replay::default() })
         };
-        let target = |topic: &str, letters| ReplayTarget { topic: topic.to_owned(), letters };
+        let target = |topic: &str, letters| ReplayTarget { topic: topic.to_owned(), group: None, letters };
         assert_eq!(done(vec![], 0, 0, false), "0 letters replayed");
         assert_eq!(done(vec![target("t", 1)], 0, 0, false), "1 letter replayed: 1 to t");
         assert_eq!(

@@ -126,8 +126,8 @@ async fn wait_for_exit(mut child: Child, input: &Bytes) -> anyhow::Result<Exited
     Ok(Exited { status, stdout: stdout.into() })
 }
 
-/// Builds `BUSBAR_TOPIC`, `_PARTITION`, `_OFFSET` and `_TIMESTAMP`, `_ATTEMPT` and `_KEY` if present, and
-/// `_HEADER_NAME` for each header. The environment can't hold NUL bytes, so such a value is base64-encoded under
+/// Builds `BUSBAR_TOPIC`, `_PARTITION`, `_OFFSET` and `_TIMESTAMP`, `_ATTEMPT`, `_REPLAY` and `_KEY` if present,
+/// and `_HEADER_NAME` for each header. The environment can't hold NUL bytes, so such a value is base64-encoded under
 /// `.._BASE64`. Values that are too long are left out.
 fn variables(record: &ConsumedRecord, attempt: Option<u32>) -> Vec<(OsString, OsString)> {
     let mut variables: Vec<(OsString, OsString)> = vec![
@@ -138,6 +138,9 @@ fn variables(record: &ConsumedRecord, attempt: Option<u32>) -> Vec<(OsString, Os
     ];
     if let Some(attempt) = attempt {
         variables.push(("BUSBAR_ATTEMPT".into(), attempt.to_string().into()));
+    }
+    if record.is_replay() {
+        variables.push(("BUSBAR_REPLAY".into(), "true".into()));
     }
 
     let key = record.key().map(|key| ("BUSBAR_KEY".to_owned(), key));

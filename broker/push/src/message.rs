@@ -44,9 +44,11 @@ pub(crate) struct Envelope<'a> {
 
 pub(crate) fn build(record: &Received, envelope: Envelope<'_>, secrets: &Secrets) -> (HeaderMap, Bytes) {
     let Envelope { group, topic_id, mode, attempt, now } = envelope;
-    // The event id includes the topic's id, so that event ids don't repeat when a topic is created again.
+    // The event id includes the topic's id, so that event ids don't repeat when a topic is created again. A replay
+    // has its place in the replay topic as its id, so that no service takes it for a repeat.
     let topic_id = u128::from_be_bytes(*topic_id.as_bytes());
-    let id = format!("{topic_id:032x}-{}-{}", record.partition(), record.offset());
+    let (_, partition, offset) = record.stored_at();
+    let id = format!("{topic_id:032x}-{partition}-{offset}");
     let view = RecordView::of(record);
     let event = BinaryEvent::new(&view, &id);
 
@@ -94,6 +96,9 @@ impl Headers {
         self.set("busbar-topic", record.topic());
         self.set_number("busbar-partition", record.partition().into());
         self.set_number("busbar-offset", record.offset());
+        if record.is_replay() {
+            self.set("busbar-replay", "true");
+        }
 
         let record_deadline = record.deadline().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
         let deadline = (now + settings.lease).min(record_deadline.unwrap_or(Duration::MAX));

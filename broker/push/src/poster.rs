@@ -159,7 +159,8 @@ impl Poster {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(self.topics.lineage(record.topic_id()).await?),
         };
-        Ok(lineage.id_at(record.partition(), record.offset()))
+        let (_, partition, offset) = record.stored_at();
+        Ok(lineage.id_at(partition, offset))
     }
 
     /// Posts a record while renewing the record's lease. A rebalance waits for a renewed lease, so no other member

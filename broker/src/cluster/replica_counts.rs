@@ -58,7 +58,11 @@ pub(crate) async fn wait_for_initial_nodes(local: &LocalNode, replicas: usize) -
 /// The most replicas of a topic whose dead letters or replays go to the topic `name`; 0 if there is no such topic.
 pub(crate) fn origin_replicas(catalog: &Catalog, name: &str) -> u32 {
     let by_suffix = match DerivedTopic::of(name) {
-        Some(DerivedTopic::DeadLetters { origin } | DerivedTopic::Journal { origin }) => Some(origin),
+        Some(
+            DerivedTopic::DeadLetters { origin }
+            | DerivedTopic::Journal { origin }
+            | DerivedTopic::Replays { origin, .. },
+        ) => Some(origin),
         Some(DerivedTopic::Replies { .. }) | None => None,
     };
     let origins = dead_letter_origins(catalog.entity_configs(), name).chain(by_suffix);

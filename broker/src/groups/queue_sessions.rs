@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::group::{GroupShard, queue::Change};
-use busbar_proto::GroupName;
+use busbar_machine::group::{GroupShard, PartitionKey, queue::Change};
+use busbar_proto::{GroupName, TopicId};
 
 /// Beyond this many isolations, a new one is allowed without being recorded.
 const ISOLATIONS_MAX: usize = 10_000;
@@ -15,6 +15,8 @@ const ISOLATIONS_MAX: usize = 10_000;
 const USE_TIME: Duration = Duration::from_secs(10);
 /// The partitions' leaders report a worker's last requests for up to this long after it has left.
 const REPORT_DELAY: Duration = Duration::from_secs(4);
+/// How long a replay partition's request for the turn keeps its twin from leasing.
+const TURN_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct QueueSessions {
@@ -24,6 +26,10 @@ pub(crate) struct QueueSessions {
     last_seen: BTreeMap<(GroupName, String), Instant>,
     /// For each worker that has a record alone: the node that leased it, its token, and the end of the lease.
     isolations: BTreeMap<(GroupName, u64), ((u64, u64), Instant)>,
+    /// When a worker last asked for the records of a replay topic.
+    replays_asked_at: BTreeMap<TopicId, Instant>,
+    /// When a partition of a replay topic last asked for its turn.
+    turns_wanted_at: BTreeMap<PartitionKey, Instant>,
 }
 
 impl QueueSessions {
@@ -51,10 +57,28 @@ impl QueueSessions {
         self.asked_at.get(group).is_some_and(|at| now < *at + USE_TIME)
     }
 
+    pub(crate) fn note_replay_request(&mut self, topic: TopicId, now: Instant) {
+        self.replays_asked_at.insert(topic, now);
+    }
+
+    pub(crate) fn were_replays_asked(&self, topic: TopicId, now: Instant) -> bool {
+        self.replays_asked_at.get(&topic).is_some_and(|at| now < *at + USE_TIME)
+    }
+
+    pub(crate) fn want_turn(&mut self, replays: PartitionKey, now: Instant) {
+        self.turns_wanted_at.insert(replays, now);
+    }
+
+    pub(crate) fn wants_turn(&self, replays: PartitionKey, now: Instant) -> bool {
+        self.turns_wanted_at.get(&replays).is_some_and(|at| now < *at + TURN_TIME)
+    }
+
     /// Returns the changes that remove the silent workers.
     pub(crate) fn expire(&mut self, shard: &GroupShard, now: Instant) -> Vec<Change> {
         self.isolations.retain(|_, (_, until)| *until > now);
         self.asked_at.retain(|_, at| now < *at + USE_TIME);
+        self.replays_asked_at.retain(|_, at| now < *at + USE_TIME);
+        self.turns_wanted_at.retain(|_, at| now < *at + TURN_TIME);
         self.left_at.retain(|_, at| now < *at + REPORT_DELAY);
 
         let before = std::mem::take(&mut self.last_seen);

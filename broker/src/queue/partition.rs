@@ -53,6 +53,8 @@ pub(crate) struct QueuePartition {
     pub(crate) backlog: Backlog,
     pub(crate) gate: Gate,
     pub(crate) is_shard_full: bool,
+    /// Unset while the partition's twin has the turn; see `service/queues/turns.rs`.
+    pub(crate) has_turn: bool,
     /// The charges for records that were handed back untried, until the partition's task refunds them.
     pub(crate) refunds: Vec<Charge>,
     /// Why dead letters can't be stored.
@@ -68,6 +70,7 @@ impl QueuePartition {
             backlog: Backlog::new(committed, settings, clock),
             gate: Gate::new(rules),
             is_shard_full: false,
+            has_turn: true,
             refunds: Vec::new(),
             dead_letter_error: None,
             native_principal: None,
@@ -100,6 +103,10 @@ impl QueuePartition {
 
     /// `redelivery` says which redeliveries the worker has room for.
     fn offer(&self, redelivery: Pick) -> Offer {
+        if !self.has_turn {
+            return Offer { new: false, redelivery: false, suspect: false };
+        }
+
         let may_grow = !self.is_shard_full || self.backlog.jobs.index().tried < TRIED_WHEN_FULL;
         Offer {
             new: self.backlog.first(Pick::New).is_some_and(|job| may_grow || self.backlog.jobs.is_handed_back(job)),

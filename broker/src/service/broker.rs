@@ -16,6 +16,7 @@ use super::{
     groups::{
         authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, canary_rollback::Rollbacks,
         edits::GroupEditHandler, handler::GroupHandler, inspection::InspectionHandler, kafka::KafkaGroups,
+        replays::ReplayHandler,
     },
     metadata::MetadataHandler,
     monitoring::MonitoringHandler,
@@ -69,6 +70,7 @@ pub struct Handlers {
     pub groups: GroupHandler,
     pub group_admin: AuthorizedGroupAdmin,
     pub group_edits: GroupEditHandler,
+    pub replays: ReplayHandler,
     pub kafka_groups: KafkaGroups,
     pub queues: QueueHandler,
     pub queue_admin: QueueAdmin,
@@ -107,6 +109,7 @@ impl Broker {
             producers: ProducerHandler::new(node.clone(), authorizer.clone()),
             fetch: FetchHandler::new(node.clone(), authorizer.clone()),
             groups: GroupHandler::new(node.clone(), authorizer.clone(), rollbacks.clone()),
+            replays: ReplayHandler::new(node.clone(), authorizer.clone()),
             group_edits: GroupEditHandler::new(node.clone(), authorizer.clone(), inspections.clone()),
             group_admin: AuthorizedGroupAdmin::new(node.clone(), authorizer.clone()),
             kafka_groups: KafkaGroups::new(node.clone(), authorizer.clone()),

@@ -28,6 +28,7 @@
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `relations` | a topic's companions and ancestors |
+//! | `derived_topics` | creates dead-letter topics and replay topics |
 //! | `upload` | brings the bucket up to date on request |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
@@ -44,6 +45,7 @@ mod broker;
 mod cluster_admin;
 mod context;
 mod delete_records;
+mod derived_topics;
 mod describe;
 pub mod diagnostics;
 pub mod entity_configs;

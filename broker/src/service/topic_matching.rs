@@ -1,9 +1,10 @@
-//! The topics that a reader's patterns match. Groups, queues and plain readers all get their topics from here.
+//! The topics that a reader's patterns match. Groups, queues and plain readers all get their topics from here. A
+//! group's replay topics are found in the same way.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Acls, Catalog, Topic, TopicKind};
-use busbar_proto::TopicSelection;
+use busbar_machine::catalog::{Access, Acls, Catalog, FeatureLevel, Topic, TopicKind};
+use busbar_proto::{GroupName, TopicSelection, replay_topic::ReplayTopic};
 use tokio::{sync::watch, time::Instant};
 
 use super::{RequestContext, authorization::Authorizer};
@@ -36,10 +37,17 @@ impl Matcher {
         Self { authorizer, context, selection, versions, rules, is_outdated: true, paused_until: timer_now() }
     }
 
+    pub(super) fn has_patterns(&self) -> bool {
+        self.selection.has_patterns()
+    }
+
     /// The matched topics that the caller may read, without those that were chosen for dead letters or journals.
     pub(super) fn find<'a>(&mut self, catalog: &'a Catalog) -> Vec<&'a Topic> {
         self.is_outdated = false;
         self.paused_until = timer_now() + PAUSE;
+        if !self.has_patterns() {
+            return Vec::new();
+        }
 
         // A queue's dead-letter topic becomes a companion only once the queue runs.
         let queues = catalog.entity_configs().queues().values();
@@ -55,6 +63,16 @@ impl Matcher {
                 && self.authorizer.allows(&self.context, Access::Subscribe(name))
         };
         catalog.topics().iter().filter(is_match).collect()
+    }
+
+    /// The caller's [`replay_topics`]. They may change whenever the matches may.
+    pub(super) fn find_replays<'a, 'n>(
+        &self,
+        catalog: &'a Catalog,
+        group: &GroupName,
+        origins: impl Iterator<Item = &'n str>,
+    ) -> Vec<&'a Topic> {
+        replay_topics(&self.authorizer, &self.context, catalog, group, origins)
     }
 
     /// Waits until [`Self::is_due`]. Cancel safe.
@@ -75,4 +93,21 @@ impl Matcher {
     pub(super) fn is_due(&self) -> bool {
         self.is_outdated && self.paused_until <= timer_now()
     }
+}
+
+/// A group's replay topics for `origins`, as far as they exist and the caller may read them.
+pub(super) fn replay_topics<'a, 'n>(
+    authorizer: &Authorizer,
+    context: &RequestContext,
+    catalog: &'a Catalog,
+    group: &GroupName,
+    origins: impl Iterator<Item = &'n str>,
+) -> Vec<&'a Topic> {
+    if catalog.feature_level() < FeatureLevel::V13 {
+        return Vec::new();
+    }
+
+    let names = origins.filter_map(|origin| ReplayTopic { origin, group: group.as_str() }.name().ok());
+    let topics = names.filter_map(|name| catalog.topics().by_name(name.as_str()));
+    topics.filter(|topic| authorizer.allows(context, Access::Subscribe(topic.name.as_str()))).collect()
 }

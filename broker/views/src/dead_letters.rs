@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use busbar_client::{
-    Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, LossWarning, Permission,
-    ReplayReport, Staleness,
+    Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, GroupReplay, LossWarning,
+    Permission, ReplayReport, Staleness,
 };
-use busbar_proto::limits::GROUP_NAME_BYTES_MAX;
+use busbar_proto::{limits::GROUP_NAME_BYTES_MAX, replay_topic::ReplayTopic};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -175,12 +175,42 @@ pub struct Replay {
     pub compacted: u64,
     /// What the replay overwrites, for people.
     pub warnings: Vec<String>,
+    /// Dead letters whose group can't get a replay, such as a Kafka group.
+    pub refused: u64,
+    /// The groups whose replayed records wait for a member.
+    pub waiting_groups: Vec<String>,
+    /// The groups that get records which they had not given up, among those that the caller may see.
+    pub other_groups: Vec<String>,
+    /// The last three keys, for people.
+    pub group_warnings: Vec<String>,
+}
+
+/// Who gets the replayed records.
+#[derive(Debug)]
+pub enum Recipient {
+    /// The group that gave each record up.
+    Group(GroupReplay),
+    /// All readers of this topic, or of each record's original topic.
+    Topic(Option<String>),
 }
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ReplayTarget {
+    /// For a replay to a group, the topic that the records came from.
     pub topic: String,
+    /// The only group that gets them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
     pub letters: u64,
+}
+
+impl ReplayTarget {
+    fn of((topic, letters): (String, u64)) -> Self {
+        match ReplayTopic::of(&topic) {
+            Some(replays) => Self { topic: replays.origin.to_owned(), group: Some(replays.group.to_owned()), letters },
+            None => Self { topic, group: None, letters },
+        }
+    }
 }
 
 impl Replay {
@@ -191,19 +221,39 @@ impl Replay {
     pub async fn run(
         dead: &DeadLetters,
         selection: DeadLetterFilter,
-        to: Option<String>,
+        recipient: Recipient,
         dry_run: bool,
     ) -> Result<Self, DeadLetterError> {
-        let report = if dry_run { dead.plan_replay(selection, to).await? } else { dead.replay(selection, to).await? };
+        let report = match recipient {
+            Recipient::Group(options) if dry_run => dead.plan_replay_to_group(selection, options).await?,
+            Recipient::Group(options) => dead.replay_to_group(selection, options).await?,
+            Recipient::Topic(to) if dry_run => dead.plan_replay(selection, to).await?,
+            Recipient::Topic(to) => dead.replay(selection, to).await?,
+        };
         let topic = dead.topic().to_owned();
         let replayed = report.replayed();
         let compacted = report.compacted.iter().filter_map(|topic| report.to.get(topic)).sum();
         let warnings =
             report.compacted.iter().map(|topic| LossWarning::CompactedReplay { topic }.to_string()).collect();
 
-        let ReplayReport { to, taken_up, left_out, homeless, unverified, others, .. } = report;
-        let to = to.into_iter().map(|(topic, letters)| ReplayTarget { topic, letters }).collect();
-        Ok(Self { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to, compacted, warnings })
+        let ReplayReport { taken_up, left_out, homeless, unverified, others, .. } = report;
+        Ok(Self {
+            topic,
+            dry_run,
+            replayed,
+            taken_up,
+            left_out,
+            homeless,
+            unverified,
+            others,
+            to: report.to.into_iter().map(ReplayTarget::of).collect(),
+            compacted,
+            warnings,
+            refused: report.refused.values().sum(),
+            waiting_groups: report.waiting_groups.into_iter().collect(),
+            other_groups: report.other_groups.into_iter().collect(),
+            group_warnings: report.warnings,
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 use busbar_client::{Admin, ClientError, GroupProgress, LossWarning, StartAt};
 use busbar_proto::{
     Reason, Refusal, TopicId, limits,
+    replay_topic::ReplayTopic,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -63,14 +64,16 @@ impl SavedOffset {
 /// The partitions that a reset may change.
 #[derive(Debug)]
 pub struct Selection {
-    /// Empty selects all topics.
+    /// Empty selects all topics but the replay topics.
     pub topics: BTreeSet<String>,
     pub partition: Option<u32>,
 }
 
 impl Selection {
     fn has(&self, topic: &str, partition: u32) -> bool {
-        (self.topics.is_empty() || self.topics.contains(topic)) && self.partition.is_none_or(|only| only == partition)
+        // Rewinding a replay topic repeats finished replays, so that must be asked for by name.
+        let is_among_all = self.topics.is_empty() && ReplayTopic::of(topic).is_none();
+        (is_among_all || self.topics.contains(topic)) && self.partition.is_none_or(|only| only == partition)
     }
 }
 

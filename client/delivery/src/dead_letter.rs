@@ -1,6 +1,6 @@
 //! The format of a dead letter: the original record, and headers that say where it is from and why it was given up.
 
-use busbar_proto::{Offset, PartitionId, limits, policy::PolicyRef};
+use busbar_proto::{Offset, PartitionId, batch::RecordView, limits, policy::PolicyRef};
 use bytes::Bytes;
 
 use crate::times::{DELIVER_AT, EXPIRES_AT};
@@ -12,6 +12,8 @@ pub const REASON_BYTES_MAX: usize = 1 << 10;
 pub const HEADERS_MAX: usize = limits::BATCH_BYTES_DEFAULT as usize / 2;
 /// The header that names the topic of the original record.
 pub const TOPIC_HEADER: &str = "busbar-dlq-topic";
+/// The header of a record in a replay topic with the original's offset and, after a space, its timestamp if known.
+pub const ORIGINAL_HEADER: &str = "busbar-dlq-original";
 
 /// The order in which parts are omitted from a dead letter that is too large for its topic.
 pub const OMIT_ORDER: [Part; 4] = [Part::Value, Part::Headers, Part::Key, Part::Reason];
@@ -65,6 +67,24 @@ pub fn stored_name(name: &str) -> String {
         DELIVER_AT => "busbar-dlq-deliver-at".to_owned(),
         EXPIRES_AT => "busbar-dlq-expires-at".to_owned(),
         name => name.to_owned(),
+    }
+}
+
+/// The value of [`ORIGINAL_HEADER`].
+pub fn original_position(offset: u64, timestamp_ms: Option<i64>) -> String {
+    timestamp_ms.map_or_else(|| offset.to_string(), |timestamp_ms| format!("{offset} {timestamp_ms}"))
+}
+
+/// Gives a record of a replay topic the offset and the timestamp of its original, as far as the record names them.
+pub fn restore_original_position(record: &mut RecordView) {
+    let Some(header) = record.header(ORIGINAL_HEADER).cloned() else { return };
+    let mut fields = std::str::from_utf8(&header).unwrap_or_default().split(' ');
+    // No log has an offset beyond `i64`, and callers compute with offsets.
+    if let Some(offset) = fields.next().and_then(|text| u64::try_from(text.parse::<i64>().ok()?).ok()) {
+        record.offset = Offset::new(offset);
+    }
+    if let Some(timestamp_ms) = fields.next().and_then(|text| text.parse().ok()) {
+        record.timestamp_ms = timestamp_ms;
     }
 }
 

@@ -73,6 +73,7 @@ rpcs! {
     ops::group_offsets_client::GroupOffsetsClient::new {
         skip_record(ops::SkipRecordRequest) -> ops::SkipRecordResponse;
         create_group(ops::CreateGroupRequest) -> ops::CreateGroupResponse;
+        prepare_replay(ops::PrepareReplayRequest) -> ops::PrepareReplayResponse;
     }
     ops::diagnostics_client::DiagnosticsClient::new {
         list_clients(ops::ListClientsRequest) -> ops::ListClientsResponse;

@@ -28,7 +28,7 @@ use super::{
     stats::GroupStats,
     worker::{next_batch, running},
 };
-use crate::{consumer::Item, context, resilience::breaker::BreakerState};
+use crate::{consumer::Item, context, error::ConsumeError, resilience::breaker::BreakerState};
 
 /// How many records one partition delivers before the next partition is polled.
 const RECORDS_PER_ROUND: u32 = 64;
@@ -473,7 +473,11 @@ impl GroupConsumer {
                     }
                 }
                 Item::Error(_, assignment_epoch, error) => {
-                    if self.member.partition(assignment_epoch).is_some_and(|owned| owned.resume()) {
+                    let owned = self.member.partition(assignment_epoch);
+                    if let (Some(owned), ConsumeError::Refused { refusal, .. }) = (&owned, &error) {
+                        self.member.abandon_denied_replays(owned, refusal);
+                    }
+                    if owned.is_some_and(|owned| owned.resume()) {
                         return Err(error.into());
                     } else {
                         tracing::debug!(%error, "ignoring an error of a partition that is being removed")

@@ -57,7 +57,8 @@ impl GroupHandle {
 
     /// This member's partitions, as topic and partition number. A worker of a queue has none.
     pub fn assignment(&self) -> Vec<(String, u32)> {
-        let owned = self.member.partitions();
+        let mut owned = self.member.partitions();
+        owned.retain(|owned| owned.origin.is_none());
         let mut partitions: Vec<_> = owned.iter().map(|it| (it.topic.to_string(), it.claim.partition.get())).collect();
         partitions.sort();
         partitions

@@ -20,7 +20,7 @@ pub struct PartitionClaim {
     /// The key of the partition's stored offset: `GROUP/TOPIC/PARTITION/TOPIC_ID`. The id keeps a new topic from
     /// inheriting the offsets of a deleted one with its name.
     pub key: String,
-    /// The topic.
+    /// The topic. For `offsets_from`, it may be a replay topic of the group, which has offsets of its own.
     pub topic: String,
     /// The partition.
     pub partition: u32,

@@ -210,7 +210,7 @@ impl Received {
         }
     }
 
-    /// The topic's id, which differs from that of a deleted topic with the same name.
+    /// The topic's id, which differs from that of a deleted topic with the same name. For a replay, the replay topic's.
     #[doc(hidden)]
     pub fn topic_id(&self) -> TopicId {
         match &self.source {
@@ -237,7 +237,7 @@ impl Received {
     /// owner within the group. Store it with the record's effects as a fencing token, so that the store can refuse a
     /// former owner. In a queue no member owns a partition, and it is 0.
     pub fn claim(&self) -> u64 {
-        self.in_window().map_or(0, |(owned, _)| owned.claim.number)
+        self.in_window().map_or(0, |(owned, _)| owned.shown_claim())
     }
 
     /// What to store with the record's effect, if the group has [`offsets_from`](crate::GroupBuilder::offsets_from).

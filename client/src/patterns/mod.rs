@@ -15,7 +15,7 @@ mod stored_records;
 pub use self::{
     dead_letters::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
-        DiscardReport, ReplayReport,
+        DiscardReport, GroupReplay, ReplayReport,
     },
     outbox::{
         MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay, RelayBuilder, RelayError,

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_proto::{
     NodeId, Offset, PartitionId, Reason, Refusal, TopicId, batch, limits,
     ops::{self, QueueStart, queues_client::QueuesClient},
+    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 use tonic::Code;
@@ -91,11 +92,18 @@ impl Queue {
     pub(crate) async fn exchange(
         &self,
         node: NodeId,
-        request: ops::LeaseRequest,
+        mut request: ops::LeaseRequest,
         timeout: Duration,
     ) -> Result<ops::LeaseResponse, ClientError> {
+        if !request.partitions.is_empty() {
+            self.replays().ask_in(&mut request);
+        }
+
         let unknown = || Refusal::new(Reason::NoLeader, format!("the address of node {node} is not known yet"));
-        self.exchange_at(&self.cluster.address_of(node).ok_or_else(unknown)?, Some(node), request, timeout).await
+        let address = self.cluster.address_of(node).ok_or_else(unknown)?;
+        let response = self.exchange_at(&address, Some(node), request, timeout).await?;
+        self.replays().learn(&self.cluster, &response).await;
+        Ok(response)
     }
 
     pub(super) async fn exchange_at(
@@ -146,7 +154,7 @@ impl Queue {
             let Some(key) = key_of(&partition) else { continue };
             if let Some(error) = &partition.error {
                 let mut refusal = self.refused(Some(node), key, error);
-                if TopicSet::may_have_left(&refusal) && self.was_matched(key.0) {
+                if TopicSet::may_have_left(&refusal) && (self.replays().suspend(key.0) || self.was_matched(key.0)) {
                     // The next call lacks the topic, once it has left its set.
                     refusal = Refusal::new(Reason::NoLeader, refusal.message);
                 }
@@ -172,11 +180,12 @@ impl Leases {
         self.partitions.is_empty()
     }
 
-    /// Decodes the records, which are of `topics`. Cancel safe.
+    /// Decodes the records, which are of `topics` or of the queue's replay topics. Cancel safe.
     pub(crate) async fn take(mut self, topics: &[Arc<TopicWatch>]) -> Result<Vec<LeasedRecord>, ClientError> {
         let mut records = Vec::new();
         for (key, leased) in &self.partitions {
-            let topic = topics.iter().find(|topic| topic.view().id == key.0).map(|topic| topic.name.clone());
+            let topic = topics.iter().find(|topic| topic.view().id == key.0).cloned();
+            let topic = topic.or_else(|| self.queue.replays().get(key.0)).map(|topic| topic.name.clone());
             self.decode(topic.ok_or_else(|| invalid("they are of another topic"))?, *key, leased, &mut records).await?;
         }
 
@@ -194,6 +203,7 @@ impl Leases {
         records: &mut Vec<LeasedRecord>,
     ) -> Result<(), ClientError> {
         let env = &self.queue.cluster.env;
+        let origin = ReplayTopic::origin_for(&topic, self.queue.name()).map(Arc::<str>::from);
         let mut wanted = leased.records.iter().peekable();
         for bytes in &leased.batches {
             let header = batch::verify_stored(bytes).map_err(invalid)?;
@@ -214,7 +224,7 @@ impl Leases {
                 let view = view.map_err(invalid)?;
                 let Some(lease) = wanted.next_if(|lease| lease.offset == view.offset.get()) else { continue };
                 records.push(LeasedRecord {
-                    record: ConsumedRecord::new(topic.clone(), key.1, view),
+                    record: ConsumedRecord::new(topic.clone(), key.1, view).shown_in(origin.as_ref()),
                     receipt: receipt(key, leased, lease),
                     attempt: lease.attempt,
                     deliveries: lease.deliveries,

@@ -10,11 +10,13 @@
 // | `exchange` | one Lease call, and the records in its response |
 // | `pull`, `settle` | reach the partitions' leaders, through elections |
 // | `matches` | the topics that patterns match, and where the queue starts in them |
+// | `replays` | finds the queue's replay topics |
 
 pub(crate) mod exchange;
 mod matches;
 mod pull;
 mod receipt;
+mod replays;
 pub(crate) mod settle;
 mod types;
 
@@ -31,6 +33,7 @@ use futures::{
 };
 use parking_lot::Mutex;
 
+use self::replays::ReplayTopics;
 pub use self::{
     receipt::{InvalidReceipt, Receipt},
     types::{LeasedRecord, PullOptions, Settle, Settled},
@@ -86,6 +89,7 @@ struct Shared {
     opened: Mutex<BTreeSet<TopicId>>,
     /// The topics of the patterns that were pulled.
     sets: Mutex<BTreeMap<TopicSelection, Arc<TopicSet>>>,
+    replays: Arc<ReplayTopics>,
     /// Chooses the leader that a pull asks first.
     rotation: AtomicUsize,
     long_delays: LongDelays,
@@ -101,6 +105,7 @@ impl Queue {
                 topics: Mutex::default(),
                 opened: Mutex::default(),
                 sets: Mutex::default(),
+                replays: Arc::default(),
                 rotation,
                 long_delays: LongDelays::default(),
             }),
@@ -368,7 +373,11 @@ impl Queue {
 
     pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {
         let named = self.shared.topics.lock().values().find(|watch| watch.view().id == id).cloned();
-        named.or_else(|| self.matched_watch(id))
+        named.or_else(|| self.matched_watch(id)).or_else(|| self.replays().get(id))
+    }
+
+    pub(crate) fn replays(&self) -> &Arc<ReplayTopics> {
+        &self.shared.replays
     }
 }
 

@@ -163,15 +163,24 @@ impl Pull<'_> {
     async fn run(mut self, mut outcomes: mpsc::Receiver<Outcome>) -> Result<Vec<LeasedRecord>, ClientError> {
         let cluster = &self.queue.cluster;
         let give_up_at = self.deadline.max(cluster.env.now() + cluster.request_timeout);
+        let mut replay_additions = self.queue.replays().additions();
         loop {
             self.add_new_matches();
+            let additions = self.queue.replays().additions();
+            if std::mem::replace(&mut replay_additions, additions) != additions {
+                // The leaders that have responded were not asked for the new replay topic.
+                self.leaders.retain(|_, leader| leader.slow_at.is_some() || !leader.has_served);
+            }
+
             let is_missing = |view: &TopicView| view.gone && !view.is_matched;
             if let Some(topic) = self.topics.iter().find(|topic| is_missing(&topic.view())) {
                 return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", topic.name)).into());
             }
 
             let now = cluster.env.now();
-            let partitions = exchange::by_leader(&self.topics);
+            let mut topics = self.queue.replays().of(&self.topics);
+            topics.extend_from_slice(&self.topics);
+            let partitions = exchange::by_leader(&topics);
             let has_response = self.has_response();
             let has_asked_all = partitions.keys().all(|node| self.leaders.contains_key(node));
             if now >= self.deadline && has_response && has_asked_all && !self.awaits_response(now) {

@@ -3,7 +3,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use busbar_delivery::times::{self, DELIVER_AT, EXPIRES_AT};
+use busbar_delivery::{
+    dead_letter::restore_original_position,
+    times::{self, DELIVER_AT, EXPIRES_AT},
+};
 use busbar_proto::{
     PartitionId,
     batch::{HeaderSlices, RecordView},
@@ -30,20 +33,32 @@ pub struct ConsumedRecord {
     topic: Arc<str>,
     partition: PartitionId,
     view: RecordView,
+    /// The replay topic and the offset there, if the other fields show the original of a replayed record.
+    replayed_at: Option<Box<(Arc<str>, u64)>>,
     /// Set on first use, if the record has several `baggage` headers.
     pub(crate) joined_baggage: OnceLock<Box<[u8]>>,
 }
 
 impl ConsumedRecord {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, view: RecordView) -> Self {
-        Self { topic, partition, view, joined_baggage: OnceLock::new() }
+        Self { topic, partition, view, replayed_at: None, joined_baggage: OnceLock::new() }
+    }
+
+    /// Shows a record of a replay topic as its original in `origin`, unless that is `None`.
+    pub(crate) fn shown_in(mut self, origin: Option<&Arc<str>>) -> Self {
+        let Some(origin) = origin else { return self };
+        let replay_topic = std::mem::replace(&mut self.topic, origin.clone());
+        self.replayed_at = Some(Box::new((replay_topic, self.offset())));
+        restore_original_position(&mut self.view);
+        self
     }
 
     /// A copy that shares no memory with the batch.
     #[doc(hidden)]
     #[must_use]
     pub fn detached(&self) -> Self {
-        Self::new(self.topic.clone(), self.partition, self.view.detached())
+        let copy = Self::new(self.topic.clone(), self.partition, self.view.detached());
+        Self { replayed_at: self.replayed_at.clone(), ..copy }
     }
 
     /// Bytes of the key, the value and the headers. An empty header counts too.
@@ -72,6 +87,22 @@ impl ConsumedRecord {
     /// The record's offset in the partition.
     pub fn offset(&self) -> u64 {
         self.view.offset.get()
+    }
+
+    /// Whether the record is a dead letter that was [replayed to this group](crate::DeadLetters::replay_to_group). It
+    /// then has the topic, partition, offset and timestamp of its original. So a handler that ignores the offsets that
+    /// it has passed must make an exception, or go by [`Self::stored_at`].
+    pub fn is_replay(&self) -> bool {
+        self.replayed_at.is_some()
+    }
+
+    /// The topic, partition and offset that the record was read from. Only for [a replay](Self::is_replay) do they
+    /// differ from the record's own: they are in the group's replay topic, and tell each replay from all others.
+    pub fn stored_at(&self) -> (&str, u32, u64) {
+        match self.replayed_at.as_deref() {
+            Some((topic, offset)) => (topic, self.partition(), *offset),
+            None => (self.topic(), self.partition(), self.offset()),
+        }
     }
 
     /// The producer's timestamp, or the leader's in a topic with `LogAppendTime`, in milliseconds since the Unix epoch.

@@ -1,6 +1,6 @@
 //! Finds out what has become of one record. A query asks the partition's leader whether the record exists, asks each
 //! consumer group for the record's state, and then searches the dead letters of the groups that have finished the
-//! record.
+//! record. If a dead letter was replayed to its group, the query goes on to that replay.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -9,6 +9,7 @@ use busbar_proto::{
     NodeId, Offset, Reason, Refusal, TopicId, limits,
     ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility, deliveries_client::DeliveriesClient},
     policy::PolicyRef,
+    replay_topic::ReplayTopic,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt, future::BoxFuture, stream};
@@ -24,6 +25,7 @@ use crate::{
     cluster::{Call, Cluster, Repeat},
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
+    patterns::dead_letters::find_replay,
     queue::{DEAD_LETTER_SETTING, DEFAULT_DEAD_LETTERS, Queue},
 };
 
@@ -389,9 +391,33 @@ impl RecordQuery {
                     None => delivery.unknown.push(format!("it may be a dead letter: {topic} was not searched")),
                 }
             }
+            if let Err(cause) = self.follow_replay(&mut delivery, record.now_ms).await {
+                delivery.unknown.push(format!("the state of a replay to the group is not known: {cause}"));
+            }
             deliveries.push(delivery);
         }
         deliveries
+    }
+
+    /// If the record's newest dead letter was replayed to its group, replaces the state with that of the replay.
+    async fn follow_replay(&self, delivery: &mut GroupDelivery, now_ms: i64) -> Result<(), String> {
+        let Some(letter) = delivery.dead_letter.clone().filter(|letter| letter.replayed) else { return Ok(()) };
+        let Ok(topic) = ReplayTopic { origin: &self.topic, group: &delivery.group }.name() else { return Ok(()) };
+
+        let location = letter.to_string();
+        let search = find_replay(&self.cluster, topic.as_str(), self.partition, &location);
+        let found = tokio::time::timeout(STEP_TIMEOUT, search).await.map_err(|_| "its search took too long")?;
+        let Some(offset) = found.map_err(|error| error.to_string())? else { return Ok(()) };
+
+        let query = Self::new(self.cluster.clone(), topic.to_string(), self.partition, offset);
+        let stored = StoredRecord { presence: RecordPresence::Stored, timestamp_ms: None, due_ms: None, now_ms };
+        let (replay, _) = query.ask(delivery.group.clone(), &stored).await.map_err(|error| error.to_string())?;
+        let detail = format!(
+            "its dead letter {letter} was replayed to the group as {topic}/{}/{offset}: {}",
+            self.partition, replay.detail
+        );
+        *delivery = GroupDelivery { detail, dead_letter: Some(letter), ..replay };
+        Ok(())
     }
 
     async fn search(&self, topic: &str, record: &StoredRecord) -> Search {

@@ -98,7 +98,8 @@ pub struct GroupDelivery {
     pub wait: Option<Duration>,
     /// The policy that holds the record back, or that set the limit on its deliveries.
     pub policy: Option<PolicyRef>,
-    /// The record's newest dead letter from this group.
+    /// The record's newest dead letter from this group. If that was replayed to the group, the other fields describe
+    /// the replay.
     pub dead_letter: Option<DeadLetterLocation>,
     /// What could not be found out, as sentences.
     pub unknown: Vec<String>,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, Reason, Record};
+use busbar_client::{Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, GroupReplay, Reason, Record};
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::{
@@ -42,6 +42,40 @@ async fn a_replay_into_a_compacted_topic_skips_no_dead_letter() {
     let report = soon("the rest", dead.replay(DeadLetterFilter::pending(), None)).await.expect("replayed");
     assert_eq!((report.taken_up, report.replayed()), (24, 24));
     assert_eq!(cluster.values(0), numbers(LETTERS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_replay_to_a_group_never_loses_its_correction() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 1);
+    publish_dead_letters(&client, |_| "t").await;
+    let mut consumer = joined(client.group("billing").topics(["t"])).await;
+    let dead = client.dead_letters("t.dlq");
+    let replay = |offset, options| dead.replay_to_group(DeadLetterFilter::pending().at_offset(offset), options);
+    let refuse_next = || {
+        cluster.edit_all(|state| {
+            let topic = state.topics.get_mut("t.for-group.billing.replay").expect("the replay topic");
+            topic.partitions[0].publish_faults.push_back(PublishFault::Refuse(Reason::BatchTooLarge));
+        });
+    };
+
+    soon("the first replay", replay(0, GroupReplay::default())).await.expect("replayed");
+    refuse_next();
+    soon("the failure", replay(1, GroupReplay::default())).await.expect_err("refused");
+    // The interrupted replay is finished with its own value.
+    let report = soon("the next replay", replay(2, GroupReplay::default().value("two"))).await.expect("replayed");
+    assert_eq!((report.taken_up, report.replayed()), (1, 2));
+
+    refuse_next();
+    soon("the failure", replay(3, GroupReplay::default().value("lost"))).await.expect_err("refused");
+    let report = soon("the repetition", replay(3, GroupReplay::default().value("three"))).await.expect("replayed");
+    assert_eq!((report.taken_up, report.replayed()), (0, 1));
+
+    for value in ["0", "1", "two", "three"] {
+        let record = next(&mut consumer).await;
+        assert_eq!(record.value(), value);
+        record.done();
+    }
 }
 
 #[tokio::test(start_paused = true)]

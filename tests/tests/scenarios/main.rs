@@ -33,6 +33,7 @@ mod filters;
 mod full_disk;
 mod group_command;
 mod group_offsets;
+mod group_replay;
 mod groups;
 mod groups_cli;
 mod groups_consumers;

@@ -10,7 +10,10 @@ use std::{
 };
 
 use anyhow::Context;
-use busbar_client::{Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, Reason, Staleness, StartAt, v1};
+use busbar_client::{
+    Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, GroupProgress, Reason, Staleness, StartAt, v1,
+};
+use busbar_proto::replay_topic::ReplayTopic;
 
 use super::{Args, start_at};
 use crate::{availability, output::diagnose};
@@ -192,6 +195,13 @@ impl<'a> Limit<'a> {
                 described => described?.partitions,
             };
 
+            // Replays are older than any end. Those that no member may take would never be finished.
+            let has_replays_left = partitions.iter().any(|state| {
+                let origin = ReplayTopic::origin_for(&state.topic, group);
+                let is_read = origin.is_some_and(|origin| limits.iter().any(|limit| limit.topic == origin));
+                is_read && state.member_id != 0 && GroupProgress::of(state).lag != Some(0)
+            });
+
             let mut committed: BTreeMap<String, BTreeMap<u32, u64>> = BTreeMap::new();
             for state in partitions {
                 committed
@@ -199,7 +209,7 @@ impl<'a> Limit<'a> {
                     .or_default()
                     .extend(state.committed.map(|at| (state.partition, at.offset)));
             }
-            if limits.iter().all(|limit| limit.is_reached_in(&committed)) {
+            if !has_replays_left && limits.iter().all(|limit| limit.is_reached_in(&committed)) {
                 return Ok(());
             }
         }

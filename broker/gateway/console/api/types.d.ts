@@ -300,8 +300,10 @@ export interface Replay {
   left_out: number;
   homeless: number;
   unverified: number;
-  to: { topic: string; letters: number }[];
+  refused: number;
+  to: { topic: string; group?: string; letters: number }[];
   warnings: string[];
+  group_warnings: string[];
 }
 
 export interface PolicyVersion {

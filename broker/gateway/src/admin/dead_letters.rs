@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use axum::{extract::State, response::Response};
-use busbar_client::{DeadLetterFilter, DeadLetterRecord, Reason};
-use busbar_views::dead_letters::{self, DeadLetterTopic, Discard, Metadata, Replay};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use busbar_client::{DeadLetterFilter, DeadLetterRecord, GroupReplay, Reason};
+use busbar_views::dead_letters::{self, DeadLetterTopic, Discard, Metadata, Recipient, Replay};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use utoipa::{IntoParams, ToSchema};
@@ -224,6 +225,16 @@ struct ReplayOptions {
     group: Option<String>,
     /// Only dead letters whose reason contains this text.
     reason: Option<String>,
+    /// Replay each dead letter only to the group or queue that gave it up. Otherwise every group of the topic gets it.
+    #[serde(default)]
+    to_group: bool,
+    /// With `to_group`: a corrected value, as text, for the one dead letter that is selected.
+    value: Option<String>,
+    /// Like `value`, for any bytes.
+    value_base64: Option<String>,
+    /// With `to_group`: replay the dead letters from this topic even if they have no matching original record.
+    #[schema(pattern = "^[a-zA-Z0-9._-]{1,249}$")]
+    trust: Option<String>,
     /// Publish to this topic, partitioned by key. Default: each dead letter's original topic and partition.
     #[schema(pattern = "^[a-zA-Z0-9._-]{1,249}$")]
     to: Option<String>,
@@ -235,6 +246,37 @@ struct ReplayOptions {
     dry_run: bool,
 }
 
+impl ReplayOptions {
+    fn recipient(&self) -> Result<Recipient, Problem> {
+        for (key, topic) in [("to", &self.to), ("trust", &self.trust)] {
+            if let Some(Err(error)) = topic.as_deref().map(str::parse::<busbar_proto::TopicName>) {
+                return Err(Problem::invalid(format_args!("{key}: {error}")));
+            }
+        }
+
+        let mut options = match (&self.value, &self.value_base64) {
+            (Some(_), Some(_)) => return Err(Problem::invalid("set value or value_base64, not both")),
+            (Some(text), None) => GroupReplay::default().value(text.clone()),
+            (None, Some(encoded)) => {
+                let decoded = BASE64_STANDARD.decode(encoded);
+                GroupReplay::default().value(decoded.map_err(|_| Problem::invalid("value_base64 is not Base64"))?)
+            }
+            (None, None) => GroupReplay::default(),
+        };
+        if let Some(topic) = &self.trust {
+            options = options.trust(topic);
+        }
+
+        if self.to_group && self.to.is_some() {
+            return Err(Problem::invalid("set to_group or to, not both"));
+        }
+        if !self.to_group && options != GroupReplay::default() {
+            return Err(Problem::invalid("value, value_base64 and trust need to_group"));
+        }
+        Ok(if self.to_group { Recipient::Group(options) } else { Recipient::Topic(self.to.clone()) })
+    }
+}
+
 /// A position in the dead-letter topic.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -243,7 +285,7 @@ struct LetterPosition {
     offset: u64,
 }
 
-/// Publish dead letters again, each once
+/// Replay dead letters to their group or to a topic, each once
 ///
 /// If a replay is interrupted, the next one first finishes it, whatever it selects.
 #[utoipa::path(post, path = "/v1/dead-letters/{topic}/replay", tag = "dead letters", params(TopicPath),
@@ -254,15 +296,12 @@ async fn replay_dead_letters(
     Path(path): Path<TopicPath>,
     Json(options): Json<ReplayOptions>,
 ) -> Result<Json<Replay>, Problem> {
-    if let Some(Err(error)) = options.to.as_deref().map(str::parse::<busbar_proto::TopicName>) {
-        return Err(Problem::invalid(format_args!("to: {error}")));
-    }
-
+    let recipient = options.recipient()?;
     let by_state = if options.all { DeadLetterFilter::all() } else { DeadLetterFilter::pending() };
     let filter = narrow(by_state, options.group, options.reason, options.letters)?;
 
     let letters = caller.client().dead_letters(path.topic);
-    Ok(Json(gateway.documents.batches().scope(Replay::run(&letters, filter, options.to, options.dry_run)).await?))
+    Ok(Json(gateway.documents.batches().scope(Replay::run(&letters, filter, recipient, options.dry_run)).await?))
 }
 
 #[derive(Deserialize, ToSchema)]

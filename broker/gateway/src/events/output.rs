@@ -152,7 +152,13 @@ pub(super) fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> 
 
 /// The attributes for a record that is no event. Without `id`, the record's partition and offset form the id.
 pub(super) fn wrapper<'a>(record: &RecordView<'a>, id: Option<&str>) -> Attributes<'a> {
-    let id = id.map_or_else(|| format!("{}-{}", record.partition, record.offset), str::to_owned);
+    // A replay to a group has its original's position, and must not seem to be a repeat.
+    let replay = header(record, "busbar-dlq-original").and(header(record, "busbar-dlq-replay-entry"));
+    let id = match (id, replay) {
+        (Some(id), _) => id.to_owned(),
+        (None, Some(entry)) => format!("{}-{}-replay-{entry}", record.partition, record.offset),
+        (None, None) => format!("{}-{}", record.partition, record.offset),
+    };
     let source = format!("/topics/{}", record.topic);
     let event = CloudEvent { specversion: "1.0", id, source, r#type: "busbar.record" };
     let mut attributes = Attributes::from([

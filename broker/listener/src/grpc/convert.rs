@@ -130,13 +130,18 @@ pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {
     }
 }
 
-pub(super) fn join_request(join: v1::member_request::Join, version: String) -> Result<JoinGroup, Refusal> {
+pub(super) fn join_request(
+    join: v1::member_request::Join,
+    version: String,
+    reads_replays: bool,
+) -> Result<JoinGroup, Refusal> {
     let group = validate::group_name(&join.group)?;
     let (topics, patterns) = validate::topic_selection(&join.topics)?;
     Ok(JoinGroup {
         group,
         topics,
         patterns,
+        reads_replays,
         member: (join.member_id > 0).then(|| MemberId::new(join.member_id)),
         member_name: join.member_name,
         instance: join.instance,

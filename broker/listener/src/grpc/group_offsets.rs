@@ -7,7 +7,8 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     Offset, PartitionId,
     ops::{
-        CreateGroupRequest, CreateGroupResponse, SkipRecordRequest, SkipRecordResponse,
+        CreateGroupRequest, CreateGroupResponse, PrepareReplayRequest, PrepareReplayResponse, SkipRecordRequest,
+        SkipRecordResponse,
         group_offsets_server::{GroupOffsets, GroupOffsetsServer},
     },
 };
@@ -47,5 +48,15 @@ impl GroupOffsets for GroupOffsetsService {
         let (context, request) = convert::split(request);
         self.broker.group_edits.create(&context, &validate::group_name(&request.group)?).await?;
         Ok(Response::new(CreateGroupResponse::default()))
+    }
+
+    async fn prepare_replay(
+        &self,
+        request: Request<PrepareReplayRequest>,
+    ) -> Result<Response<PrepareReplayResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let group = validate::group_name(&request.group)?;
+        let topic = validate::topic_name(&request.topic)?;
+        Ok(Response::new(self.broker.replays.prepare(&context, &group, &topic, request.dry_run).await?))
     }
 }

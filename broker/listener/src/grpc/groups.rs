@@ -74,13 +74,14 @@ impl Groups for GroupsService {
 
     async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<MemberEvents>, Status> {
         let version = super::canaries::member_version(request.metadata())?;
+        let reads_replays = request.metadata().get(busbar_proto::headers::REPLAY_TOPICS).is_some_and(|it| it == "true");
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
         let broker = self.broker.clone();
         let (context, requests) = convert::split(request);
 
         self.broker.tasks().spawn("member stream", async move {
             let mut requests = Requests { stream: requests, failure: None };
-            if let Err(refusal) = serve(&broker, &context, version, &mut requests, &events).await {
+            if let Err(refusal) = serve(&broker, &context, version, reads_replays, &mut requests, &events).await {
                 // Bad or expired credentials become the call's status. Any other refusal is sent as the last event.
                 if busbar_broker::service::authentication::ends_stream(&refusal) {
                     return drop(events.send(Err(refusal.to_status())).await);
@@ -176,6 +177,7 @@ async fn serve(
     broker: &Broker,
     context: &RequestContext,
     version: String,
+    reads_replays: bool,
     requests: &mut Requests,
     events: &Events,
 ) -> Result<(), Refusal> {
@@ -187,7 +189,7 @@ async fn serve(
         None => return Ok(()),
     };
 
-    let request = convert::join_request(join, version)?;
+    let request = convert::join_request(join, version, reads_replays)?;
     let membership = broker.groups.join(context, request.clone()).await?;
     let _registrations = register(broker, context, &request, membership.member());
     tokio::select! {

@@ -14,7 +14,7 @@ use busbar_machine::group::{
     queue::{Description, PartitionStatus},
 };
 use busbar_proto::{
-    NodeId, Offset, PartitionId, Reason, Refusal,
+    NodeId, Offset, PartitionId, Reason, Refusal, TopicId,
     limits::{BATCH_MESSAGE_BYTES_MAX, GROUP_PARTITIONS_MAX, MESSAGE_BYTES_MAX},
     ops::{
         self, QueueStart, SettlementKind, SettlementResult,
@@ -33,6 +33,8 @@ const WORKER_ID_BYTES_MAX: usize = 255;
 const REASON_BYTES_MAX: usize = 1 << 10;
 /// The longest delay or extension; a longer one counts as this.
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// How often a call that waits looks for a new replay topic.
+const REPLAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct QueuesService {
     broker: Arc<Broker>,
@@ -113,6 +115,10 @@ impl Queues for QueuesService {
         let (context, request) = convert::split(request);
         let worker = worker(&request)?;
         let exchange = exchange(&request)?;
+        let mut known_replays: Option<BTreeSet<TopicId>> = None;
+        if request.reads_replay_topics {
+            known_replays = Some(request.known_replay_topics.iter().filter_map(|id| TopicId::from_slice(id)).collect());
+        }
         // The request may be large, and the call may wait for long.
         drop(request);
 
@@ -124,10 +130,28 @@ impl Queues for QueuesService {
             connection.wait_for_memory().await;
         }
 
-        let (Exchanged { settled, leased }, turn) = self.exchange(&context, &connection, &worker, exchange).await?;
+        let topics: BTreeSet<TopicId> = exchange.partitions.iter().map(|key| key.topic).collect();
+        let find_replays = || match &known_replays {
+            Some(known) => self.broker.replays.find_unknown(&context, &worker.group, &topics, known),
+            None => Vec::new(),
+        };
+        // A worker can't wait for the records of a topic that it does not know. A cancelled call releases its leases.
+        let may_cancel = may_wait && known_replays.is_some() && exchange.settlements.is_empty();
+        let has_new_replays = async {
+            while find_replays().is_empty() {
+                tokio::time::sleep(REPLAY_CHECK_INTERVAL).await;
+            }
+        };
+        let (Exchanged { settled, leased }, turn) = tokio::select! {
+            biased;
+            () = has_new_replays, if may_cancel => (Exchanged::default(), None),
+            exchanged = self.exchange(&context, &connection, &worker, exchange) => exchanged?,
+        };
+
         let mut response = Response::new(message!(ops::LeaseResponse {
             settled: settled.into_iter().map(settled_partition).collect(),
             leased: leased.into_iter().map(|(key, leased)| leased_partition(key, leased)).collect(),
+            new_replay_topics: find_replays(),
         }));
         if let Some(turn) = turn {
             // The transport takes the turn from here, and holds it while the response is sent.

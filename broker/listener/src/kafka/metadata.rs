@@ -12,7 +12,7 @@ use busbar_broker::{
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, NewTopic, RESERVED_NAMES};
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, replay_topic::ReplayTopic, v1};
 
 use super::{Call, authorized, topic_configs, topics};
 
@@ -51,7 +51,11 @@ fn may_be_administrative(call: &Call, request: &MetadataRequest) -> bool {
 pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> MetadataResponse {
     let handler = &call.broker.metadata;
     let described = match request.topics {
-        None => handler.visible_topics(&call.context).into_iter().map(Ok).collect(),
+        None => {
+            // Classic consumers match their patterns against this list, and a replay topic is for one group alone.
+            let listed = handler.visible_topics(&call.context).into_iter();
+            listed.filter(|topic| ReplayTopic::of(&topic.name).is_none()).map(Ok).collect()
+        }
         Some(wanted) => {
             let may_create = request.allow_auto_topic_creation && call.broker.config().kafka.auto_create_topics;
             describe_all(call, wanted, may_create).await

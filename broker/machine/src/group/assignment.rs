@@ -10,6 +10,8 @@
 //! Invariants: every partition of a subscribed topic has a subscriber as its target. No member that has a partition of
 //! a topic has two partitions more than another subscriber of that topic. A partition moves only in step 3, or because
 //! its member left or unsubscribed. The canary's and the stable members' partitions of a topic count as two topics here.
+//!
+//! The group's replay topics take no part in these steps: see [`add_twins`].
 
 use std::{
     cmp::Reverse,
@@ -61,6 +63,24 @@ pub(super) fn plan(
         }
     }
     targets.into_iter().collect()
+}
+
+/// Gives each of a replay topic's `partitions` to the target of its twin in `origin`, if that member subscribes to the
+/// replay topic. Only a member that has both partitions can keep a replay apart from the other records of its key.
+///
+/// The subscription's own range of partitions is ignored, because a canary's share follows from the origin's size.
+pub(super) fn add_twins(
+    targets: &mut BTreeMap<PartitionKey, MemberId>,
+    replays: &TopicSubscription,
+    partitions: u32,
+    origin: TopicId,
+) {
+    for partition in (0..partitions).map(PartitionId::new) {
+        let Some(&member) = targets.get(&PartitionKey { topic: origin, partition }) else { continue };
+        if replays.members.binary_search(&member).is_ok() && targets.len() < limits::GROUP_PARTITIONS_MAX {
+            targets.insert(PartitionKey { topic: replays.topic, partition }, member);
+        }
+    }
 }
 
 /// Step 1. Returns the partitions that stay with each member, and the others with the numbers of their subscriptions.

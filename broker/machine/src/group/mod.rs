@@ -545,7 +545,7 @@ impl GroupShard {
     fn rebalance(&mut self, name: &GroupName) {
         let free_bytes = self.free_bytes();
         let limits = self.limits;
-        self.change(name, |group, topics| group.rebalance(topics, free_bytes, limits));
+        self.change(name, |group, topics| group.rebalance(name, topics, free_bytes, limits));
     }
 
     fn delete(&mut self, name: &GroupName) -> Result<Outcome, Refusal> {

@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, PartitionId, TopicId, TopicName};
+use busbar_proto::{
+    ClaimId, CommitNumber, Generation, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName,
+    replay_topic::ReplayTopic,
+};
 use bytes::Bytes;
 
 use super::{
@@ -439,7 +442,13 @@ impl Group {
 
     /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that
     /// do not fit into `free_bytes` stay unassigned.
-    pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize, limits: ShardLimits) {
+    pub(super) fn rebalance(
+        &mut self,
+        name: &GroupName,
+        topics: &BTreeMap<TopicId, Topic>,
+        free_bytes: usize,
+        limits: ShardLimits,
+    ) {
         self.has_stale_targets = false;
 
         // A group of Kafka's consumer protocol has its targets in its membership.
@@ -455,11 +464,19 @@ impl Group {
         }
 
         // Without native members the plan is empty, and the steps below only clean up.
-        let subscriptions = self.subscribed_topics(topics);
-        let plan = assignment::plan(&subscriptions, |key| {
+        let origins = self.origins_of_replays(name, topics);
+        let (replays, subscriptions): (Vec<_>, Vec<_>) = self
+            .subscribed_topics(topics)
+            .into_iter()
+            .partition(|subscription| origins.contains_key(&subscription.topic));
+        let mut plan = assignment::plan(&subscriptions, |key| {
             let position = self.partitions.get(&key);
             position.map_or((None, None), |position| (position.target, position.holder))
         });
+        for subscription in &replays {
+            let partitions = topics[&subscription.topic].partitions;
+            assignment::add_twins(&mut plan, subscription, partitions, origins[&subscription.topic]);
+        }
 
         self.add_planned_positions(&plan, free_bytes);
         let has_reassigned = self.follow_plan(&plan);
@@ -467,6 +484,14 @@ impl Group {
         if has_reassigned || has_granted {
             self.bump_generation();
         }
+    }
+
+    /// The ids of the group's replay topics, each with that of its origin, if members subscribe to both.
+    fn origins_of_replays(&self, name: &GroupName, topics: &BTreeMap<TopicId, Topic>) -> BTreeMap<TopicId, TopicId> {
+        let subscribed = topics.iter().filter(|(_, topic)| self.membership.subscribes(&topic.name));
+        let ids: BTreeMap<&str, TopicId> = subscribed.map(|(id, topic)| (topic.name.as_str(), *id)).collect();
+        let origin_of = |topic| ids.get(ReplayTopic::origin_for(topic, name.as_str())?).copied();
+        ids.iter().filter_map(|(topic, id)| Some((*id, origin_of(*topic)?))).collect()
     }
 
     /// Creates the positions of the plan's new partitions, as far as they fit into `free_bytes`.

@@ -299,3 +299,24 @@ proptest! {
         prop_assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog.clone());
     }
 }
+
+#[test]
+fn a_replay_topic_is_written_like_its_origin_and_read_only_by_its_group() {
+    let replays = "orders.for-group.billing.replay";
+    let catalog = with_rules([
+        "allow billing subscribe orders",
+        "allow billing group billing",
+        "allow shipping subscribe orders*",
+        "allow shipping group shipping",
+        "allow shop publish orders",
+        "allow neighbour publish orders.* orders.for-group.billing.replay",
+        "allow neighbour subscribe orders.*",
+        "allow neighbour group billing",
+    ]);
+
+    assert_decides(&catalog, "billing", &[Subscribe(replays)], &[Publish(replays), CreateTopic(replays)]);
+    assert_decides(&catalog, "shop", &[Publish(replays)], &[Subscribe(replays), CreateTopic(replays)]);
+    for other in ["shipping", "neighbour"] {
+        assert_decides(&catalog, other, &[], &[Subscribe(replays), Publish(replays)]);
+    }
+}

@@ -30,6 +30,7 @@ async fn join(broker: &Broker, version: &'static str, session_timeout_ms: u64) -
         group: group(),
         topics: [TOPIC.to_string().parse().unwrap()].into(),
         patterns: None,
+        reads_replays: false,
         member: None,
         member_name: String::new(),
         instance: version.repeat(8).into(),

@@ -240,6 +240,7 @@ async fn a_member_does_not_take_over_a_queue_that_has_a_lease() {
             group: group(),
             topics: [TOPIC.to_string().parse().unwrap()].into(),
             patterns: None,
+            reads_replays: false,
             member: None,
             member_name: String::new(),
             instance: "i".into(),

@@ -420,6 +420,9 @@ pub(super) fn no_rule(access: Access<'_>) -> String {
     };
     let advice = match (access, derived) {
         (_, Some(DerivedTopic::Replies { .. })) => ": a private reply topic needs a rule with its exact name",
+        (_, Some(DerivedTopic::Replays { .. })) => {
+            ": a replay topic is written with the right to publish to its origin, and read with its group's rights"
+        }
         (Access::Subscribe(_), Some(_)) => {
             ": it needs the right to subscribe to its origin, or a rule with its exact name"
         }

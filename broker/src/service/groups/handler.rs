@@ -56,6 +56,8 @@ pub struct JoinGroup {
     pub topics: BTreeSet<TopicName>,
     /// What the member has asked for, if that has patterns.
     pub patterns: Option<TopicSelection>,
+    /// The member's client can read the group's replay topics.
+    pub reads_replays: bool,
     /// The id from an earlier join.
     pub member: Option<MemberId>,
     /// The name of a static member; otherwise empty.
@@ -137,8 +139,17 @@ impl GroupHandler {
             self.authorizer.require(context, access).await?;
         }
 
-        let JoinGroup { group, topics, patterns, member, member_name: name, instance, session_timeout_ms, version } =
-            request;
+        let JoinGroup {
+            group,
+            topics,
+            patterns,
+            reads_replays,
+            member,
+            member_name: name,
+            instance,
+            session_timeout_ms,
+            version,
+        } = request;
         require_native_name(&group)?;
         if patterns.is_some() {
             self.node.catalog.require_level(FeatureLevel::V13).await?;
@@ -175,12 +186,14 @@ impl GroupHandler {
         // Older nodes can't store a version. The member joins without one, and joins again after the upgrade.
         let is_version_pending =
             !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
-        let mut subscription = patterns.map(|patterns| {
+        let mut subscription = patterns.or_else(|| reads_replays.then(TopicSelection::default)).map(|patterns| {
             let matcher = Matcher::new(&self.node, self.authorizer.clone(), context.clone(), patterns);
-            Subscription::new(self.node.clone(), matcher, join.clone(), version.clone())
+            Subscription::new(self.node.clone(), matcher, join.clone(), version.clone(), reads_replays)
         });
-        let command = if let Some(subscription) = &mut subscription {
-            subscription.join(&shard)?
+        let command = if let Some(subscription) = &mut subscription
+            && let Some(command) = subscription.join(&shard)?
+        {
+            command
         } else if version.is_empty() || is_version_pending {
             Command::Join(join)
         } else {

@@ -37,7 +37,7 @@ pub struct Membership {
     pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
     pub(super) watch: Arc<MemberWatch>,
-    /// Only if the member has patterns.
+    /// Only if the member has patterns, or reads replay topics.
     pub(super) subscription: Option<Subscription>,
 }
 

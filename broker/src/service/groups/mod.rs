@@ -13,6 +13,7 @@
 //! | `record_times` | looks up the timestamps of unfinished records |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `edits` | skips one record, and creates an empty group |
+//! | `replays` | prepares the topic for the replays to one group |
 //! | `inspection` | passes questions about single records to the members that own them |
 //! | `kafka` | the requests of Kafka clients |
 //! | `kafka_members` | Kafka members in `admin`'s descriptions |
@@ -32,5 +33,6 @@ pub(crate) mod lag;
 pub mod membership;
 mod queue_workers;
 pub(crate) mod record_times;
+pub mod replays;
 pub(super) mod router;
 mod subscription;

@@ -1,5 +1,6 @@
-//! The topics of a member with patterns. Its coordinator matches them with the member's rights, and the shard stores only
-//! the names. So a new coordinator needs no handover: it matches again when the member reconnects.
+//! A member's matched topics: those of its patterns, and its group's replay topics. The coordinator matches them with
+//! the member's rights, and the shard stores only the names. So a new coordinator needs no handover: it matches again
+//! when the member reconnects.
 //!
 //! Invariant: a topic that starts to match after the group has begun gets offset 0 committed before the member learns
 //! of it. So the member reads its first record, wherever it would start without a commit.
@@ -30,23 +31,34 @@ pub(super) struct Subscription {
     /// The member's request, with only its named topics.
     join: Join,
     version: String,
+    reads_replays: bool,
     /// The matched topics of the last command.
     matched: Topics,
 }
 
 impl Subscription {
-    pub(super) fn new(node: Arc<LocalNode>, matcher: Matcher, join: Join, version: String) -> Self {
-        Self { node, matcher, join, version, matched: Topics::new() }
+    pub(super) fn new(
+        node: Arc<LocalNode>,
+        matcher: Matcher,
+        join: Join,
+        version: String,
+        reads_replays: bool,
+    ) -> Self {
+        Self { node, matcher, join, version, reads_replays, matched: Topics::new() }
     }
 
-    /// The command with which the member joins.
-    pub(super) fn join(&mut self, shard: &Shard) -> Result<Command, Refusal> {
+    /// The command with which the member joins; `None` if an ordinary join will do, which every feature level has.
+    pub(super) fn join(&mut self, shard: &Shard) -> Result<Option<Command>, Refusal> {
         let node = self.node.clone();
         node.catalog.read(|catalog| {
             self.matched = self.find(catalog);
+            if self.matched.is_empty() && !self.matcher.has_patterns() {
+                return Ok(None);
+            }
+
             let machine = shard.read();
             let started = machine.group(&self.join.group).map(|group| self.started_at_join(group));
-            self.command(catalog, &machine, self.join.member, None, started.unwrap_or_default())
+            self.command(catalog, &machine, self.join.member, None, started.unwrap_or_default()).map(Some)
         })
     }
 
@@ -75,7 +87,13 @@ impl Subscription {
     }
 
     fn find(&mut self, catalog: &Catalog) -> Topics {
-        self.matcher.find(catalog).into_iter().map(|topic| (topic.id, topic.name.clone())).collect()
+        let mut topics = self.matcher.find(catalog);
+        if self.reads_replays {
+            let origins = self.join.topics.iter().chain(topics.iter().map(|topic| &topic.name));
+            let replays = self.matcher.find_replays(catalog, &self.join.group, origins.map(TopicName::as_str));
+            topics.extend(replays);
+        }
+        topics.into_iter().map(|topic| (topic.id, topic.name.clone())).collect()
     }
 
     /// The topics that have appeared while the group had no member, or while this member had no stream. A group that
@@ -95,6 +113,10 @@ impl Subscription {
     /// Whether the member holds a topic that was deleted and created again since the last match. The shard assigns such
     /// a topic by its name, so its start offsets can't wait for the matcher's pause.
     fn has_recreated_topic(&self, machine: &GroupShard, member: MemberId) -> bool {
+        if self.matched.is_empty() {
+            return false;
+        }
+
         let is_named = |id| machine.topics().get(&id).is_some_and(|topic| self.join.topics.contains(&topic.name));
         let mut held = machine.group(&self.join.group).into_iter().flat_map(|group| group.assignment(member));
         held.any(|(key, _)| !self.matched.contains_key(&key.topic) && !is_named(key.topic))

@@ -22,6 +22,7 @@ use busbar_proto::{
     GroupName, NodeId, Offset, Reason, Refusal, TopicId, limits,
     ops::{Obstacle, RecordInspection, RecordStage},
     policy::{RateLimit, Scope},
+    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
@@ -77,7 +78,7 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         }
         Call::Update { updates, outcomes } => {
             for QueueUpdate { commit, .. } in updates.iter().filter(|update| update.is_used) {
-                shard_of(node, &commit.group)?.queue_sessions().lock().note_request(&commit.group, node.clock.now());
+                note_request(node, &commit.group, commit.held.key.topic)?;
             }
             commit(node, updates, outcomes, Change::Update).await
         }
@@ -86,6 +87,9 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             let now = node.clock.now();
             let until = now + Duration::from_millis(duration_ms).min(busbar_delivery::state::WAIT_MAX);
             Ok(Reply::Isolated(shard.queue_sessions().lock().isolate((group, worker), (caller, token), now, until)))
+        }
+        Call::TakeTurn { group, key, twin, is_replay } => {
+            take_turn(node, &group, key, twin, is_replay).await.map(Reply::Turn)
         }
         Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
         Call::Describe(group) => describe(node, &group).await.map(Reply::Described),
@@ -99,6 +103,46 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         }
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
     }
+}
+
+/// Notes that a worker has asked for a topic's records.
+fn note_request(node: &LocalNode, group: &GroupName, topic: TopicId) -> Result<(), Refusal> {
+    let shard = shard_of(node, group)?;
+    let is_replay_topic = shard
+        .read()
+        .topics()
+        .get(&topic)
+        .is_some_and(|topic| ReplayTopic::origin_for(topic.name.as_str(), group.as_str()).is_some());
+
+    let now = node.clock.now();
+    let mut sessions = shard.queue_sessions().lock();
+    sessions.note_request(group, now);
+    if is_replay_topic {
+        sessions.note_replay_request(topic, now);
+    }
+    Ok(())
+}
+
+/// Decides by the rules of [`turns`](super::turns).
+async fn take_turn(
+    node: &LocalNode,
+    name: &GroupName,
+    key: PartitionKey,
+    twin: PartitionKey,
+    is_replay: bool,
+) -> Result<bool, Refusal> {
+    let shard = shard_of(node, name)?;
+    if is_replay {
+        shard.queue_sessions().lock().want_turn(key, node.clock.now());
+    } else if shard.queue_sessions().lock().wants_turn(twin, node.clock.now()) {
+        return Ok(false);
+    }
+
+    // A deposed coordinator could miss the twin's newest leases.
+    shard.read_barrier().await?;
+    let committed = shard.read().group(name).and_then(|group| group.partitions().get(&twin)?.committed.clone());
+    let now_ms = node.clock.unix_ms();
+    Ok(committed.is_none_or(|committed| saved_status(&committed, now_ms, now_ms).1.leased == 0))
 }
 
 /// The state of a record, including a rate limit that holds the queue's workers back.

@@ -5,7 +5,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use busbar_delivery::dead_letter::{HEADERS_MAX, Metadata, OMIT_ORDER, TOPIC_HEADER, add_key, stored_name};
+use busbar_delivery::dead_letter::{
+    HEADERS_MAX, Metadata, OMIT_ORDER, TOPIC_HEADER, add_key, restore_original_position, stored_name,
+};
 use busbar_machine::group::PartitionKey;
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
@@ -178,7 +180,10 @@ impl LetterMaker<'_> {
     fn letter(&self, given_up: &GivenUp, batch: Bytes) -> Result<(PartitionId, Bytes), Refusal> {
         let Self { leader, target, .. } = self;
         let offset = given_up.offset;
-        let (record, batch_records) = record_of(given_up, batch);
+        let (mut record, batch_records) = record_of(given_up, batch);
+        if leader.has_replays {
+            restore_original_position(&mut record);
+        }
         if record.header_slices().any(|header| header == (TOPIC_HEADER, Some(target.name.as_bytes()))) {
             let message = format!(
                 "the record at offset {offset} is a dead letter from '{}', and would go in a cycle",
@@ -210,7 +215,7 @@ impl LetterMaker<'_> {
         loop {
             // A compacted topic takes no record without a key, so make one from the record's position.
             if key.is_none() && target.needs_keys {
-                add_key(leader.topic.as_str(), source, offset, &mut key, &mut headers);
+                add_key(leader.topic.as_str(), source, record.offset, &mut key, &mut headers);
             }
 
             if let Some(batch) = self.encode(key.as_deref(), (!is_null).then_some(&value), &headers) {
@@ -241,7 +246,7 @@ impl LetterMaker<'_> {
             group: self.leader.queue.name.as_str(),
             topic: self.leader.topic.as_str(),
             partition: self.leader.handle.key.partition.get(),
-            offset: given_up.offset.get(),
+            offset: record.offset.get(),
             timestamp_ms: record.timestamp_ms,
             attempts: given_up.attempts,
             reason: &given_up.reason,

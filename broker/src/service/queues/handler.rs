@@ -26,7 +26,7 @@ use super::{
     Shared, calls, clock,
     committer::Committer,
     leader::{self, Leader, Opener},
-    policies,
+    policies, turns,
     unsent::Unsent,
 };
 use crate::{
@@ -448,7 +448,7 @@ impl QueueHandler {
         }
 
         let (records, batches) = self.load(&request.queue, grant).await?;
-        if records.is_empty() {
+        if records.is_empty() || !turns::take(node, &request.queue, handle).await? {
             return Ok(None);
         }
 

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::{
     Shared, WorkerKind, calls, clock, dead_letters, has_level_10, letter_target, policies::current_canary, reopen,
+    source_of, turns,
 };
 use crate::{
     cluster::shards::locate,
@@ -57,6 +58,7 @@ struct Plan {
     isolation: Isolation,
     has_letters: bool,
     has_suspended_jobs: bool,
+    has_turn: bool,
 }
 
 /// A read in progress.
@@ -77,7 +79,9 @@ pub(super) struct Leader {
     pub(super) shared: Arc<Shared>,
     pub(super) queue: Arc<LocalQueue>,
     pub(super) handle: Arc<Handle>,
+    /// For a partition of the queue's replay topic, the origin.
     pub(super) topic: TopicName,
+    pub(super) has_replays: bool,
     term: Term,
     memory: Mutex<Memory>,
 }
@@ -135,7 +139,11 @@ impl Leader {
             let term = replica.group().leadership().term;
             let handle = Handle::new(key, Batches::new(replica, node.queues.cache_budget.clone()));
             state.add(handle.clone(), now);
-            leader = Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, term, memory });
+            let source = source_of(topic.as_str(), &queue.name);
+            let has_replays = source != topic.as_str();
+            let topic = source.parse().unwrap_or_else(|_| topic.clone());
+            leader =
+                Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, has_replays, term, memory });
         }
 
         let handle = state.get(key).map(|slot| {
@@ -247,6 +255,7 @@ impl Leader {
         let mut local_read = None;
         let mut resuming: Option<BoxFuture<'_, ()>> = None;
         let mut storing: Option<BoxFuture<'_, ()>> = None;
+        let mut asking_for_turn: Option<BoxFuture<'_, ()>> = None;
         let mut check_at = clock(&self.shared.node).now + CHECK_INTERVAL;
 
         loop {
@@ -261,6 +270,10 @@ impl Leader {
                 storing = Some(Box::pin(dead_letters::store(self)));
             }
 
+            if !plan.has_turn && asking_for_turn.is_none() {
+                asking_for_turn = Some(Box::pin(turns::retry(&self.shared.node, &self.queue, &self.handle)));
+            }
+
             let mut must_check = false;
             tokio::select! {
                 biased;
@@ -273,6 +286,7 @@ impl Leader {
                 Some(()) = OptionFuture::from(local_read.as_mut().map(|read| &mut read.done)) => local_read = None,
                 Some(()) = OptionFuture::from(resuming.as_mut()) => resuming = None,
                 Some(()) = OptionFuture::from(storing.as_mut()) => storing = None,
+                Some(()) = OptionFuture::from(asking_for_turn.as_mut()) => asking_for_turn = None,
                 () = self.handle.wake.notified() => {}
                 () = tokio::time::sleep_until(plan.wake_at.map_or(check_at, |at| at.min(check_at))) => {}
             }
@@ -386,6 +400,7 @@ impl Leader {
             isolation,
             has_letters: backlog.has_letters(),
             has_suspended_jobs: !backlog.awaited_records().is_empty(),
+            has_turn: partition.has_turn,
             wake_at: partition.wake_at(&clock).into_iter().chain(workers_wake_at).min(),
         };
 

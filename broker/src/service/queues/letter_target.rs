@@ -8,20 +8,17 @@
 //!
 //! Without the first two, dead letters go to `T.dlq` instead of the chosen topic.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use busbar_delivery::dead_letter::METADATA_BYTES;
-use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Growth, Topic, TopicConfig, TopicKind};
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Topic, TopicKind};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
 use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
-    cluster::{LocalNode, placement::avoided_nodes, sharing::Sharing},
+    cluster::LocalNode,
     queue::settings::{DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
-    service::{authorization::Authorizer, relations::Links},
+    service::{authorization::Authorizer, derived_topics, relations::Links},
 };
-
-const CREATION_WAIT: Duration = Duration::from_secs(5);
 
 /// A dead-letter topic that exists, and may be used.
 pub(super) struct Target {
@@ -153,7 +150,6 @@ fn find(node: &LocalNode, name: &str) -> Option<Topic> {
         .read(|catalog| catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned())
 }
 
-/// Creates the topic as a client would: with the layout of its origin, and without retention.
 async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     let node = &leader.shared.node;
     let failed = |reason, cause: &dyn std::fmt::Display| {
@@ -164,42 +160,9 @@ async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     let origin =
         find(node, leader.topic.as_str()).ok_or_else(|| failed(Reason::UnknownTopic, &"its origin is gone"))?;
 
-    let TopicConfig { replicas, durability, max_batch_bytes, .. } =
-        node.catalog.read(|catalog| catalog.config_of(&origin));
-    let is_large = max_batch_bytes > limits::BATCH_BYTES_MAX;
-    let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
-    let config = TopicConfig {
-        replicas,
-        durability,
-        max_batch_bytes: (max_batch_bytes + METADATA_BYTES as u32).min(allowed),
-        retention_ms: None,
-        retention_bytes: None,
-        ..TopicConfig::default()
-    };
-
-    let partitions = origin.partition_count();
-    let growth = Growth { partitions, ..Growth::default() };
-    let raft_groups = Sharing::default().choose(node, &config, &growth, partitions).await.raft_groups;
-    let command = Command::CreateTopic {
-        name: name.to_owned(),
-        id: TopicId::from_bytes(rand::random()),
-        partitions,
-        config,
-        unreachable: avoided_nodes(node, replicas),
-        node_replicas_max: Some(node.config.limits.replicas_max),
-        properties: Default::default(),
-        assignments: Default::default(),
-        raft_groups,
-    };
-
-    match node.catalog.submit(command).await {
-        Ok(_) => tracing::info!(group = %leader.queue.name, topic = name, "created a dead-letter topic"),
-        // The leader of another partition was first.
-        Err(refusal) if refusal.reason == Reason::TopicExists => {}
-        Err(refusal) => return Err(failed(refusal.reason, &refusal.message)),
+    if derived_topics::create(node, &origin, name).await.map_err(|refusal| failed(refusal.reason, &refusal.message))? {
+        tracing::info!(group = %leader.queue.name, topic = name, "created a dead-letter topic");
     }
-
-    node.catalog.wait_until(CREATION_WAIT, |catalog| catalog.topics().by_name(name).is_some()).await;
     Ok(())
 }
 

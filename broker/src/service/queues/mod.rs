@@ -27,6 +27,7 @@
 //! | `admin` | workers' sessions, descriptions, settings and offsets |
 //! | `leader` | the task of an open partition: its claim, its reads and its timers |
 //! | `policies` | keeps the open partitions under the current policies, and reports on canaries |
+//! | `turns` | under key order, lets a partition and its replays lease in turn |
 //! | `committer` | combines the commits of a node for each shard |
 //! | `dead_letters` | copies the records that are given up |
 //! | `letter_target` | where they may go, and who has allowed that |
@@ -44,13 +45,14 @@ mod handler;
 mod leader;
 mod letter_target;
 mod policies;
+mod turns;
 mod unsent;
 
 use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
-use busbar_proto::{GroupName, Reason, Refusal, policy::Scope};
+use busbar_proto::{GroupName, Reason, Refusal, policy::Scope, replay_topic::ReplayTopic};
 
 pub(super) use self::letter_target::configure;
 pub use self::{
@@ -82,11 +84,16 @@ struct Shared {
 
 impl Shared {
     fn rules(&self, group: &GroupName, topic: &str, principal: &str, kind: WorkerKind) -> Rules {
-        let scope = Scope::new(topic, principal, Some(group.as_str()));
+        let scope = Scope::new(source_of(topic, group), principal, Some(group.as_str()));
         self.node
             .catalog
             .read(|all| Settings::of(all.entity_configs(), group).rules(all.policies().active(), scope, kind))
     }
+}
+
+/// The topic whose policies, settings and dead letters apply to `topic`. For the queue's replay topic, that is its origin.
+fn source_of<'a>(topic: &'a str, group: &GroupName) -> &'a str {
+    ReplayTopic::origin_for(topic, group.as_str()).unwrap_or(topic)
 }
 
 /// Whether the cluster has the commits of feature level 10.

@@ -59,7 +59,8 @@ fn replace_rules(node: &LocalNode, queue: &LocalQueue, sources: &RuleSources) {
         let Some(partition) = &mut slot.partition else { continue };
 
         adopt_rules(partition, |old| {
-            let scope = Scope::new(topic.as_str(), &old.principal, Some(queue.name.as_str()));
+            let scope =
+                Scope::new(super::source_of(topic.as_str(), &queue.name), &old.principal, Some(queue.name.as_str()));
             settings.rules(&sources.policies, scope, old.kind)
         });
         slot.handle.wake.notify_one();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_machine::catalog::{
     ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, RelationCommand,
 };
-use busbar_proto::{TopicId, TopicName};
+use busbar_proto::{TopicId, TopicName, replay_topic::ReplayTopic};
 
 use super::{Report, incomplete, source::Source, topics::PlannedTopic};
 use crate::queue::settings::DEAD_LETTER_APPROVAL;
@@ -23,6 +23,7 @@ pub(super) fn companions_of<'a>(
     find: impl Fn(&str) -> Option<TopicId>,
 ) -> BTreeMap<String, TopicId> {
     let approved = approved_dead_letters(catalog);
+    let replay_topics = replay_topics(catalog);
     let mut pending: Vec<_> = owners.into_iter().map(|(id, name)| (id, name.to_owned())).collect();
     let mut found = BTreeMap::new();
 
@@ -30,7 +31,9 @@ pub(super) fn companions_of<'a>(
     while let Some((id, name)) = pending.pop() {
         let mut names = vec![DerivedTopic::dead_letters_of(&name)];
         names.extend(catalog.topics().companions().of(id).map(|(companion, _)| companion.to_string()));
-        names.extend(approved.get(name.as_str()).into_iter().flatten().map(|&companion| companion.to_owned()));
+        for by_owner in [&approved, &replay_topics] {
+            names.extend(by_owner.get(name.as_str()).into_iter().flatten().map(|&companion| companion.to_owned()));
+        }
 
         // Any dead-letter topic may have a journal that is not recorded, because older clients record none.
         let has_dead_letter_name = matches!(DerivedTopic::of(&name), Some(DerivedTopic::DeadLetters { .. }));
@@ -47,6 +50,17 @@ pub(super) fn companions_of<'a>(
         }
     }
     found
+}
+
+/// The replay topics by origin.
+fn replay_topics(catalog: &Catalog) -> BTreeMap<&str, BTreeSet<&str>> {
+    let mut by_origin = BTreeMap::<_, BTreeSet<_>>::new();
+    for name in catalog.topics().iter().map(|topic| topic.name.as_str()) {
+        if let Some(replays) = ReplayTopic::of(name) {
+            by_origin.entry(replays.origin).or_default().insert(name);
+        }
+    }
+    by_origin
 }
 
 /// The queues' dead-letter topics by source topic. A backup from below feature level 12 has no other record of them.

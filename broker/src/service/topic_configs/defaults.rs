@@ -179,9 +179,11 @@ impl TopicDefaults {
         })
     }
 
-    /// Whether a topic holds dead letters, or the journal of their replays.
+    /// Whether a topic holds dead letters, their replays, or the journal of those.
     fn is_for_dead_letters(&self, topic: &str) -> bool {
-        matches!(DerivedTopic::of(topic), Some(DerivedTopic::DeadLetters { .. } | DerivedTopic::Journal { .. }))
-            || is_chosen_for_dead_letters(&self.0, topic)
+        matches!(
+            DerivedTopic::of(topic),
+            Some(DerivedTopic::DeadLetters { .. } | DerivedTopic::Journal { .. } | DerivedTopic::Replays { .. })
+        ) || is_chosen_for_dead_letters(&self.0, topic)
     }
 }

@@ -380,9 +380,19 @@ impl<R> Window<R> {
 
     /// Leases the next deliverable record. `slot` is how the caller holds the solo slot; see [`Self::slot_use`].
     pub fn deliver(&mut self, clock: &Clock, slot: Option<SlotUse>) -> Option<DeliveryId> {
+        self.deliver_unless(clock, slot, |_| false)
+    }
+
+    /// Like [`Self::deliver`], but under key order it leases nothing while the next record's key `is_held` elsewhere.
+    pub fn deliver_unless(
+        &mut self,
+        clock: &Clock,
+        slot: Option<SlotUse>,
+        is_held: impl Fn(u64) -> bool,
+    ) -> Option<DeliveryId> {
         loop {
-            let solo = self.next_solo(clock, slot);
-            let offset = solo.or_else(|| self.next_regular(slot))?;
+            let solo = self.next_solo(clock, slot).filter(|offset| !self.key_of(*offset).is_some_and(&is_held));
+            let offset = solo.or_else(|| self.next_regular(slot, &is_held))?;
             if self.is_expired(offset, clock) {
                 self.discard_expired(offset, clock);
                 continue;
@@ -394,6 +404,16 @@ impl<R> Window<R> {
             }
             return self.start_lease(offset, solo.is_some(), clock);
         }
+    }
+
+    /// Whether key order is on, and a record with this key is leased.
+    pub fn is_key_leased(&self, key: u64) -> bool {
+        let mut entries = self.key_queues.offsets(key).into_iter().filter_map(|offset| self.entries.get(&offset));
+        entries.any(|entry| matches!(entry.phase, Phase::Leased { .. }))
+    }
+
+    fn key_of(&self, offset: Offset) -> Option<u64> {
+        self.entries.get(&offset).filter(|_| self.policy.by_key)?.key
     }
 
     /// Leases a record that is in no queue, and whose delivery is counted.
@@ -463,12 +483,16 @@ impl<R> Window<R> {
         None
     }
 
-    fn next_regular(&mut self, slot: Option<SlotUse>) -> Option<Offset> {
+    fn next_regular(&mut self, slot: Option<SlotUse>, is_held: impl Fn(u64) -> bool) -> Option<Offset> {
         if slot.is_some() {
             self.announce_batch();
         }
 
         let (offset, source) = self.peek_regular(slot)?;
+        if self.key_of(offset).is_some_and(is_held) {
+            return None;
+        }
+
         if source == Source::Ready {
             self.ready.pop_first();
             self.streak.delivered_new(!self.redeliveries.is_empty());

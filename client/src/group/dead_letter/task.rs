@@ -82,7 +82,7 @@ impl DlqTask {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut omittable_parts = OMIT_ORDER.into_iter();
         while self.is_wanted(&owned, offset) {
-            let Some(producer) = self.member.dlq.producer(&owned.topic) else {
+            let Some(producer) = self.member.dlq.producer(owned.source()) else {
                 if self.member.dlq.keeps() {
                     self.open(&owned, offset, &mut backoff).await;
                     continue;
@@ -115,7 +115,7 @@ impl DlqTask {
                     add_key(&owned.topic, owned.claim.partition, offset, &mut record.key, &mut record.headers);
                     continue;
                 }
-                Err(SendError::TopicGone { topic }) => match self.reopen(&owned.topic).await {
+                Err(SendError::TopicGone { topic }) => match self.reopen(owned.source()).await {
                     // The next attempt uses the new topic's producer.
                     Ok(()) => format!("topic {topic:?} was deleted"),
                     Err(ClientError::Refused(mut refusal)) if self.needs_operator(&refusal) => {
@@ -135,7 +135,7 @@ impl DlqTask {
     /// Makes one attempt to open the producer for a matched topic's first dead letter, and backs off if that fails.
     async fn open(&self, owned: &AssignedPartition, offset: Offset, backoff: &mut Backoff) {
         // Boxed, so that this rare step does not enlarge every dead letter in flight.
-        match Box::pin(self.member.dlq.ensure(&self.member.cluster, &owned.topic)).await {
+        match Box::pin(self.member.dlq.ensure(&self.member.cluster, owned.source())).await {
             Ok(()) => {}
             Err(ClientError::Refused(refusal)) if refusal.denies_access() => self.denied(owned, offset, refusal).await,
             Err(error) => {
@@ -189,7 +189,7 @@ impl DlqTask {
     /// Fails a member that may not publish dead letters. The record is left to the partition's next owner.
     async fn denied(&self, owned: &AssignedPartition, offset: Offset, mut refusal: Refusal) {
         // The right to the dead letters may have gone with that to a matched topic, whose partitions then close.
-        if self.member.may_have_lost(&owned.topic, &refusal) {
+        if self.member.may_have_lost(owned.source(), &refusal) {
             let closed = self.member.wait_until(|| owned.is_closed());
             if tokio::time::timeout(LEAVING_TIMEOUT, closed).await.is_ok() {
                 return;

@@ -160,6 +160,9 @@ impl Committer {
                 return Ok(());
             }
             Err(RequestError::Refused(refusal)) => {
+                for planned in planned.iter() {
+                    self.member.abandon_denied_replays(&planned.owned, &refusal);
+                }
                 // The retry lacks a topic that has left the member's set. The session notices any other lost right.
                 if !planned.iter().any(|planned| self.member.may_have_lost(&planned.owned.topic, &refusal)) {
                     self.commit_refused(member_id, &refusal);

@@ -33,7 +33,7 @@ use busbar_delivery::{
     outage,
     window::{Clock, DeliveryId, LEASE_EXPIRED, Policy},
 };
-use busbar_proto::{Refusal, TopicId, TopicSelection, ops::PushStatus};
+use busbar_proto::{Refusal, TopicId, TopicSelection, ops::PushStatus, replay_topic::ReplayTopic};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -54,7 +54,7 @@ use super::{
     hook::Hook,
     partition::{
         AssignedPartition, PartitionEvents, RevokeTimeouts, dedup::Dedup, keyless_warning::KeylessWarning,
-        solo::SoloSlot,
+        solo::SoloSlot, twin,
     },
     removed::RemovedRecords,
     reports::activity::Activity,
@@ -288,7 +288,9 @@ impl Member {
         let current: Vec<_> = self.partitions().iter().map(|owned| (owned.assignment_epoch, owned.claim)).collect();
         // Read after the owned partitions, so that a partition released right now is in one of the two sets.
         let assigned = self.without_released(assigned);
-        let credit_per_partition = (self.options.credit_bytes / assigned.len().max(1)) as u64;
+        // Replays are rare, and must not take half of the credit.
+        let partitions = assigned.iter().filter(|assigned| self.origin_of(&assigned.topic).is_none()).count();
+        let credit_per_partition = (self.options.credit_bytes / partitions.max(1)) as u64;
         let Changes { begin, keep, revoke, drop: superseded } = compare(&current, assigned);
 
         // These partitions have a new claim, so no commit under the old one can succeed. They are in `begin` too.
@@ -357,17 +359,42 @@ impl Member {
     fn add_partition(&self, assigned: Assigned) -> (Arc<AssignedPartition>, Assigned) {
         let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
         let topic = assigned.topic.as_str().into();
-        let control = Controls::of(self, &assigned.topic);
-        let has_revoke_hook = self.options.before_revoke.is_some();
-        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control, has_revoke_hook));
-        self.partitions.lock().insert(assignment_epoch, owned.clone());
+        let origin = self.origin_of(&assigned.topic);
+        let control = Controls::of(self, origin.unwrap_or(&assigned.topic));
+        let origin = origin.map(Arc::from);
+        let has_revoke_hook = self.options.before_revoke.is_some() && origin.is_none();
+        let owned =
+            Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, origin, control, has_revoke_hook));
+
+        let mut partitions = self.partitions.lock();
+        // The newest comes first, because an earlier claim to the twin may not be removed yet.
+        twin::link(&owned, partitions.values().rev());
+        partitions.insert(assignment_epoch, owned.clone());
+        drop(partitions);
+
         self.announce(AssignmentChange::Assigned, &owned);
         (owned, assigned)
     }
 
-    /// Tells the application of a change in the assignment. No lock may be held.
+    /// The origin of a replay topic of the group. If the application has named the topic, it is an ordinary one.
+    fn origin_of<'a>(&self, topic: &'a str) -> Option<&'a str> {
+        ReplayTopic::origin_for(topic, &self.options.group).filter(|_| !self.options.wanted.is_named(topic))
+    }
+
+    /// Gives up a partition of a replay topic that the member may no longer read, so that the member works on. Returns
+    /// whether that is the case.
+    pub(super) fn abandon_denied_replays(&self, owned: &AssignedPartition, refusal: &Refusal) -> bool {
+        let is_lost = owned.origin.is_some() && TopicSet::may_have_left(refusal);
+        if is_lost {
+            tracing::warn!(group = self.options.group, topic = %owned.topic, %refusal, "the group's replays can't be read");
+            self.abandon(owned);
+        }
+        is_lost
+    }
+
+    /// Tells the application of a change in the assignment, of which replay topics are no part. No lock may be held.
     fn announce(&self, change: AssignmentChange, owned: &AssignedPartition) {
-        if let Some(handler) = &self.options.on_assignment {
+        if let Some(handler) = self.options.on_assignment.as_ref().filter(|_| owned.origin.is_none()) {
             let Claim { partition, number: claim, .. } = owned.claim;
             handler.call_contained(&AssignmentEvent {
                 change,

@@ -108,9 +108,13 @@ impl PartitionOpener {
         timeout: Duration,
     ) -> Result<(), ClientError> {
         let Claim { partition, .. } = owned.claim;
-        let core = self.topic_core(assigned).await?;
+        let core = self.topic_core(owned, assigned).await?;
         let (mut offset, mut state, record_time_ms) = match &assigned.committed {
             Some(committed) => decode_commit(owned, committed),
+            // An offset that was meant for the original topic could skip replays.
+            None if owned.origin.is_some() && matches!(self.member.options.from, StartAt::Offset(_)) => {
+                (Offset::ZERO, State::fresh(Offset::ZERO), 0)
+            }
             None => {
                 let offset = self.start_offset(&core, partition, timeout).await?;
                 (offset, State::fresh(offset), 0)
@@ -143,7 +147,8 @@ impl PartitionOpener {
             core.add(subscription.following(owned.log_start.clone()), owned.assignment_epoch);
         };
         let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&core.topic);
-        let dedup = self.member.options.dedup.clone();
+        // A replay is wanted, even if a record with its identity was acknowledged.
+        let dedup = self.member.options.dedup.clone().filter(|_| owned.origin.is_none());
         let stop = self.member.options.stop.clone();
         let keyless_warning = self.member.keyless_warning.clone();
         let options = ReadOptions { dedup, keyless_warning, stop, in_order, dead_batch_bytes_max };
@@ -193,7 +198,7 @@ impl PartitionOpener {
     }
 
     /// Returns the topic's fetching core, which all its partitions in this member share.
-    async fn topic_core(&self, assigned: &Assigned) -> Result<Arc<Core>, ClientError> {
+    async fn topic_core(&self, owned: &AssignedPartition, assigned: &Assigned) -> Result<Arc<Core>, ClientError> {
         let mut cores = self.member.cores.lock().await;
         // Forget a deleted topic's core once it is unused. This map and the maintenance task account for two
         // references. `matches` forgets the cores of matched topics.
@@ -204,7 +209,7 @@ impl PartitionOpener {
 
         let (topic, tasks) = match &self.member.options.matched {
             // A matched topic's tasks stop when the topic leaves the set.
-            Some(set) if !self.member.options.wanted.is_named(&assigned.topic) => {
+            Some(set) if owned.origin.is_none() && !self.member.options.wanted.is_named(&assigned.topic) => {
                 (matched_watch(set, assigned)?, self.member.tasks.child())
             }
             _ => (self.named_watch(assigned).await?, self.member.tasks.clone()),

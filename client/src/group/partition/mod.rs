@@ -13,6 +13,7 @@ pub(super) mod keyless_warning;
 pub(super) mod probe;
 pub(super) mod reader;
 pub(super) mod solo;
+pub(super) mod twin;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -36,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     reader::{BufferedRecord, PartitionReader, ReadOptions},
     solo::SoloAccess,
+    twin::Twin,
 };
 use super::{
     control::{DeliveryEvent, Settlement, TopicControl, Turn},
@@ -151,6 +153,9 @@ pub(crate) struct AssignedPartition {
     pub(super) assignment_epoch: AssignmentEpoch,
     pub(super) claim: Claim,
     pub(super) topic: Arc<str>,
+    /// For a partition of the group's replay topic: the original topic.
+    pub(super) origin: Option<Arc<str>>,
+    twin: Twin,
     pub(super) control: Arc<TopicControl>,
     pub(super) log_start: LogStart,
     /// Cancelled when the partition is released or lost.
@@ -212,6 +217,7 @@ impl AssignedPartition {
         assignment_epoch: AssignmentEpoch,
         claim: Claim,
         topic: Arc<str>,
+        origin: Option<Arc<str>>,
         control: Arc<TopicControl>,
         has_revoke_hook: bool,
     ) -> Self {
@@ -222,6 +228,8 @@ impl AssignedPartition {
             assignment_epoch,
             claim,
             topic,
+            origin,
+            twin: Twin::default(),
             control,
             log_start: LogStart::default(),
             closed,
@@ -249,6 +257,29 @@ impl AssignedPartition {
 
     fn doubts_stored_offset(&self, window: &Window<BufferedRecord>) -> bool {
         self.tracker().is_some_and(|tracker| tracker.is_in_doubt(|id| window.is_leased(id.offset, id.delivery)))
+    }
+
+    /// The topic that the application sees, and whose policies and dead letters apply.
+    pub(super) fn source(&self) -> &Arc<str> {
+        self.origin.as_ref().unwrap_or(&self.topic)
+    }
+
+    /// The fencing token for the application. A replay is shown in its twin's partition, so it has that claim.
+    pub(super) fn shown_claim(&self) -> u64 {
+        self.twin_in_origin().map_or(self.claim.number, |twin| twin.claim.number)
+    }
+
+    fn twin_in_origin(&self) -> Option<Arc<Self>> {
+        self.origin.as_ref().and_then(|_| self.twin.get())
+    }
+
+    fn twin_with_replays(&self) -> Option<Arc<Self>> {
+        self.twin.get().filter(|_| self.origin.is_none())
+    }
+
+    fn is_delivering(&self) -> bool {
+        let inner = self.inner.lock();
+        inner.stage == Stage::Active && inner.reader.is_some()
     }
 
     /// Installs the window and calls `begin` to start fetching at its offset. Returns false if the partition is already
@@ -309,9 +340,16 @@ impl AssignedPartition {
 
     /// Returns the next record for the application.
     pub(super) fn next(&self, turn: Turn, clock: &Clock) -> (Next, PartitionEvents) {
+        let mut lacks_twin = false;
+        if self.origin.is_some() {
+            self.twin.forget_wanted_key();
+            lacks_twin = self.twin_in_origin().is_none_or(|twin| !twin.is_delivering());
+        }
+
         let mut inner = self.inner.lock();
         // A hook may outlast a revocation that was cancelled.
-        let active = inner.stage == Stage::Active && !matches!(inner.revoke_hook, RevokeHook::Running { .. });
+        let active =
+            inner.stage == Stage::Active && !matches!(inner.revoke_hook, RevokeHook::Running { .. }) && !lacks_twin;
         let Some(reader) = &mut inner.reader else { return (Next::Nothing(None), PartitionEvents::default()) };
 
         let expired = reader.tick(clock);
@@ -474,6 +512,11 @@ impl AssignedPartition {
 
     /// Stops deliveries. The application may settle the records that it holds within `timeouts`.
     pub(super) fn revoke(&self, now: Instant, timeouts: RevokeTimeouts) -> bool {
+        // The replays go first, so that this partition's last commit waits for them.
+        if let Some(replays) = self.twin_with_replays() {
+            replays.revoke(now, timeouts);
+        }
+
         let mut inner = self.inner.lock();
         let was_active = inner.stage == Stage::Active;
         if was_active {
@@ -497,9 +540,10 @@ impl AssignedPartition {
 
     /// Notes that the hook `before_revoke` starts, if it is due, and returns the time that it has.
     pub(super) fn begin_revoke_hook(&self, now: Instant) -> Option<Duration> {
+        let replays_release_at = self.replays_release_at();
         let mut inner = self.inner.lock();
         let Stage::Revoking { timeouts, .. } = inner.stage else { return None };
-        let is_waiting = inner.release_at().is_some_and(|at| at > now);
+        let is_waiting = inner.release_at().max(replays_release_at).is_some_and(|at| at > now);
         if is_waiting || inner.revoke_hook != RevokeHook::NotStarted || inner.reader.is_none() {
             return None;
         }
@@ -519,8 +563,10 @@ impl AssignedPartition {
     /// A revoked partition makes ordinary commits while it waits for the application. Once all records are settled or
     /// the wait has timed out, the partition is sealed, so that no settlement can follow the last snapshot and be lost.
     pub(super) fn due(&self, now: Instant) -> Option<DueCommit> {
+        let replays_release_at = self.replays_release_at();
         let mut inner = self.inner.lock();
-        let is_waiting = inner.release_at().is_some_and(|at| at > now) || inner.revoke_hook == RevokeHook::NotStarted;
+        let is_waiting = inner.release_at().max(replays_release_at).is_some_and(|at| at > now)
+            || inner.revoke_hook == RevokeHook::NotStarted;
         let Inner { stage, reader, retry_at, .. } = &mut *inner;
         if retry_at.is_some_and(|at| at > now) {
             return None;
@@ -544,9 +590,14 @@ impl AssignedPartition {
 
     /// When the committer must check this partition without being woken.
     pub(super) fn check_at(&self, now: Instant) -> Option<Instant> {
+        let replays_release_at = self.replays_release_at();
         let inner = self.inner.lock();
         let dirty = inner.reader.as_ref().is_some_and(|reader| reader.window.is_dirty());
-        inner.stage.check_at(now, inner.release_at(), dirty, inner.retry_at)
+        inner.stage.check_at(now, inner.release_at().max(replays_release_at), dirty, inner.retry_at)
+    }
+
+    fn replays_release_at(&self) -> Option<Instant> {
+        self.twin_with_replays()?.release_at()
     }
 
     /// When the partition is released at the latest, if its revocation waits for unsettled records.

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    AssignedPartition, Next, PartitionEvents, dedup::Dedup, keyless_warning::KeylessWarning, solo::SoloAccess,
+    AssignedPartition, Next, PartitionEvents, dedup::Dedup, keyless_warning::KeylessWarning, solo::SoloAccess, twin,
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
@@ -357,7 +357,7 @@ impl PartitionReader {
                 return Next::Nothing(self.wake_at(clock).into_iter().chain([until]).min());
             }
 
-            if let Some(delivery) = self.deliver(turn, clock) {
+            if let Some(delivery) = self.deliver(owned, turn, clock) {
                 return delivery;
             }
 
@@ -396,11 +396,15 @@ impl PartitionReader {
     }
 
     /// Starts the delivery of the window's next record; `None` if the window has none to deliver now.
-    fn deliver(&mut self, turn: Turn, clock: &Clock) -> Option<Next> {
+    fn deliver(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Option<Next> {
+        if self.waits_for_earlier() && twin::holds_key(owned, twin::ANY_KEY) {
+            return None;
+        }
+
         let slot = self.solo.acquire(&self.window);
         // `clock` was read before the record was decoded, which can take longer than a short lease lasts.
         let lease_start = Clock { now: self.core.cluster.env.now(), ..*clock };
-        let delivery_id = self.window.deliver(&lease_start, slot)?;
+        let delivery_id = self.window.deliver_unless(&lease_start, slot, |key| twin::holds_key(owned, key))?;
         self.hand_over(delivery_id, turn, clock)
     }
 
@@ -671,7 +675,7 @@ fn new_record(
     let offset = view.offset;
     let timestamp_ms = view.timestamp_ms;
     let key = view.key.as_deref().map(hash);
-    let record = ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view);
+    let record = ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view).shown_in(owned.origin.as_ref());
     let bytes = record.payload_bytes() + RECORD_OVERHEAD_BYTES;
     let record = BufferedRecord { record: Arc::new(record), batch_records, credit };
     NewRecord { offset, timestamp_ms, bytes, key, id: None, times: Times::default(), record }

@@ -78,6 +78,8 @@ pub(super) struct Driver {
     /// The topics of the leaders' partitions.
     topics: Arc<[Arc<TopicWatch>]>,
     routes_until: Instant,
+    /// The queue's count of new replay topics, as of the routes.
+    replay_additions: u64,
     /// The routes lack a topic that was deleted and may be created again, or one that a pattern may match.
     lacks_topic: bool,
     /// The leader whose turn it is, and until when.
@@ -102,6 +104,7 @@ impl Driver {
             leaders: BTreeMap::new(),
             topics: Arc::new([]),
             routes_until: now,
+            replay_additions: 0,
             lacks_topic: false,
             turn,
             settling: BTreeSet::new(),
@@ -236,9 +239,11 @@ impl Driver {
     }
 
     fn update_routes(&mut self, now: Instant) {
-        if now < self.routes_until {
+        let replay_additions = self.worker.queue.replays().additions();
+        if now < self.routes_until && replay_additions == self.replay_additions {
             return;
         }
+        self.replay_additions = replay_additions;
         self.routes_until = now + ROUTES_MAX_AGE;
 
         // A node that has lost its partitions is forgotten at the following update, once its call has ended.

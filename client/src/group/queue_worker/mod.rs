@@ -80,10 +80,12 @@ impl QueueWorker {
         self.member.cluster.env.now()
     }
 
-    /// The named and the matched topics.
+    /// The named and the matched topics, and their replay topics.
     fn all_topics(&self) -> Vec<Arc<TopicWatch>> {
         let mut topics = self.topics.lock().clone();
         topics.extend(self.member.options.matched.iter().flat_map(|set| set.topics()));
+        let replays = self.queue.replays().of(&topics);
+        topics.extend(replays);
         topics
     }
 

@@ -27,6 +27,7 @@ const REPORT: Call =
 /// The request that opens a member's stream.
 pub(in crate::group) fn with_version<T>(member: &Member, stream: T) -> Request<T> {
     let mut request = Request::new(stream);
+    request.metadata_mut().insert(headers::REPLAY_TOPICS, tonic::metadata::MetadataValue::from_static("true"));
     if let Some(version) = member.options.version.as_ref().and_then(|version| version.parse().ok()) {
         request.metadata_mut().insert(headers::MEMBER_VERSION, version);
     }

@@ -1,13 +1,16 @@
 //! Counts what a replay would publish.
 //!
-//! A replay republishes dead letters to their original topic, or to the topic `to`. In the report, `left_out` counts
-//! the dead letters that lack the original's value, and `homeless` those without a usable target. Compacted targets are
-//! named because a replayed record would overwrite a newer value of its key there.
+//! In the report, `left_out` counts the dead letters that lack the original's value, and `homeless` those without a
+//! usable target. Compacted targets are named because a replayed record would overwrite a newer value of its key there.
 
 use busbar_proto::{TopicName, limits::TOPICS_MAX};
 use futures::future::BoxFuture;
 
-use super::{DeadLetterError, DeadLetterFilter, DeadLetters, ReplayReport};
+use super::{
+    DeadLetterError, DeadLetterFilter, DeadLetters, GroupReplay, ReplayReport,
+    audience::Audience,
+    target::{Target, only_letter},
+};
 use crate::{
     admin::Admin,
     cluster::{staleness::Staleness, topic::TopicView},
@@ -24,26 +27,48 @@ impl DeadLetters {
         filter: DeadLetterFilter,
         to: Option<String>,
     ) -> Result<ReplayReport, DeadLetterError> {
-        plan(self, filter, to).await
+        plan(self, filter, Target::topic_or_origin(to)).await
+    }
+
+    /// A dry run of [`Self::replay_to_group`], with the limits of [`Self::plan_replay`].
+    ///
+    /// # Errors
+    /// The dead letters can't be read, or the replay would be refused.
+    pub async fn plan_replay_to_group(
+        &self,
+        filter: DeadLetterFilter,
+        options: GroupReplay,
+    ) -> Result<ReplayReport, DeadLetterError> {
+        plan(self, filter, Target::Group(options)).await
     }
 }
 
 fn plan(
     dead: &DeadLetters,
     filter: DeadLetterFilter,
-    to: Option<String>,
+    target: Target,
 ) -> BoxFuture<'_, Result<ReplayReport, DeadLetterError>> {
     Box::pin(async move {
+        if target.corrected_value().is_some() {
+            only_letter(dead.read(filter.clone()).await?).await?;
+        }
+
+        let is_dry_run = true;
+        let mut audience = Audience::new(dead.cluster.clone(), is_dry_run);
         let mut letters = dead.read(filter).await?;
         let mut report = ReplayReport::default();
         while let Some(letter) = letters.next().await? {
-            let target = to.as_ref().unwrap_or(&letter.metadata().topic);
-            // A forged dead letter may name anything as its topic.
-            let has_room = report.to.len() < TOPICS_MAX || report.to.contains_key(target);
             if !letter.metadata().is_replayable() {
                 report.left_out += 1;
-            } else if has_room && target.parse::<TopicName>().is_ok() {
-                *report.to.entry(target.clone()).or_default() += 1;
+                continue;
+            }
+            let Some(topic) = audience.admit(&target, letter.metadata(), &mut report).await? else { continue };
+
+            // A forged dead letter may name anything as its topic.
+            let has_room = report.to.len() < TOPICS_MAX || report.to.contains_key(&topic);
+            if has_room && topic.parse::<TopicName>().is_ok() {
+                audience.note(&topic, letter.metadata());
+                *report.to.entry(topic).or_default() += 1;
             } else {
                 report.homeless += 1;
             }
@@ -56,6 +81,6 @@ fn plan(
                 report.compacted.insert(topic.name);
             }
         }
-        Ok(report)
+        audience.report(report).await
     })
 }

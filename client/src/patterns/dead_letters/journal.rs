@@ -16,7 +16,8 @@
 //! ```
 //! The first field is the id of the dead-letter topic, so entries for a deleted topic do not apply to a new one with
 //! the same name. The header `busbar-dlq-partitions` holds the partition count of the target topic that the entry is
-//! published with. The first release neither writes nor reads it.
+//! published with. The first release neither writes nor reads it. The header `busbar-dlq-corrected` says that the record
+//! gets another value, which the journal does not hold.
 //!
 //! An entry with the target `(discarded)` gives up its dead letters, and publishes nothing. Releases before 0.5.0 read
 //! such an entry as a replay, so they leave the dead letters alone too.
@@ -37,6 +38,9 @@ const SUFFIX: &str = ".replays";
 
 /// The header that holds [`Batch::partitions`].
 pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
+
+/// The header that is present if [`Batch::is_corrected`].
+pub(super) const CORRECTED_HEADER: &str = "busbar-dlq-corrected";
 
 /// The header with the offsets in the target topic at which the previous entry's records end.
 pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
@@ -81,6 +85,8 @@ pub(super) struct Batch {
     pub(super) to: String,
     /// The partition count of `to` with which the records' partitions are chosen. Stored in [`PARTITIONS_HEADER`].
     pub(super) partitions: Option<u32>,
+    /// The record is published with a corrected value, which only the replay that wrote the entry knows.
+    pub(super) is_corrected: bool,
 }
 
 impl Batch {
@@ -173,7 +179,7 @@ impl FromStr for Entry {
         let of = of.parse().map_err(|_| invalid())?;
         let letters = offsets(letters).ok_or_else(invalid)?;
         let partition = partition.parse().map_err(|_| invalid())?;
-        Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned(), partitions: None }))
+        Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned(), partitions: None, is_corrected: false }))
     }
 }
 
@@ -281,7 +287,7 @@ mod tests {
             for (start, length) in offsets {
                 letters.insert(Offset::new(start), Offset::new(start + length));
             }
-            let batch = Batch { of: NOW, partition, letters: letters.clone(), to, partitions: None };
+            let batch = Batch { of: NOW, partition, letters: letters.clone(), to, partitions: None, is_corrected: false };
             for entry in [Entry::Left(letters), Entry::Replay(batch)] {
                 prop_assert_eq!(entry.to_string().parse(), Ok(entry));
             }

@@ -1,4 +1,4 @@
-//! Reading the dead letters that consumer groups produced, and replaying them to their original topics.
+//! Reading the dead letters that consumer groups produced, and replaying them to those groups or to topics.
 //!
 //! | module | job |
 //! |---|---|
@@ -6,11 +6,15 @@
 //! | `reader` | reads the dead letters that a topic holds now |
 //! | `journal` | the record of past replays (pure) |
 //! | `replay`, `dry_run` | republishes each dead letter once; counts what a replay would publish |
+//! | `target` | where a replay sends each dead letter |
+//! | `audience` | who gets the replayed records: prepares replay topics, and finds the other groups of a topic |
+//! | `replayed` | finds the record that has replayed a dead letter to its group |
 //! | `discard` | marks dead letters that are not to be replayed |
 //! | `originals` | finds forged dead letters |
 //! | `routing` | the partition that a dead letter is replayed to, and which ones an interrupted replay stored |
 //! | `error` | the error type |
 
+mod audience;
 mod discard;
 mod dry_run;
 mod error;
@@ -19,18 +23,21 @@ mod originals;
 mod reader;
 mod record;
 mod replay;
+mod replayed;
 mod restored_targets;
 mod routing;
+mod target;
 
 use std::sync::Arc;
 
-pub(crate) use self::journal::topic_of_journal;
+pub(crate) use self::{journal::topic_of_journal, replayed::find_replay};
 pub use self::{
     discard::DiscardReport,
     error::DeadLetterError,
     reader::{DeadLetterFilter, DeadLetterReader},
     record::{DeadLetterMetadata, DeadLetterRecord},
     replay::ReplayReport,
+    target::GroupReplay,
 };
 use crate::cluster::Cluster;
 
@@ -38,15 +45,15 @@ use crate::cluster::Cluster;
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::DeadLetterFilter;
+/// use busbar_client::{DeadLetterFilter, GroupReplay};
 ///
 /// let dead = client.dead_letters("orders.dlq");
 /// let mut letters = dead.read(DeadLetterFilter::all().of_group("billing")).await?;
 /// while let Some(letter) = letters.next().await? {
 ///     println!("{}: {}", letter.location(), letter.metadata());
 /// }
-/// let report = dead.replay(DeadLetterFilter::pending().of_group("billing"), None).await?;
-/// println!("{} letters are back at their origin", report.replayed());
+/// let report = dead.replay_to_group(DeadLetterFilter::pending().of_group("billing"), GroupReplay::default()).await?;
+/// println!("billing gets {} records again", report.replayed());
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

@@ -291,6 +291,7 @@ pub(super) async fn history(
         let mut entry = text.parse::<Entry>().map_err(|error| wrong(error.to_string()))?;
         if let Entry::Replay(batch) = &mut entry {
             batch.partitions = number_in(&record, journal::PARTITIONS_HEADER);
+            batch.is_corrected = record.header(journal::CORRECTED_HEADER).is_some();
         }
 
         // This record closes the previous entry, and says where that entry's records end in the target. An entry with

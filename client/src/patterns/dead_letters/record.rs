@@ -1,10 +1,12 @@
 //! One dead letter: the original record and the metadata from its `busbar-dlq-*` headers.
 //!
 //! Invariant: a replay publishes the original record plus the dead letter's location, and none of the failure metadata.
+//! In a replay topic, the record also names its original's offset and timestamp.
 
 use std::{fmt, ops::Deref};
 
-use busbar_proto::policy::PolicyRef;
+use busbar_delivery::dead_letter::{ORIGINAL_HEADER, original_position};
+use busbar_proto::{policy::PolicyRef, replay_topic::ReplayTopic};
 use bytes::Bytes;
 
 use super::journal::LetterState;
@@ -171,12 +173,17 @@ impl DeadLetterRecord {
         self.location()
     }
 
-    /// Builds the record that a replay publishes.
-    pub(super) fn replay(&self) -> Record {
-        let mut record = Record::new(self.value().clone());
+    /// Builds the record that a replay publishes to the topic `to`.
+    pub(super) fn replay(&self, to: &str, corrected_value: Option<&Bytes>) -> Record {
+        let mut record = Record::new(corrected_value.unwrap_or(self.value()).clone());
         record.key = self.original_key().cloned();
-        record.tombstone = self.is_null();
+        record.tombstone = self.is_null() && corrected_value.is_none();
         record.headers = self.original_headers().map(|(name, value)| (name.to_owned(), value.clone())).collect();
+
+        let DeadLetterMetadata { topic, offset, timestamp_ms, .. } = &self.metadata;
+        if ReplayTopic::of(to).is_some_and(|replays| replays.origin == topic) {
+            record = record.header(ORIGINAL_HEADER, original_position(*offset, *timestamp_ms));
+        }
         record.header(REPLAYED_HEADER, self.location())
     }
 }

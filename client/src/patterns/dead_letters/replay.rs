@@ -15,17 +15,20 @@ use std::{
 };
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{Offset, Reason};
+use busbar_proto::{Offset, Reason, Refusal};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::{
     DeadLetters,
+    audience::Audience,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
     originals::{Original, Originals},
     reader::{self, DeadLetterFilter, DeadLetterReader, Scan},
     record::{DeadLetterRecord, ENTRY_HEADER},
     routing::{Interrupted, partition_of},
+    target::{GroupReplay, Target, only_letter, origin_of},
 };
 use crate::{
     TopicLineage,
@@ -63,7 +66,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayReport {
-    /// The number of replayed dead letters, by target topic.
+    /// The number of replayed dead letters, by target topic. For a replay to a group, that is the group's replay topic.
     pub to: BTreeMap<String, u64>,
     /// The targets that are compacted. There, a replayed record overwrites any newer value or deletion of its key.
     pub compacted: BTreeSet<String>,
@@ -75,10 +78,19 @@ pub struct ReplayReport {
     /// Dead letters whose original topic no longer exists. They stay pending and can be replayed to another topic.
     pub homeless: u64,
     /// Dead letters whose original record was removed, differs, or may not be read. Only a cluster that enforces ACLs
-    /// has these. They stay pending, and can be replayed by naming the target topic.
+    /// has these. They stay pending, and can be replayed by naming the target topic, or with [`GroupReplay::trust`].
     pub unverified: u64,
     /// Records that are not dead letters.
     pub others: u64,
+    /// The dead letters whose group can't get a replay, such as a Kafka group, by the cause. They stay pending.
+    pub refused: BTreeMap<String, u64>,
+    /// The groups that have no member for their replayed records now. The records wait, and count as lag.
+    pub waiting_groups: BTreeSet<String>,
+    /// After a replay to the original topic: the groups that get records which they had not given up. It has only the
+    /// groups that the caller may see.
+    pub other_groups: BTreeSet<String>,
+    /// The last three fields as sentences, for people. A replay also logs them.
+    pub warnings: Vec<String>,
 }
 
 impl ReplayReport {
@@ -89,7 +101,30 @@ impl ReplayReport {
 }
 
 impl DeadLetters {
-    /// Republishes dead letters to their original topic and partition, or by key to the topic `to`.
+    /// Replays each dead letter to the group or queue that gave the record up, and to no other reader of the topic.
+    ///
+    /// The handler gets the record with its original topic, position, key and headers, and a fresh count of deliveries.
+    /// [`is_replay`](crate::ConsumedRecord::is_replay) tells it from the original. Under key order, it never runs beside
+    /// another record of its key. If it fails again, it gets a new dead letter.
+    ///
+    /// The records travel through the *replay topic* `<topic>.for-group.<group>.replay`, which the first replay
+    /// creates. That takes the right to publish to the original topic, and feature level 13. Each dead letter is
+    /// replayed once and is compared with its original, as in [`Self::replay`]. If a replay with a corrected value is
+    /// interrupted before the record is stored, the dead letter is pending again.
+    ///
+    /// # Errors
+    /// [`DeadLetterError`], also if [groups refuse](ReplayReport::refused) dead letters and none is replayed. Replay
+    /// again to resume.
+    pub async fn replay_to_group(
+        &self,
+        filter: DeadLetterFilter,
+        options: GroupReplay,
+    ) -> Result<ReplayReport, DeadLetterError> {
+        self.run_replay(filter, Target::Group(options)).await
+    }
+
+    /// Republishes dead letters to their original topic and partition, or by key to the topic `to`. **Every group of
+    /// that topic gets them**, so prefer [`Self::replay_to_group`].
     ///
     /// Each record is published as it was originally, with an added header `busbar-dlq-replayed` that holds the dead
     /// letter's location. The dead letters stay in their topic. The replay is recorded in the topic `<topic>.replays`,
@@ -109,13 +144,13 @@ impl DeadLetters {
     /// # Errors
     /// [`DeadLetterError`]. Replay again to resume.
     pub async fn replay(&self, filter: DeadLetterFilter, to: Option<String>) -> Result<ReplayReport, DeadLetterError> {
-        self.run_replay(filter, to).await
+        self.run_replay(filter, Target::topic_or_origin(to)).await
     }
 
     fn run_replay(
         &self,
-        filter: DeadLetterFilter,
-        to: Option<String>,
+        mut filter: DeadLetterFilter,
+        target: Target,
     ) -> BoxFuture<'_, Result<ReplayReport, DeadLetterError>> {
         Box::pin(async move {
             if let Some(others) = self.count_without_dead_letters().await? {
@@ -123,12 +158,19 @@ impl DeadLetters {
             }
 
             let mut replay = Replay::open(self).await?;
-            replay.resume_unfinished(to.as_deref()).await?;
+            replay.resume_unfinished(&target).await?;
+            if let Some(value) = target.corrected_value() {
+                // The selection is fixed, or a dead letter that arrives now would get the value too.
+                let only = only_letter(self.read_with(replay.history.clone(), filter.clone()).await?).await?;
+                filter = filter.among(only);
+                replay.corrected_value = Some(value.clone());
+            }
+
             // Use the history already read: another node may not know a new journal topic yet.
             let mut letters = self.read_with(replay.history.clone(), filter).await?;
-            replay.run(&mut letters, to.as_deref()).await?;
+            replay.run(&mut letters, &target).await?;
             replay.report.others = letters.non_dead_letters();
-            Ok(replay.report)
+            replay.audience.report(replay.report).await
         })
     }
 
@@ -186,6 +228,9 @@ pub(super) struct Replay<'a> {
     producers: BTreeMap<String, ResumableProducer>,
     /// Set if the cluster enforces ACLs.
     originals: Option<Originals>,
+    audience: Audience,
+    /// Set only once an interrupted replay is finished, whose records keep their values.
+    corrected_value: Option<Bytes>,
     report: ReplayReport,
 }
 
@@ -222,6 +267,7 @@ impl<'a> Replay<'a> {
         let lineage = TopicLineage::fetch(cluster, id_of(&described)?).await?;
         let history = reader::history(cluster, &name, spans, &lineage).await?;
         let originals = access::profile(cluster).await?.enforced.then(|| Originals::new(cluster.clone()));
+        let is_dry_run = false;
 
         Ok(Self {
             dead,
@@ -231,6 +277,8 @@ impl<'a> Replay<'a> {
             stored: None,
             producers: BTreeMap::new(),
             originals,
+            audience: Audience::new(cluster.clone(), is_dry_run),
+            corrected_value: None,
             report: ReplayReport::default(),
         })
     }
@@ -242,7 +290,14 @@ impl<'a> Replay<'a> {
     /// Records that these dead letters are discarded. The journal must have no unfinished entry.
     pub(super) async fn mark_discarded(&mut self, partition: u32, letters: Ranges) -> Result<(), DeadLetterError> {
         let to = journal::DISCARDED.to_owned();
-        let entry = Entry::Replay(Batch { of: self.lineage.id(), partition, letters, to, partitions: None });
+        let entry = Entry::Replay(Batch {
+            of: self.lineage.id(),
+            partition,
+            letters,
+            to,
+            partitions: None,
+            is_corrected: false,
+        });
 
         // Without the marker, a release before 0.5.0 would take the entry for an interrupted replay, and fail. The two
         // records share a batch, so that no crash can separate them.
@@ -256,8 +311,8 @@ impl<'a> Replay<'a> {
     /// Some of the entry's records may be stored already, and publishing them again would duplicate them. So the target
     /// is asked which records are missing. The missing records go out under the same entry if possible. If the target
     /// now refuses some, or the entry's partition count is unknown, a `Left` marker closes the entry, and a new entry
-    /// takes the records that still fit.
-    async fn resume_unfinished(&mut self, to: Option<&str>) -> Result<(), DeadLetterError> {
+    /// takes the records that still fit. A record whose corrected value is lost is left too.
+    async fn resume_unfinished(&mut self, target: &Target) -> Result<(), DeadLetterError> {
         let Some((entry, batch)) = self.history.unfinished().cloned() else { return Ok(()) };
         let Some(producer) = self.producer_if_exists(&batch.to).await? else {
             // The records already stored were deleted with the topic.
@@ -277,14 +332,15 @@ impl<'a> Replay<'a> {
 
         let letters = self.letters_of(&batch).await?;
         // The entry may be forged, so the caller must have named the target, or the target must hold the originals.
-        if to != Some(&batch.to) && !self.are_from(&batch.to, &letters).await? {
+        if !target.names(&batch.to) && !self.are_from(origin_of(&batch.to), &letters).await? {
             return Err(DeadLetterError::Unfinished { to: batch.to });
         }
 
         let interrupted = Interrupted { topic: &self.dead.topic, entry, counts: &counts };
         let missing =
             interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
-        let fits = |letter: &DeadLetterRecord| producer.fits(&longest_replay_record(letter));
+        let fits =
+            |letter: &DeadLetterRecord| !batch.is_corrected && producer.fits(&self.longest_record(letter, &batch.to));
         let (missing, refused): (Vec<_>, Vec<_>) = missing.into_iter().partition(fits);
         self.producers.insert(batch.to.clone(), producer);
         self.report.taken_up += missing.len() as u64;
@@ -330,7 +386,7 @@ impl<'a> Replay<'a> {
 
     /// Replays dead letters, grouped into journal entries. An entry has one source partition and one target topic, and
     /// fills at most one batch per target partition. A dead letter that can't be replayed is counted and skipped.
-    async fn run(&mut self, letters: &mut DeadLetterReader, to: Option<&str>) -> Result<(), DeadLetterError> {
+    async fn run(&mut self, letters: &mut DeadLetterReader, target: &Target) -> Result<(), DeadLetterError> {
         // The next entry: its dead letters, the sizes of their batches, and their target topic.
         let mut waiting: Vec<DeadLetterRecord> = Vec::new();
         let mut batch_set = BatchSet::default();
@@ -342,13 +398,16 @@ impl<'a> Replay<'a> {
                 self.report.left_out += 1;
                 continue;
             }
-            if to.is_none() && !self.check_origin(&letter, &mut deleted_topics).await? {
+            let is_trusted = target.topic_for(letter.metadata()).is_ok_and(|topic| target.names(&topic));
+            if !is_trusted && !self.check_origin(&letter, target, &mut deleted_topics).await? {
                 continue;
             }
+            let Some(destination) = self.audience.admit(target, letter.metadata(), &mut self.report).await? else {
+                continue;
+            };
 
-            let destination = to.unwrap_or(&letter.metadata().topic).to_owned();
+            let record = self.longest_record(&letter, &destination);
             let producer = self.producer(&destination).await?;
-            let record = longest_replay_record(&letter);
             if !producer.fits(&record) {
                 self.report.left_out += 1;
                 continue;
@@ -370,6 +429,7 @@ impl<'a> Replay<'a> {
                 batch_set = BatchSet::default();
                 batch_set.try_add(&topic, partition, &record, batch_bytes);
             }
+            self.audience.note(&destination, letter.metadata());
             waiting_for = destination;
             waiting.push(letter);
         }
@@ -388,6 +448,7 @@ impl<'a> Replay<'a> {
     async fn check_origin(
         &mut self,
         letter: &DeadLetterRecord,
+        target: &Target,
         deleted_topics: &mut BTreeSet<String>,
     ) -> Result<bool, DeadLetterError> {
         let topic = &letter.metadata().topic;
@@ -403,8 +464,9 @@ impl<'a> Replay<'a> {
             }
         }
 
-        // A deleted topic must not block the dead letters that follow.
-        if is_deleted || !self.topic_exists(topic).await? {
+        // A deleted topic must not block the dead letters that follow. For a replay to a group, the coordinator looks
+        // the topic up.
+        if is_deleted || (matches!(target, Target::Origin) && !self.topic_exists(topic).await?) {
             self.report.homeless += 1;
             deleted_topics.insert(topic.clone());
             return Ok(false);
@@ -425,6 +487,7 @@ impl<'a> Replay<'a> {
             letters: offsets_of(letters),
             to: to.to_owned(),
             partitions: Some(partitions),
+            is_corrected: self.corrected_value.is_some(),
         });
         let entry = self.write(&started).await?;
         self.history.add(&self.lineage, entry, started);
@@ -447,13 +510,13 @@ impl<'a> Replay<'a> {
             LossWarning::CompactedReplay { topic: to }.log();
         }
 
-        let producer = self.producer(to).await?;
-        let mut stored = Positions::start(producer.topic_id());
         let targets: Vec<u32> = letters.iter().map(|letter| partition_of(letter, to, partitions)).collect();
         let routed = letters.iter().zip(&targets);
         let records: Vec<Record> =
-            routed.map(|(letter, target)| replay_record(letter, entry).partition(*target)).collect();
+            routed.map(|(letter, target)| self.record(letter, to, entry).partition(*target)).collect();
 
+        let producer = self.producer(to).await?;
+        let mut stored = Positions::start(producer.topic_id());
         let delivered = producer.deliver(&records).await;
         let offsets = delivered.map_err(|(index, error)| {
             if error.is_fenced() {
@@ -475,6 +538,16 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Builds the record that replays a dead letter to the topic `to` under a journal entry.
+    fn record(&self, letter: &DeadLetterRecord, to: &str, entry: u64) -> Record {
+        letter.replay(to, self.corrected_value.as_ref()).header(ENTRY_HEADER, entry.to_string())
+    }
+
+    /// The record for size checks. The entry's offset is not known yet, so the header has the longest possible offset.
+    fn longest_record(&self, letter: &DeadLetterRecord, to: &str) -> Record {
+        self.record(letter, to, u64::MAX)
+    }
+
     async fn end(&mut self) -> Result<(), DeadLetterError> {
         self.write(&Entry::End).await.map(drop)
     }
@@ -484,6 +557,9 @@ impl<'a> Replay<'a> {
         let mut record = Record::new(entry.to_string()).partition(0);
         if let Entry::Replay(Batch { partitions: Some(partitions), .. }) = entry {
             record = record.header(journal::PARTITIONS_HEADER, partitions.to_string());
+        }
+        if let Entry::Replay(Batch { is_corrected: true, .. }) = entry {
+            record = record.header(journal::CORRECTED_HEADER, "true");
         }
         if let Some(stored) = self.stored.take() {
             record = record.header(journal::STORED_HEADER, stored.to_string());
@@ -534,14 +610,32 @@ impl<'a> Replay<'a> {
         ResumableProducer::open(&self.dead.cluster, to, producer_name(&self.dead.topic, to), DELIVERY_TIMEOUT).await
     }
 
+    /// Opens the producer for a replay topic that has just been created or grown to this many partitions. The nodes may
+    /// not know that yet, and with fewer partitions a record would not reach the twin of its original's partition.
+    async fn open_prepared(&self, to: &str, partitions: u32) -> Result<ResumableProducer, ClientError> {
+        let mut grace = UnknownTopicGrace::new(&self.dead.cluster);
+        loop {
+            let error = match self.open_producer(to).await {
+                Ok(producer) if producer.has_partition(partitions.saturating_sub(1)).await => return Ok(producer),
+                Ok(_) => Refusal::new(Reason::UnknownTopic, format!("{to:?} lacks its new partitions")).into(),
+                Err(error) => error,
+            };
+            grace.back_off(error).await?;
+        }
+    }
+
     /// Returns the producer for a target topic, and opens it if needed.
     async fn producer(&mut self, to: &str) -> Result<&ResumableProducer, DeadLetterError> {
-        if !self.producers.contains_key(to) {
+        let prepared_partitions = self.audience.partitions_of(to);
+        if self.producers.get(to).is_none_or(|producer| producer.partitions() < prepared_partitions.unwrap_or(0)) {
             // Nothing is in flight between entries, so producers can be dropped and reopened.
             if self.producers.len() >= PRODUCERS_MAX {
                 self.producers.clear();
             }
-            let producer = self.open_producer(to).await?;
+            let producer = match prepared_partitions {
+                Some(partitions) => self.open_prepared(to, partitions).await?,
+                None => self.open_producer(to).await?,
+            };
             self.producers.insert(to.to_owned(), producer);
         }
         Ok(&self.producers[to])
@@ -562,14 +656,4 @@ fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {
         Some(Reason::ProducerFenced) => DeadLetterError::Fenced { topic: topic.to_owned() },
         _ => error.into(),
     }
-}
-
-/// The record for size checks. The entry's offset is not known yet, so the header has the longest possible offset.
-fn longest_replay_record(letter: &DeadLetterRecord) -> Record {
-    replay_record(letter, u64::MAX)
-}
-
-/// Builds the record that replays a dead letter under a journal entry.
-fn replay_record(letter: &DeadLetterRecord, entry: u64) -> Record {
-    letter.replay().header(ENTRY_HEADER, entry.to_string())
 }

@@ -8,7 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::record::{DeadLetterRecord, ENTRY_HEADER, REPLAYED_HEADER, parse_location};
+use super::{
+    record::{DeadLetterRecord, ENTRY_HEADER, REPLAYED_HEADER, parse_location},
+    target::origin_of,
+};
 use crate::{
     consumer::ConsumedRecord,
     error::ClientError,
@@ -18,10 +21,10 @@ use crate::{
     },
 };
 
-/// Chooses one of `partitions` in the topic `to`: the original one, or by key in another topic.
+/// Chooses one of `partitions` in the topic `to`: the original one, also in a replay topic, or by key in another topic.
 pub(super) fn partition_of(letter: &DeadLetterRecord, to: &str, partitions: u32) -> u32 {
     let metadata = letter.metadata();
-    if metadata.topic == to && metadata.partition < partitions {
+    if (metadata.topic == to || metadata.topic == origin_of(to)) && metadata.partition < partitions {
         metadata.partition
     } else {
         partition_among(partitions, letter.original_key(), metadata.partition.into())

@@ -7,6 +7,7 @@ use std::{
 
 use busbar_proto::{
     NodeId, Reason, Refusal, TopicSelection, limits,
+    replay_topic::ReplayTopic,
     v1::{
         self, Claim, Committed, describe_group_response,
         member_request::Join,
@@ -104,11 +105,19 @@ impl Coordinator {
 
 impl Group {
     /// Balances the partition counts to within one if the members read the same topics, and moves few partitions.
-    fn rebalance(&mut self, partition_keys: &BTreeSet<TopicPartition>) {
+    fn rebalance(&mut self, name: &str, partition_keys: &BTreeSet<TopicPartition>) {
         self.generation += 1;
         self.held.retain(|partition_key, (member, _)| {
             partition_keys.contains(partition_key) && self.members.contains_key(member)
         });
+
+        // A partition of a replay topic goes with its twin.
+        let twin_of = |(topic, partition): &TopicPartition| {
+            let twin = (ReplayTopic::origin_for(topic, name)?.to_owned(), *partition);
+            partition_keys.contains(&twin).then_some(twin)
+        };
+        let (replays, partition_keys): (BTreeSet<_>, BTreeSet<_>) =
+            partition_keys.iter().partition(|key| twin_of(key).is_some());
 
         let quota = partition_keys.len() / self.members.len().max(1);
         let mut load: BTreeMap<u64, usize> = self.members.keys().map(|&member| (member, 0)).collect();
@@ -117,7 +126,7 @@ impl Group {
         // Each owner keeps its partitions, up to an even share.
         for (partition_key, &(owner, _claim)) in &self.held {
             let count = load.entry(owner).or_default();
-            if *count < quota && self.reads(owner, partition_key) {
+            if *count < quota && !replays.contains(partition_key) && self.reads(owner, partition_key) {
                 *count += 1;
                 targets.insert(partition_key.clone(), owner);
             }
@@ -131,6 +140,12 @@ impl Group {
             let Some(member) = self.least_loaded_reader(partition_key, &load) else { continue };
             *load.entry(member).or_default() += 1;
             targets.insert(partition_key.clone(), member);
+        }
+
+        for partition_key in replays {
+            if let Some(member) = twin_of(partition_key).and_then(|twin| targets.get(&twin).copied()) {
+                targets.insert(partition_key.clone(), member);
+            }
         }
 
         self.targets = targets;
@@ -204,7 +219,7 @@ impl State {
 
     pub(crate) fn rebalance(&mut self, group: &str) {
         let partition_keys = self.partition_keys(group);
-        self.group(group).rebalance(&partition_keys);
+        self.group(group).rebalance(group, &partition_keys);
     }
 
     pub(crate) fn group(&mut self, group: &str) -> &mut Group {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_delivery::{
-    dead_letter::{Metadata, stored_name},
+    dead_letter::{Metadata, restore_original_position, stored_name},
     dependency::Unavailable,
     outage::{Detector, Nack, spared_delay},
     state::WAIT_MAX,
@@ -22,6 +22,7 @@ use busbar_proto::{
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
     limits,
     ops::{self, SettlementKind, SettlementResult},
+    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -387,13 +388,23 @@ impl Job {
         self.phase = if delay.is_zero() { Phase::Ready } else { Phase::Delayed { until: clock.now + delay } };
     }
 
-    fn into_dead_letter(self, group: &str, (topic, partition): &TopicPartition, clock: &Clock) -> Option<DeadLetter> {
+    fn into_dead_letter(
+        mut self,
+        group: &str,
+        (topic, partition): &TopicPartition,
+        clock: &Clock,
+    ) -> Option<DeadLetter> {
+        let origin = ReplayTopic::origin_for(topic, group);
+        if origin.is_some() {
+            restore_original_position(&mut self.record);
+        }
+
         let own =
             self.record.shared_headers().map(|(name, value)| (stored_name(name), value.cloned().unwrap_or_default()));
         let mut headers: Vec<_> = own.collect();
         let metadata = Metadata {
             group,
-            topic,
+            topic: origin.unwrap_or(topic),
             partition: *partition,
             offset: self.record.offset.get(),
             timestamp_ms: self.record.timestamp_ms,

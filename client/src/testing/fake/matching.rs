@@ -18,8 +18,8 @@ impl State {
         self.topics.keys().filter(|name| selection.matches(name) && !is_chosen(name)).cloned().collect()
     }
 
-    /// The named and the matched topics of a member. Once the group has begun, a topic that is new to the group starts
-    /// at offset 0.
+    /// The named and the matched topics of a member, and their replay topics. Once the group has begun, a topic that is
+    /// new to the group starts at offset 0.
     pub(super) fn subscribe(&mut self, name: &str, selection: &TopicSelection, is_running: bool) -> Vec<String> {
         let matched = self.matching_topics(selection);
         let counts: Vec<usize> = matched.iter().map(|topic| self.topics[topic].partitions.len()).collect();
@@ -32,15 +32,18 @@ impl State {
                 group.committed.entry((topic.clone(), partition)).or_default();
             }
         }
-        selection.names().map(str::to_owned).chain(matched).collect()
+
+        let mut topics: Vec<String> = selection.names().map(str::to_owned).chain(matched).collect();
+        let replays: Vec<String> = topics.iter().filter_map(|origin| self.replay_topic(origin, name)).collect();
+        topics.extend(replays);
+        topics
     }
 
-    /// Gives the members with patterns their current topics. Call it after each change that may affect a match.
+    /// Gives the members their current topics. Call it after each change that may affect a match.
     pub(super) fn follow_patterns(&mut self) {
         let mut members = Vec::new();
         for (name, group) in &self.coordinator.groups {
-            let with_patterns = group.members.iter().filter(|(_, member)| member.selection.has_patterns());
-            members.extend(with_patterns.map(|(id, member)| (name.clone(), *id, member.selection.clone())));
+            members.extend(group.members.iter().map(|(id, member)| (name.clone(), *id, member.selection.clone())));
         }
 
         for (group, id, selection) in members {

@@ -10,7 +10,7 @@
 //! | `admin`, `growth`, `racks`, `policies` | topics and the cluster |
 //! | `groups`, `members` | assignments and commits; the members' calls |
 //! | `queues`, `leases`, `queue_settings` | the calls of queues; one partition of a queue; its settings |
-//! | `matching` | the topics that patterns match |
+//! | `matching`, `replays` | the topics that patterns match; replay topics |
 //! | `transactions` | their coordinator |
 //! | `timeouts` | ends sessions and transactions |
 //!
@@ -32,6 +32,7 @@ mod publish;
 mod queue_settings;
 mod queues;
 mod racks;
+mod replays;
 mod service;
 mod state;
 mod subscribe;

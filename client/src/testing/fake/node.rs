@@ -10,8 +10,8 @@ use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 use busbar_proto::{
     limits,
     ops::{
-        placement_server::PlacementServer, policies_server::PoliciesServer, queues_server::QueuesServer,
-        topics_server::TopicsServer, transactions_server::TransactionsServer,
+        group_offsets_server::GroupOffsetsServer, placement_server::PlacementServer, policies_server::PoliciesServer,
+        queues_server::QueuesServer, topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
@@ -80,6 +80,7 @@ impl Node {
             .add_service(PoliciesServer::new(service.clone()))
             .add_service(QueuesServer::new(service.clone()))
             .add_service(PlacementServer::new(service.clone()))
+            .add_service(GroupOffsetsServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
         let (server, accepted) = mpsc::channel(BACKLOG);

@@ -10,6 +10,7 @@ use busbar_proto::{
     NodeId, PartitionId, Reason, Refusal,
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
+    replay_topic::ReplayTopic,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -133,9 +134,14 @@ impl State {
         };
 
         let key = (self.name_of(&wire.topic_id).cloned().unwrap_or_default(), wire.partition);
-        let new = || Leases::new(settings.rules(), start);
-        self.queue(&request.group).partitions.entry(key.clone()).or_insert_with(new);
+        self.start_queue(&request.group, key.clone(), start);
         Ok(key)
+    }
+
+    pub(super) fn start_queue(&mut self, name: &str, key: TopicPartition, start: u64) {
+        let queue = self.queue(name);
+        let rules = queue.settings.rules();
+        queue.partitions.entry(key).or_insert_with(|| Leases::new(rules, start));
     }
 
     /// Does what is due in a partition. Fails if its dead letters can't be stored; they then wait.
@@ -162,7 +168,8 @@ impl State {
 
     /// Moves a partition's given-up jobs to the queue's dead-letter topic, or drops them if the queue has none.
     fn store_dead_letters(&mut self, group: &str, key: &TopicPartition, clock: &Clock) -> Result<(), Refusal> {
-        let (source_topic, source_partition) = key;
+        let (topic, source_partition) = key;
+        let source_topic = ReplayTopic::origin_for(topic, group).unwrap_or(topic);
         let target_name = self.queue(group).settings.dead_letter_topic(source_topic);
         if let Some(name) = &target_name {
             self.ensure_dead_letter_topic(source_topic, name)?;
@@ -331,6 +338,7 @@ impl Queues for Service {
             changes.mark_unchanged();
             let (round, has_dead_letters) = {
                 let mut state = self.shared.state.lock();
+                response.new_replay_topics = state.new_replay_topics(&request);
                 let stored = state.stored();
                 let round = state.lease(self.node, &request);
                 (round, state.stored() > stored)
@@ -341,7 +349,7 @@ impl Queues for Service {
                 self.shared.changed();
             }
 
-            if !round.leased.is_empty() || Instant::now() >= deadline {
+            if !round.leased.is_empty() || !response.new_replay_topics.is_empty() || Instant::now() >= deadline {
                 response.leased = round.leased;
                 return Ok(Response::new(response));
             }

@@ -104,6 +104,8 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Groups/DescribeGroup", "group g", v1::DescribeGroupRequest { group: "g".into(), direct: true };
         "Groups/ResetGroup", "group g, subscribe t", v1::ResetGroupRequest { group: "g".into(), entries: vec![reset] };
         "GroupOffsets/SkipRecord", "group g, subscribe t", SkipRecordRequest { group: "g".into(), topic: "t".into() };
+        "GroupOffsets/PrepareReplay", "publish t",
+            PrepareReplayRequest { group: "g".into(), topic: "t".into(), dry_run: true };
         "GroupOffsets/CreateGroup", "group h", CreateGroupRequest { group: "h".into() };
         "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
         "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };

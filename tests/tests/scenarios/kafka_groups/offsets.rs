@@ -186,3 +186,28 @@ async fn a_lookup_waits_for_the_successor_of_a_killed_coordinator() -> anyhow::R
     ensure!(found.error_code.is_ok(), "the lookup failed: {found:?}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_group_gets_no_replay_of_its_own_and_sees_no_replay_topic() -> anyhow::Result<()> {
+    use busbar_client::{DeadLetterFilter, GroupReplay, Record};
+
+    let (cluster, client) = start(1).await?;
+    for topic in ["orders.dlq", "orders.for-group.native.replay"] {
+        super::create_topic(&cluster, topic, 1).await?;
+    }
+    let group = Group::new(&cluster, "billing");
+    assert_eq!(group.commit(NO_MEMBER, 0).await?, ErrorCode::NONE);
+    let letter = Record::new("x").header("busbar-dlq-group", "billing").header("busbar-dlq-topic", "orders");
+    let letter = letter.header("busbar-dlq-partition", "0").header("busbar-dlq-offset", "0");
+    client.producer("orders.dlq").build().await?.send_and_wait(letter).await?;
+
+    let dead = client.dead_letters("orders.dlq");
+    let refused = dead.replay_to_group(DeadLetterFilter::pending(), GroupReplay::default()).await;
+    assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("it is a Kafka group")), "{refused:?}");
+
+    let all = busbar_kafka::messages::MetadataRequest { topics: None, ..Default::default() };
+    let listed: Vec<_> = group.call(12, all).await?.topics.into_iter().filter_map(|topic| topic.name).collect();
+    assert!(listed.iter().any(|name| name == "orders.dlq"), "{listed:?}");
+    assert!(!listed.iter().any(|name| name.ends_with(".replay")), "{listed:?}");
+    cluster.finish().await
+}

@@ -180,3 +180,29 @@ async fn a_pattern_pushes_later_topics_with_their_own_event_ids() -> anyhow::Res
     assert_ne!(accepted[0]["headers"]["ce-id"], accepted[1]["headers"]["ce-id"]);
     setup.cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node.js"]
+async fn a_replay_has_its_originals_position_and_a_new_event_id() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let _service = setup.serve().await?;
+    let url = format!("http://{}/events", setup.service);
+    let mut sidecar = setup.busbar.start(&["push", "orders", "--group", "billing", "--to", &url])?;
+    sidecar.wait_for_stderr("pushing topic orders").await?;
+    setup.publish([Record::new("12.50")]).await?;
+    let original = setup.responded(204, 1).await?.remove(0);
+
+    let partition = original["headers"]["busbar-partition"].as_str().unwrap_or_default().to_owned();
+    let letter = Record::new("12.50").header("busbar-dlq-group", "billing").header("busbar-dlq-topic", "orders");
+    let letter = letter.header("busbar-dlq-partition", partition).header("busbar-dlq-offset", "0");
+    setup.client.producer("orders.dlq").build().await?.send_and_wait(letter).await?;
+    setup.busbar.text(&["dlq", "replay", "orders.dlq", "--to-group"]).await?;
+
+    let replay = setup.responded(204, 2).await?.remove(1);
+    for name in ["busbar-topic", "busbar-partition", "busbar-offset"] {
+        assert_eq!(replay["headers"][name], original["headers"][name], "{name}");
+    }
+    assert_eq!(replay["headers"]["busbar-replay"], "true");
+    assert_ne!(replay["headers"]["ce-id"], original["headers"]["ce-id"]);
+    setup.cluster.finish().await
+}

@@ -59,7 +59,7 @@ export function deadLettersPage({ path: [, name] }, signal) {
       {
         title: name,
         parent: ["Dead letters", "dead-letters"],
-        summary: "Fix the cause, then replay: each goes back to its topic, once.",
+        summary: "Fix the cause, then replay: each goes back to its group, once.",
       },
       button("Replay all waiting", () => openReplay(name, null, restart, signal)),
       button(

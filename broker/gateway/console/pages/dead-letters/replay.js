@@ -5,7 +5,7 @@ import { h } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
 import { Poll } from "../../lib/poll.js";
 import { openDialog } from "../../ui/dialog.js";
-import { input, labelled } from "../../ui/form.js";
+import { input, labelled, select, textArea } from "../../ui/form.js";
 import { facts } from "../../ui/parts.js";
 import { errorNotice, loading, notice } from "../../ui/states.js";
 import { toast } from "../../ui/toast.js";
@@ -14,6 +14,14 @@ import { toast } from "../../ui/toast.js";
 
 const TYPING_PAUSE_MS = 400;
 
+/** @type {[value: string, label: string][]} */
+const RECIPIENTS = [
+  ["group", "Only the group that gave up"],
+  ["topic", "Every group of a topic"],
+];
+
+const sentence = (/** @type {string} */ text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+
 /**
  * @param {string} topic
  * @param {DeadLetter[] | null} letters Null for all that are waiting.
@@ -21,18 +29,23 @@ const TYPING_PAUSE_MS = 400;
  * @param {AbortSignal} signal
  */
 export function openReplay(topic, letters, onReplayed, signal) {
-  const values = { to: "" };
+  const values = { recipient: "group", to: "", trust: "", value: "" };
   const repeated = letters?.filter(({ replayed }) => replayed).length ?? 0;
   const selection = {
     letters: letters?.map(({ partition, offset }) => ({ partition, offset: BigInt(offset) })),
     all: letters?.some(({ replayed, discarded }) => replayed || discarded) ?? false,
   };
-  const target = () => values.to.trim() || null;
+  const isToGroup = () => values.recipient === "group";
+  const target = () =>
+    isToGroup()
+      ? { to_group: true, trust: values.trust.trim() || null, value: values.value || null }
+      : { to: values.to.trim() || null };
   const plan = new Poll(signal, Infinity, async () => {
-    const to = target();
-    return { to, outcome: await api.replay(topic, { ...selection, to, dry_run: true }) };
+    const options = target();
+    const outcome = await api.replay(topic, { ...selection, ...options, dry_run: true });
+    return { key: JSON.stringify(options), outcome };
   });
-  const planned = () => (!plan.error && plan.value?.to === target() ? plan.value.outcome : null);
+  const planned = () => (!plan.error && plan.value?.key === JSON.stringify(target()) ? plan.value.outcome : null);
   let timer = 0;
   const oninput = () => {
     clearTimeout(timer);
@@ -42,11 +55,11 @@ export function openReplay(topic, letters, onReplayed, signal) {
   const body = () => {
     const outcome = planned();
     return [
-      h("p", "They are published again. Every group that reads the topic gets them, also those that had no trouble."),
       h(
         "div",
         { oninput },
-        labelled("Publish to", input(values, "to", { placeholder: "The topic that each came from" })),
+        labelled("Replay to", select(values, "recipient", RECIPIENTS)),
+        isToGroup() ? groupFields(values, letters?.length === 1) : topicFields(values),
       ),
       errorNotice(plan.error) ?? (outcome ? planView(outcome) : loading()),
       repeated > 0 && notice("warning", `This repeats the replay of ${plural(repeated, "dead letter")}.`),
@@ -54,28 +67,60 @@ export function openReplay(topic, letters, onReplayed, signal) {
   };
   const isReady = () => Number(planned()?.replayed) + Number(planned()?.taken_up) > 0;
   const run = async () => {
-    const outcome = await api.replay(topic, { ...selection, to: target() });
-    const left = outcome.left_out + outcome.homeless + outcome.unverified;
-    toast(
-      `Replayed ${plural(outcome.replayed, "dead letter")}.${left > 0 ? ` ${count(left)} could not be replayed.` : ""}`,
-    );
+    const outcome = await api.replay(topic, { ...selection, ...target() });
+    const left = outcome.left_out + outcome.homeless + outcome.unverified + outcome.refused;
+    const sentences = [`Replayed ${plural(outcome.replayed, "dead letter")}.`];
+    if (left > 0) sentences.push(`${count(left)} could not be replayed.`);
+    if (isToGroup()) sentences.push(...outcome.group_warnings.map(sentence));
+    toast(sentences.join(" "));
     onReplayed();
   };
   const title = letters ? `Replay ${plural(letters.length, "dead letter")}?` : "Replay all waiting dead letters?";
   openDialog({ title, body, submit: { label: "Replay", run, isReady } });
 }
 
+/**
+ * @param {{ trust: string, value: string }} values
+ * @param {boolean} isSingle Only a single dead letter can get another value.
+ */
+function groupFields(values, isSingle) {
+  return [
+    isSingle && labelled("Corrected value", textArea(values, "value", { placeholder: "Unchanged" })),
+    labelled(
+      "Trusted topic",
+      input(values, "trust", { placeholder: "None" }),
+      "Its dead letters are replayed even without a matching original record.",
+    ),
+  ];
+}
+
+/** @param {{ to: string }} values */
+function topicFields(values) {
+  return labelled(
+    "Publish to",
+    input(values, "to", { placeholder: "The topic that each came from" }),
+    "Every group that reads the topic gets the records, also those that had no trouble.",
+  );
+}
+
+/** @param {{ topic: string, group?: string }} target */
+function label({ topic, group }) {
+  return group ? `To ${group} in ${topic}` : `To ${topic}`;
+}
+
 /** @param {Replay} outcome */
-function planView({ to, replayed, taken_up: takenUp, left_out: leftOut, homeless, unverified, warnings }) {
+function planView(outcome) {
+  const { to, replayed, taken_up: takenUp, left_out: leftOut, homeless, unverified, warnings } = outcome;
   const skipped = (/** @type {number} */ letters, /** @type {string} */ why) =>
     letters > 0 && notice("warning", `${plural(letters, "dead letter")} will be left out: ${why}`);
   return [
-    facts(to.map(({ topic, letters }) => [`To ${topic}`, plural(letters, "record")])),
+    facts(to.map((target) => [label(target), plural(target.letters, "record")])),
+    ...outcome.group_warnings.map((warning) => notice("warning", sentence(warning))),
     ...warnings.map((warning) => notice("bad", `The ${warning}.`)),
     replayed + takenUp === 0 && notice("neutral", "There is nothing to replay."),
     takenUp > 0 && notice("neutral", `This also finishes an interrupted replay of ${plural(takenUp, "dead letter")}.`),
     skipped(leftOut, "truncated, or refused by the topic."),
-    skipped(homeless, "the topic of origin was deleted. Name another above."),
+    skipped(homeless, "the topic of origin was deleted. Replay them to another topic."),
     skipped(unverified, "the original record could not be matched. Name the topic above to replay anyway."),
   ];
 }

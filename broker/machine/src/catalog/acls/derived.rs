@@ -4,6 +4,7 @@
 //! |---|---|
 //! | topic `T.dlq` | the dead letters of `T` |
 //! | topic `T.dlq.replays` | the journal of their replays |
+//! | topic `T.for-group.G.replay` | the dead letters of `T` that were replayed to the group `G` alone |
 //! | topic `T.replies.TAG` | the replies to one principal's requests on `T` |
 //! | producer `dlq-replay.D` | the writer of the journal of the dead-letter topic `D` |
 //! | producer `dlq-letters.N.D.T` | the replay of `D`, whose name has `N` bytes, to `T` |
@@ -12,6 +13,7 @@
 
 use std::fmt::Write as _;
 
+use busbar_proto::replay_topic::ReplayTopic;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -62,6 +64,13 @@ pub enum DerivedTopic<'a> {
         /// The dead-letter topic.
         origin: &'a str,
     },
+    /// The dead letters that were replayed to one group.
+    Replays {
+        /// The topic whose records they are.
+        origin: &'a str,
+        /// The group that gets them.
+        group: &'a str,
+    },
     /// One principal's replies.
     Replies {
         /// The request topic.
@@ -89,6 +98,8 @@ impl<'a> DerivedTopic<'a> {
                 return None;
             }
             Self::Journal { origin }
+        } else if let Some(ReplayTopic { origin, group }) = ReplayTopic::of(name) {
+            Self::Replays { origin, group }
         } else {
             let (origin, tag) = name.rsplit_once(REPLIES_INFIX).filter(|(_, tag)| is_tag(tag))?;
             Self::Replies { origin, tag }
@@ -109,7 +120,10 @@ impl<'a> DerivedTopic<'a> {
     /// The topic from whose name this one's is derived.
     pub fn origin(self) -> &'a str {
         match self {
-            Self::DeadLetters { origin } | Self::Journal { origin } | Self::Replies { origin, .. } => origin,
+            Self::DeadLetters { origin }
+            | Self::Journal { origin }
+            | Self::Replays { origin, .. }
+            | Self::Replies { origin, .. } => origin,
         }
     }
 

@@ -10,6 +10,8 @@
 //! - A dead-letter topic is readable only with the right to read its origin, and a private reply topic only by its
 //!   principal. An allow rule overrides that only if it names the topic exactly, because a prefix that is meant for
 //!   other topics would match these too.
+//! - No rule allows a replay topic by its name. Writing one takes the right to publish to its origin, and reading one
+//!   takes the rights of its group's members.
 
 use super::{
     Access, Decision, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule,
@@ -144,6 +146,7 @@ impl<'a> NativeRights<'_, 'a> {
             Some(DerivedTopic::Journal { origin }) => {
                 stated.or_implied_by(|| self.decide_over(origin).and(|| self.subscribe(origin)))
             }
+            Some(DerivedTopic::Replays { origin, .. }) => unless_denied(stated, || self.publish(origin)),
             Some(DerivedTopic::Replies { origin, .. }) => if_exact(stated).or_implied_by(|| self.subscribe(origin)),
         }
     }
@@ -172,6 +175,9 @@ impl<'a> NativeRights<'_, 'a> {
                 }
                 if_exact(stated).or_implied_by(|| of_origin)
             }
+            Some(DerivedTopic::Replays { origin, group }) => {
+                unless_denied(stated, || self.subscribe(origin).and(|| self.stated(Right::Group, group)))
+            }
             Some(DerivedTopic::Replies { origin, tag }) => if_exact(stated).or_implied_by(|| self.request(origin, tag)),
         }
     }
@@ -184,7 +190,8 @@ impl<'a> NativeRights<'_, 'a> {
     /// Whether the principal needs this derived topic for what it may do with the origin.
     fn create(&self, topic: &str) -> Decision<'a> {
         match DerivedTopic::of(topic).filter(|derived| derived.depth() <= CREATION_DEPTH_MAX) {
-            None => Decision::NoRule,
+            // The broker creates a replay topic itself.
+            None | Some(DerivedTopic::Replays { .. }) => Decision::NoRule,
             Some(DerivedTopic::Replies { origin, tag }) => self.subscribe(topic).and(|| self.request(origin, tag)),
             Some(derived) => self.publish(topic).and(|| self.subscribe(derived.origin())),
         }
@@ -203,6 +210,11 @@ impl<'a> NativeRights<'_, 'a> {
 
 fn is_exact(rule: &Rule) -> bool {
     rule.permission.name.as_ref().is_none_or(|name| name.prefix().is_none())
+}
+
+/// Keeps a denial, and otherwise lets other rights decide. Here, an ACL of Kafka is always a denial.
+fn unless_denied<'a>(stated: Decision<'a>, other: impl FnOnce() -> Decision<'a>) -> Decision<'a> {
+    if matches!(stated, Decision::Denied(_) | Decision::Kafka(_)) { stated } else { other() }
 }
 
 /// Keeps an allowance only if its rule is no prefix.

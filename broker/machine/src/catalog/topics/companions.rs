@@ -5,7 +5,7 @@
 //!
 //! A companion is recorded by name, because clients, settings and rights use the name, and a restore changes the id.
 //! `T.dlq` and `T.dlq.replays` need no entry: clients of every release write to these defaults without telling the
-//! catalog.
+//! catalog. Nor does a replay topic, whose name says whose it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,9 @@ impl Companions {
     /// The name of the topic that has `companion` as a companion by default.
     pub fn default_owner(companion: &str) -> Option<&str> {
         match DerivedTopic::of(companion)? {
-            DerivedTopic::DeadLetters { origin } | DerivedTopic::Journal { origin } => Some(origin),
+            DerivedTopic::DeadLetters { origin }
+            | DerivedTopic::Journal { origin }
+            | DerivedTopic::Replays { origin, .. } => Some(origin),
             DerivedTopic::Replies { .. } => None,
         }
     }

@@ -79,6 +79,17 @@ pub enum Call {
         /// What the caller sees.
         report: CanaryReport,
     },
+    /// Asks whether a partition under key order may send the leases that it has committed. Needs feature level 13.
+    TakeTurn {
+        /// The queue.
+        group: GroupName,
+        /// The caller's partition.
+        key: PartitionKey,
+        /// The partition with the same keys, in the queue's replay topic or in that topic's origin.
+        twin: PartitionKey,
+        /// Whether the caller's partition is the one in the replay topic.
+        is_replay: bool,
+    },
     /// Describes a queue.
     Describe(GroupName),
     /// Reports on partitions.
@@ -147,6 +158,8 @@ pub enum Reply {
     Inspected(Option<Bytes>),
     /// The topics that stable workers read, at any node.
     StableTopics(BTreeSet<TopicId>),
+    /// Whether it is the caller's turn.
+    Turn(bool),
 }
 
 impl Reply {
@@ -248,6 +261,7 @@ variants!(Call {
     10 => Resume { group, key, term },
     11 => Update { updates, outcomes },
     12 => ReportCanary { group, report },
+    13 => TakeTurn { group, key, twin, is_replay },
 });
 variants!(Reply {
     1 => Done,
@@ -259,6 +273,7 @@ variants!(Reply {
     7 => Status(partitions),
     8 => Inspected(inspection),
     9 => StableTopics(topics),
+    10 => Turn(has_turn),
 });
 fields!(CanaryReport { version, workers, canary_topics, stable_topics, is_stalled });
 fields!(Description { queue, partitions });
@@ -267,7 +282,20 @@ fields!(LeaderStatus { log_start, end, oldest_ms, is_open, leased, delayed, give
 
 #[cfg(test)]
 mod tests {
+    use busbar_proto::PartitionId;
+
     use super::*;
+
+    #[test]
+    fn a_request_for_the_turn_and_its_reply_keep_their_bytes() {
+        let key = PartitionKey { topic: TopicId::from_bytes(*b"0123456789abcdef"), partition: PartitionId::new(3) };
+        let twin = PartitionKey { topic: TopicId::from_bytes(*b"fedcba9876543210"), ..key };
+        let call = Call::TakeTurn { group: "q".parse().unwrap(), key, twin, is_replay: true };
+
+        assert_eq!(call.encode(), &b"\x0d\x01q0123456789abcdef\x03fedcba9876543210\x03\x01"[..]);
+        assert_eq!(Call::decode(&call.encode()), Ok(call));
+        assert_eq!(Reply::Turn(true).encode(), &b"\x0a\x01"[..]);
+    }
 
     #[test]
     fn a_canary_report_and_its_reply_keep_their_bytes() {

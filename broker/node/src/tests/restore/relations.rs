@@ -137,3 +137,22 @@ async fn objects_stay_while_a_topic_that_was_deleted_again_needs_them() {
     assert!(site.catalog().deleted_topics().version_of(first_id).is_some());
     site.node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_topic_is_uploaded_and_restored_with_its_origin() {
+    let names = ["jobs", "jobs.for-group.resize.replay"];
+    let buckets = Arc::default();
+    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    first.create(names[0], 1, remote(Cleanup::Delete)).await;
+    first.create(names[1], 1, TopicConfig::default()).await;
+    first.publish(names[1], 2).await;
+    for name in names {
+        wait_for_upload(&first, name).await;
+    }
+    first.node.shutdown().await;
+
+    let second = Site::start(&buckets, Some(SECOND), 1).await;
+    let report = second.restore(FIRST, &["jobs"]).await;
+    assert_eq!(report.topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), names);
+    second.node.shutdown().await;
+}

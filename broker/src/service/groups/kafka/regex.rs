@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::{Reason, Refusal, TopicName};
+use busbar_proto::{Reason, Refusal, TopicName, replay_topic::ReplayTopic};
 use parking_lot::Mutex;
 use regex_lite::{Regex, RegexBuilder};
 use tokio::sync::Semaphore;
@@ -82,8 +82,10 @@ impl RegexMatcher {
     }
 }
 
+/// The topics that an expression can match. A replay topic is for one group, and `orders.*` would match it by accident.
 fn topics(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
-    catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records)
+    let topics = catalog.topics().iter();
+    topics.filter(|topic| topic.kind == TopicKind::Records && ReplayTopic::of(topic.name.as_str()).is_none())
 }
 
 /// Changes when a topic is created or deleted, because their ids are random.

@@ -1,0 +1,169 @@
+//! Prepares a group's replay topic, before dead letters are replayed to that group alone. Only the group's coordinator
+//! serves the request. Any node tells a queue's workers of the topic.
+//!
+//! Invariant: after a preparation, the replay topic has a twin for each partition of its origin, and the group has an
+//! offset in each. So a replayed record counts as lag at once, and no member starts behind it.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use busbar_machine::{
+    catalog::{Access, FeatureLevel, Topic},
+    group::{PartitionKey, ResetEntry},
+};
+use busbar_macros::boxed;
+use busbar_proto::{
+    GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, limits, ops::PrepareReplayResponse,
+    replay_topic::ReplayTopic,
+};
+
+use super::{
+    admin::{LedGroups, ResetOffsets},
+    router::{ShardRouter, unknown_group},
+};
+use crate::{
+    cluster::LocalNode,
+    groups::{Shard, shard::no_leader},
+    service::{
+        RequestContext,
+        authorization::{Authorizer, topics::unknown_topic},
+        derived_topics,
+        topic_matching::replay_topics,
+    },
+};
+
+/// Serves `busbar dlq replay --to-group`.
+pub struct ReplayHandler {
+    node: Arc<LocalNode>,
+    router: ShardRouter,
+    authorizer: Arc<Authorizer>,
+}
+
+impl ReplayHandler {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer }
+    }
+
+    /// Checks that the group can get replays of `topic`, prepares its replay topic unless this is a dry run, and says
+    /// whether members read that. Idempotent.
+    #[boxed]
+    pub async fn prepare(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        topic: &TopicName,
+        is_dry_run: bool,
+    ) -> Result<PrepareReplayResponse, Refusal> {
+        self.authorizer.require(context, Access::Publish(topic.as_str())).await?;
+        let name = ReplayTopic { origin: topic.as_str(), group: group.as_str() }.name()?;
+        self.authorizer.require(context, Access::Publish(name.as_str())).await?;
+        self.node.catalog.require_level(FeatureLevel::V13).await?;
+
+        // The origin may have just grown, and a deposed coordinator would miss the group's offsets.
+        let shard = self.router.led_shard_of_existing(group)?;
+        self.authorizer.catch_up().await?;
+        shard.read_barrier().await?;
+        let origin = self.find(topic).ok_or_else(|| unknown_topic(&self.authorizer, context, topic.as_str()))?;
+        require_reader(&shard, group, &origin, self.find(&name).map(|topic| topic.id))?;
+
+        if !is_dry_run {
+            let resource = format!("{group} {topic}");
+            let creation = self.create(&shard, group, &origin, &name);
+            self.authorizer.audit().record(context, "dlq.prepare_replay", &resource, creation).await?;
+        }
+        self.status(&shard, group, &origin, &name)
+    }
+
+    /// The names of a queue's replay topics for `origins` that the caller may read, and that are not `known`.
+    pub fn find_unknown(
+        &self,
+        context: &RequestContext,
+        queue: &GroupName,
+        origins: &BTreeSet<TopicId>,
+        known: &BTreeSet<TopicId>,
+    ) -> Vec<String> {
+        self.node.catalog.read(|catalog| {
+            let names = origins.iter().filter_map(|id| Some(catalog.topics().by_id(*id)?.name.as_str()));
+            let found = replay_topics(&self.authorizer, context, catalog, queue, names);
+            found.into_iter().filter(|topic| !known.contains(&topic.id)).map(|topic| topic.name.to_string()).collect()
+        })
+    }
+
+    fn find(&self, name: &TopicName) -> Option<Topic> {
+        self.node.catalog.read(|catalog| catalog.topics().require_records(name.as_str()).ok().cloned())
+    }
+
+    /// Creates or grows the replay topic, and starts the group at offset 0 wherever it has no offset.
+    async fn create(&self, shard: &Shard, group: &GroupName, origin: &Topic, name: &TopicName) -> Result<(), Refusal> {
+        match self.find(name) {
+            Some(topic) => derived_topics::grow(&self.node, &topic, origin.partition_count()).await?,
+            None => derived_topics::create(&self.node, origin, name.as_str()).await.map(drop)?,
+        }
+        let topic = self.find(name).filter(|topic| topic.partition_count() >= origin.partition_count());
+        let topic = topic.ok_or_else(no_leader)?;
+
+        let entries: Vec<ResetEntry> = {
+            let machine = shard.read();
+            let positions = machine.group(group).ok_or_else(|| unknown_group(group))?.partitions();
+            let is_unstarted = |key: &PartitionKey| positions.get(key).is_none_or(|it| it.committed.is_none());
+            keys_of(&topic).filter(is_unstarted).map(|key| ResetEntry { key, offset: Offset::ZERO }).collect()
+        };
+        if entries.is_empty() {
+            return Ok(());
+        }
+
+        // Forcing the reset restarts only these partitions, in which no member has finished a record.
+        LedGroups::new(self.node.clone()).reset(&ResetOffsets { group: group.clone(), entries, force: true }).await
+    }
+
+    fn status(
+        &self,
+        shard: &Shard,
+        name: &GroupName,
+        origin: &Topic,
+        replay_topic: &TopicName,
+    ) -> Result<PrepareReplayResponse, Refusal> {
+        let replays = self.find(replay_topic);
+        let now = self.node.clock.now();
+        let machine = shard.read();
+        let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
+
+        let mut status = PrepareReplayResponse::default();
+        status.partitions = origin.partition_count();
+        status.is_running = group.member_count() > 0;
+        if group.queue().is_some() {
+            // Workers that pull over HTTP never join.
+            let sessions = shard.queue_sessions().lock();
+            status.is_running |= sessions.was_asked(name, now);
+            status.is_receiving = replays.is_some_and(|topic| sessions.were_replays_asked(topic.id, now));
+        } else {
+            let has_target =
+                |key: PartitionKey| group.partitions().get(&key).is_some_and(|position| position.target.is_some());
+            status.is_receiving =
+                replays.is_some_and(|topic| keys_of(&topic).take(origin.partition_count() as usize).all(has_target));
+        }
+        Ok(status)
+    }
+}
+
+fn keys_of(topic: &Topic) -> impl Iterator<Item = PartitionKey> + use<> {
+    let id = topic.id;
+    (0..topic.partition_count()).map(move |number| PartitionKey { topic: id, partition: PartitionId::new(number) })
+}
+
+/// Refuses a group that could not read its replay topic.
+fn require_reader(shard: &Shard, name: &GroupName, origin: &Topic, replays: Option<TopicId>) -> Result<(), Refusal> {
+    let machine = shard.read();
+    let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
+    let other_partitions = group.partitions().keys().filter(|key| Some(key.topic) != replays).count();
+
+    let cause = if group.kafka().is_some() {
+        "it is a Kafka group, whose consumers read only the topics that they name".to_owned()
+    } else if !group.topics().any(|topic| topic == origin.id) {
+        format!("it does not read topic '{}'", origin.name)
+    } else if other_partitions + origin.partition_count() as usize > limits::GROUP_PARTITIONS_MAX {
+        format!("it would read more than {} partitions", limits::GROUP_PARTITIONS_MAX)
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Reason::InvalidArgument, format!("group '{name}' can't get a replay of its own: {cause}")))
+}
