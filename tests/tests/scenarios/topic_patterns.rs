@@ -101,7 +101,7 @@ async fn a_pattern_follows_the_rights_of_its_user() -> anyhow::Result<()> {
     held.done();
 
     create_with(&admin, "orders.uk", 1, "uk 1").await?;
-    admin.admin().acls().allow("billing", [subscribe("orders.uk")], None).await?;
+    admin.admin().acls().allow("billing", [subscribe("orders.uk")]).await?;
     publish(&admin, "orders.us", "us 3").await?;
     publish(&admin, "orders.eu", "eu 2").await?;
     readers.expect(&["eu 2", "uk 1"]).await?;
