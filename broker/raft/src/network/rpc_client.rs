@@ -324,10 +324,13 @@ impl RpcClient {
         stall_timeout: Duration,
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
-            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status, Update,
+            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status,
+            TakeTurn, Update,
         };
         let purpose = match call {
-            Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } => Purpose::Queues,
+            Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => {
+                Purpose::Queues
+            }
             Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
         };
