@@ -188,7 +188,7 @@ impl Cluster {
         let nodes = self.nodes.clone();
         self.tasks.spawn(Kind::NodeRefresh, async move {
             let request = nodes_request();
-            let response = tokio::time::timeout(RESPONSE_TIMEOUT, request.send(channel)).await;
+            let response = crate::time::timeout(RESPONSE_TIMEOUT, request.send(channel)).await;
             if let Ok(Ok(response)) = response {
                 nodes.lock().update(&response.get_ref().nodes);
             }

@@ -146,6 +146,6 @@ async fn reserve(core: Arc<Core>, room: Arc<Semaphore>, partition: PartitionId, 
     core.reservations.0.lock().insert(partition, Arc::downgrade(&reservation));
     core.resume(partition);
     // When the batch comes again, `receive` takes the permit out of the reservation. Otherwise the drop frees the room.
-    tokio::time::sleep(RESERVATION_TIMEOUT).await;
+    crate::time::sleep(RESERVATION_TIMEOUT).await;
     drop(reservation);
 }

@@ -55,7 +55,7 @@ impl<T: 'static> Hook<T> {
     /// Returns the hook's error, panic or timeout as a text.
     pub(super) async fn call(&self, partition: PartitionClaim, timeout: Duration) -> Result<T, String> {
         let calling = Contained::call(|| (self.0)(partition)).finish();
-        match tokio::time::timeout(timeout, calling).await {
+        match crate::time::timeout(timeout, calling).await {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(Ok(Err(error)) | Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("the hook was cancelled after {timeout:?}")),

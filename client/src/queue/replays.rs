@@ -85,7 +85,7 @@ impl ReplayTopics {
             drop(done);
         });
         if response.leased.is_empty() {
-            drop(tokio::time::timeout(LOOKUP_WAIT, finished).await);
+            drop(crate::time::timeout(LOOKUP_WAIT, finished).await);
         }
     }
 
@@ -99,7 +99,7 @@ impl ReplayTopics {
                 }
                 Err(error) => {
                     tracing::debug!(topic = name, %error, "cannot read the replay topic yet");
-                    tokio::time::sleep(LOOKUP_WAIT).await;
+                    crate::time::sleep(LOOKUP_WAIT).await;
                 }
             }
         }

@@ -66,7 +66,7 @@ impl Timer {
             }
             tokio::select! {
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep_until(self.zero + Duration::from_micros(due)) => return,
+                () = crate::time::sleep_until(self.zero + Duration::from_micros(due)) => return,
             }
         }
     }

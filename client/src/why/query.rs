@@ -406,7 +406,7 @@ impl RecordQuery {
 
         let location = letter.to_string();
         let search = find_replay(&self.cluster, topic.as_str(), self.partition, &location);
-        let found = tokio::time::timeout(STEP_TIMEOUT, search).await.map_err(|_| "its search took too long")?;
+        let found = crate::time::timeout(STEP_TIMEOUT, search).await.map_err(|_| "its search took too long")?;
         let Some(offset) = found.map_err(|error| error.to_string())? else { return Ok(()) };
 
         let query = Self::new(self.cluster.clone(), topic.to_string(), self.partition, offset);

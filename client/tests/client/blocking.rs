@@ -107,8 +107,14 @@ async fn use_everything(client: Client) -> anyhow::Result<()> {
     assert!(client.dead_letters("t.dlq").replay(DeadLetterFilter::all(), None).await?.replayed() > 0);
 
     let queue = client.queue("q");
-    let leased = queue.pull(&["t"], PullOptions::default()).await?.remove(0);
-    queue.settle(vec![(leased.receipt, Settle::Ack)]).await.remove(0)?;
+    for leased in queue.pull(&["t"], PullOptions::default()).await? {
+        queue.settle(vec![(leased.receipt, Settle::Ack)]).await.remove(0)?;
+    }
+
+    client.producer("t").build().await?.send_and_wait("job").await?;
+    let mut queue_worker = client.group("q").topics(["t"]).queue().build().await?;
+    queue_worker.next().await?.context("the worker has ended")?.done();
+    queue_worker.close().await?;
 
     let mut transactional = client.transactional_producer().build().await?;
     let mut transaction = transactional.begin().await?;

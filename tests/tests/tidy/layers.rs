@@ -133,6 +133,12 @@ const RULES: &[Rule] = &[
         why: "wait for the event, with a deadline",
     },
     Rule {
+        names: &["tokio::time::sleep", "tokio::time::sleep_until", "tokio::time::timeout", "tokio::time::timeout_at"],
+        within: &["client/src/"],
+        except: &["client/src/testing/fake/"],
+        why: "tokio's timers panic if the application calls from a plain thread: use crate::time",
+    },
+    Rule {
         names: &["unbounded_channel", "mpsc::unbounded"],
         within: PRODUCT,
         except: &[],

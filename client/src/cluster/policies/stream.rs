@@ -55,16 +55,16 @@ pub(super) async fn run(cluster: &Cluster) {
                 // A cluster with an old node has no policies.
                 (Code::Unimplemented, _) => {
                     store.phase.send_replace(Phase::Loaded);
-                    tokio::time::sleep(OLD_BROKER_DELAY).await;
+                    crate::time::sleep(OLD_BROKER_DELAY).await;
                 }
                 // A stream that ended when its token expired is opened again at once, with the next token.
                 (Code::Unauthenticated | Code::PermissionDenied, Some(refusal)) if first_update.is_none() => {
                     store.phase.send_replace(Phase::Denied(refusal));
                     // A new producer or consumer sets `Loading` again, which ends this wait.
                     let mut phase = store.phase.subscribe();
-                    drop(tokio::time::timeout(DENIED_DELAY, phase.wait_for(|phase| *phase == Phase::Loading)).await);
+                    drop(crate::time::timeout(DENIED_DELAY, phase.wait_for(|phase| *phase == Phase::Loading)).await);
                 }
-                _ => tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await,
+                _ => crate::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await,
             }
         }
         timeout.next_delay();
@@ -89,7 +89,7 @@ async fn follow(
         Ok::<_, Status>((updates.message().await?, updates))
     };
     let silent = |_| Status::deadline_exceeded("the node has not responded");
-    let (mut update, mut updates) = tokio::time::timeout(timeout, open).await.map_err(silent)??;
+    let (mut update, mut updates) = crate::time::timeout(timeout, open).await.map_err(silent)??;
     loop {
         let is_taken = store.accept(update.ok_or_else(|| Status::unavailable("the node closed the stream"))?);
 

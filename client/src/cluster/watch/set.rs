@@ -148,7 +148,7 @@ impl SetState {
             let mut pending = FuturesUnordered::new();
             for address in cluster.members() {
                 if let Ok(channel) = cluster.pool.metadata_channel(&address) {
-                    pending.push(tokio::time::timeout(RESPONSE_TIMEOUT, self.first_response(channel)));
+                    pending.push(crate::time::timeout(RESPONSE_TIMEOUT, self.first_response(channel)));
                 }
             }
 
@@ -160,7 +160,7 @@ impl SetState {
                     backoff.reset();
                 }
             }
-            tokio::time::sleep(backoff.next_delay()).await;
+            crate::time::sleep(backoff.next_delay()).await;
         }
     }
 

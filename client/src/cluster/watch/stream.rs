@@ -64,11 +64,11 @@ impl<S: Source> WatchStream<S> {
                 if let Err(cause) = self.follow(&address, &mut retry).await {
                     tracing::debug!(topic = self.source.name(), %address, %cause, "metadata stream ended");
                     if cause.downcast_ref().and_then(Refusal::from_status).is_some_and(|why| why.denies_access()) {
-                        tokio::time::sleep(DENIAL_PAUSE).await;
+                        crate::time::sleep(DENIAL_PAUSE).await;
                     }
                 }
                 self.cluster.avoid(&address);
-                tokio::time::sleep(retry.backoff.next_jittered(self.cluster.env.random(), None)).await;
+                crate::time::sleep(retry.backoff.next_jittered(self.cluster.env.random(), None)).await;
             }
             retry.first_response_timeout.next_delay();
         }
@@ -83,10 +83,10 @@ impl<S: Source> WatchStream<S> {
         let (channel, _permit) = self.cluster.pool.metadata_stream(address)?;
 
         let timeout = retry.first_response_timeout.delay();
-        let opened = tokio::time::timeout(timeout, self.source.open(channel)).await?;
+        let opened = crate::time::timeout(timeout, self.source.open(channel)).await?;
         let mut updates = opened.map_err(|status| self.refused(status))?.into_inner();
         let mut response =
-            tokio::time::timeout(timeout, updates.message()).await?.map_err(|status| self.refused(status))?;
+            crate::time::timeout(timeout, updates.message()).await?.map_err(|status| self.refused(status))?;
 
         while let Some(update) = response {
             retry.backoff.reset();

@@ -142,7 +142,7 @@ impl Controls {
             tokio::select! {
                 // Fails only when the cluster is dropped, and `member` holds it.
                 _ = policies.changed() => {}
-                () = tokio::time::sleep(repeat_after.unwrap_or_default()), if repeat_after.is_some() => {}
+                () = crate::time::sleep(repeat_after.unwrap_or_default()), if repeat_after.is_some() => {}
             }
         }
     }

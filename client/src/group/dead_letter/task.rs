@@ -128,7 +128,7 @@ impl DlqTask {
             };
 
             tracing::warn!(topic = %owned.topic, %offset, error, "dead letter not stored yet");
-            tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
         }
     }
 
@@ -140,7 +140,7 @@ impl DlqTask {
             Err(ClientError::Refused(refusal)) if refusal.denies_access() => self.denied(owned, offset, refusal).await,
             Err(error) => {
                 tracing::warn!(topic = %owned.topic, %offset, %error, "dead letter not stored yet");
-                tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+                crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
             }
         }
     }
@@ -191,7 +191,7 @@ impl DlqTask {
         // The right to the dead letters may have gone with that to a matched topic, whose partitions then close.
         if self.member.may_have_lost(owned.source(), &refusal) {
             let closed = self.member.wait_until(|| owned.is_closed());
-            if tokio::time::timeout(LEAVING_TIMEOUT, closed).await.is_ok() {
+            if crate::time::timeout(LEAVING_TIMEOUT, closed).await.is_ok() {
                 return;
             }
         }

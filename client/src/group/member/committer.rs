@@ -89,7 +89,7 @@ impl Committer {
                     tracing::debug!(group = self.member.options.group, cause, "a commit failed; retrying");
                     self.member.dirty.store(true, Ordering::Release);
                     self.member.urgent.store(true, Ordering::Release);
-                    tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), retry_after)).await;
+                    crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), retry_after)).await;
                 }
             }
         }
@@ -111,7 +111,7 @@ impl Committer {
             match wake_at {
                 Some(at) if at <= now => return,
                 Some(at) => {
-                    tokio::select! { () = self.member.wake_committer.notified() => {}, () = tokio::time::sleep_until(at) => {} }
+                    tokio::select! { () = self.member.wake_committer.notified() => {}, () = crate::time::sleep_until(at) => {} }
                 }
                 None => self.member.wake_committer.notified().await,
             }
@@ -204,7 +204,7 @@ impl Committer {
         let channel = self.member.cluster.pool.metadata_channel(address);
         let channel = channel.map_err(|error| RequestError::Transport(error.to_string()))?;
         let mut groups = pool::groups(channel);
-        match tokio::time::timeout(COMMIT_TIMEOUT, groups.commit(request)).await {
+        match crate::time::timeout(COMMIT_TIMEOUT, groups.commit(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => match Refusal::from_status(&status) {
                 Some(refusal) => Err(RequestError::Refused(refusal)),

@@ -95,7 +95,7 @@ impl PartitionOpener {
                     tracing::debug!(%topic, %partition, %error, "cannot open the partition yet");
                 }
             }
-            tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
         }
     }
 

@@ -179,7 +179,7 @@ impl Session {
             // A hinted coordinator is tried at once, but the backoff still counts the failure.
             let delay = backoff.next_jittered(self.member.cluster.env.random(), retry_after);
             if hint.is_none() {
-                tokio::time::sleep(delay).await;
+                crate::time::sleep(delay).await;
             }
         }
     }
@@ -225,7 +225,7 @@ impl Session {
 
     /// Runs one stream until it ends. Also returns whether the member joined.
     async fn stream(&self, address: &Address) -> (StreamEnd, bool) {
-        let opened = tokio::time::timeout(JOIN_TIMEOUT, self.open_stream(address)).await;
+        let opened = crate::time::timeout(JOIN_TIMEOUT, self.open_stream(address)).await;
         let mut stream = match opened {
             Ok(Ok(stream)) => stream,
             Ok(Err(end_reason)) => return (end_reason, false),
@@ -297,7 +297,7 @@ impl Session {
                         self.member.wake_session.notify_one();
                     }
                 }
-                () = tokio::time::sleep_until(heartbeat_at) => {
+                () = crate::time::sleep_until(heartbeat_at) => {
                     let now = self.member.cluster.env.now();
                     if now.saturating_duration_since(stream.received_at) >= timeout {
                         return StreamEnd::lost(format!("{address} has not responded for {timeout:?}"));
@@ -426,7 +426,7 @@ impl Session {
         if stream.send(Action::Leave(Leave {})) {
             stream.requests = None;
             let end = async { while let Ok(Some(_)) = stream.events.message().await {} };
-            let _ = tokio::time::timeout(LEAVE_TIMEOUT, end).await;
+            let _ = crate::time::timeout(LEAVE_TIMEOUT, end).await;
         }
         StreamEnd::Left
     }

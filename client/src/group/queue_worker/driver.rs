@@ -121,7 +121,7 @@ impl Driver {
                 Some(event) = self.calls.next() => self.handle(event),
                 () = self.worker.wake_driver.notified() => {}
                 () = self.worker.member.controls.pause_changed.notified() => {}
-                () = tokio::time::sleep_until(self.wake_at) => {}
+                () = crate::time::sleep_until(self.wake_at) => {}
             }
         }
     }

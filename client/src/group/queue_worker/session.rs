@@ -175,7 +175,7 @@ impl QueueWorker {
     /// Sends heartbeats until the worker stops, and finds the topics that were deleted and created again.
     async fn stay(self: Arc<Self>, mut interval: Duration) {
         loop {
-            drop(tokio::time::timeout(interval, self.topic_lookup_due()).await);
+            drop(crate::time::timeout(interval, self.topic_lookup_due()).await);
             match self.heartbeat().await {
                 Ok(next) => interval = next,
                 Err(error) if exchange::is_transient(&error) => interval = interval.min(RETRY_INTERVAL),
@@ -205,7 +205,7 @@ impl QueueWorker {
 
             if let Err(error) = self.queue.open_partitions(&added, &request, FIRST_TIMEOUT).await {
                 tracing::debug!(queue = self.queue.name(), %error, "cannot open the matched topics yet");
-                tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+                crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
                 continue;
             }
 
@@ -226,14 +226,14 @@ impl QueueWorker {
         }
 
         deletions.next().await;
-        tokio::time::sleep(LOOKUP_INTERVAL).await;
+        crate::time::sleep(LOOKUP_INTERVAL).await;
     }
 
     /// If this fails, the worker stays listed until its session timeout.
     pub(super) async fn leave(&self) {
         let mut request = self.heartbeat_request();
         request.leave = true;
-        drop(tokio::time::timeout(LEAVE_TIMEOUT, self.queue.call("leave the queue", request)).await);
+        drop(crate::time::timeout(LEAVE_TIMEOUT, self.queue.call("leave the queue", request)).await);
     }
 
     pub(super) fn fail(&self, error: ClientError) {

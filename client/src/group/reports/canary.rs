@@ -60,7 +60,7 @@ impl Reporter {
     /// Runs until the member stops.
     pub(in crate::group) async fn run(mut self) {
         loop {
-            tokio::time::sleep(self.member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
+            crate::time::sleep(self.member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
             self.report().await;
         }
     }

@@ -51,7 +51,7 @@ impl Unreported {
 /// Runs until the member stops. A report that fails is dropped: sent late, it would show as a burst.
 pub(in crate::group) async fn report(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
+        crate::time::sleep(member.cluster.env.idle_interval(REPORT_INTERVAL)).await;
 
         let mut request = ReportFailuresRequest::default();
         let mut controls = member.controls.all();
@@ -71,7 +71,7 @@ pub(in crate::group) async fn report(member: Arc<Member>) {
         };
 
         if let Some(Ok(channel)) = coordinator.map(|address| member.cluster.pool.channel(&address)) {
-            drop(tokio::time::timeout(REPORT_INTERVAL, TrafficClient::new(channel).report_failures(request)).await);
+            drop(crate::time::timeout(REPORT_INTERVAL, TrafficClient::new(channel).report_failures(request)).await);
         }
     }
 }

@@ -54,7 +54,7 @@ impl Inspector {
                     answers = questions.iter().map(|question| self.answer(question)).collect();
                 }
                 Err(Retry::Later) => {
-                    tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+                    crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
                 }
                 Err(Retry::Never) => return std::future::pending().await,
             }
@@ -74,7 +74,7 @@ impl Inspector {
         request.answers = answers;
 
         let (channel, _permit) = self.member.cluster.pool.metadata_stream(address).map_err(|_| Retry::Later)?;
-        match tokio::time::timeout(POLL_TIMEOUT, DeliveriesClient::new(channel).poll_inspections(request)).await {
+        match crate::time::timeout(POLL_TIMEOUT, DeliveriesClient::new(channel).poll_inspections(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().questions),
             // An older broker. The session finds out about a denial by itself.
             Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {

@@ -46,7 +46,7 @@ async fn measure(handle: GroupHandle, own: Arc<Measurement>) {
             lag => lag.unwrap_or_default(),
         };
         *own.by_topic.lock() = lag;
-        tokio::time::sleep(INTERVAL).await;
+        crate::time::sleep(INTERVAL).await;
     }
 }
 

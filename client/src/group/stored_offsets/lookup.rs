@@ -91,7 +91,7 @@ impl Lookup {
             "the stored offset is not the expected one, so the partition restarts: the database was restored or \
              edited, a failed delivery has committed, or a record was acknowledged without its OffsetUpdate"
         );
-        tokio::time::sleep(RESTART_PAUSE).await;
+        crate::time::sleep(RESTART_PAUSE).await;
         self.member.abandon(&self.owned);
     }
 
@@ -160,7 +160,7 @@ impl Lookup {
                 tracing::warn!(key, error, "the partition waits for its stored offset");
             }
             last_error = error;
-            tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+            crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
         }
     }
 }

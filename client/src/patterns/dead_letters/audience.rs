@@ -172,7 +172,7 @@ impl Audience {
             let is_undecided = |status: &PrepareReplayResponse| status.is_running && !status.is_receiving;
             let mut status = *first;
             while !self.is_dry_run && is_undecided(&status) && self.cluster.env.now() < deadline {
-                tokio::time::sleep(DISCOVERY_INTERVAL).await;
+                crate::time::sleep(DISCOVERY_INTERVAL).await;
                 let is_dry_run = true;
                 status = ask_coordinator(&self.cluster, replays, is_dry_run).await.unwrap_or(status);
             }
