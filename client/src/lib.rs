@@ -25,8 +25,14 @@
 //! # Where to begin
 //! | to | use |
 //! |---|---|
-//! | publish | [`Client::producer`] |
+//! | connect as the `busbar` command does | [`Client::from_env`] |
+//! | publish | [`Client::producer`], [`Producer`], [`Record`] |
+//! | publish to any topic, with one buffer | [`Client::multi_topic_producer`] |
+//! | publish a record once, across restarts | [`Producer::publish_once`] |
 //! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`], [`Worker`] |
+//! | process records in batches, or with a tower service | [`WorkerBuilder::batches`], [`Worker::run_service`] |
+//! | tell whether a worker is healthy | [`GroupHandle::health`] |
+//! | read all topics that match a pattern | [`GroupBuilder::topics`], [`Client::multi_consumer`] |
 //! | share slow work among more workers than partitions | [`GroupBuilder::queue`], [`Client::queue`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
 //! | read one record, or the last few | [`Client::record`], [`ConsumerBuilder::last`] |
@@ -37,8 +43,10 @@
 //! | give each record its effect in a database exactly once | [`GroupBuilder::offsets_from`] |
 //! | inspect and replay a group's dead letters | [`Client::dead_letters`] |
 //! | create topics, inspect the cluster | [`Client::admin`] |
+//! | publish and read without an async runtime | [`blocking`] |
 //!
-//! All of these share the client's connections and metadata: create one [`Client`] and clone it.
+//! All of these share the client's connections and metadata: create one [`Client`] and clone it. Import the types
+//! from the crate's root; [`types`] lists them. Administration returns the protocol's messages, from [`v1`] and [`ops`].
 //!
 //! # The outcome of a record
 //! A [`Delivery`] resolves to the record's partition and offset once it is stored durably. Otherwise it fails with a
@@ -153,6 +161,7 @@ mod test_support;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transactional;
+pub mod types;
 pub mod why;
 
 #[cfg(feature = "cloudevents")]
@@ -161,11 +170,17 @@ pub use cloudevents;
 pub use prost;
 
 pub use busbar_proto::{
-    ErrorCode, NamePattern, Reason, Refusal,
-    batch::Compression,
+    ErrorCode, NamePattern, NodeId, Reason, Refusal, TopicId,
+    batch::{Compression, HeaderSlices},
     filter::{DigestNameError, Filter, FilterError},
-    ops, partition_of_key, policy, v1,
+    partition_of_key,
 };
+
+// Inlined, the protocol's messages and server stubs would be most of this crate's pages.
+#[doc(no_inline)]
+pub use busbar_proto::{self as proto, ops, policy, v1};
+#[doc(no_inline)]
+pub use bytes::Bytes;
 
 #[doc(hidden)]
 pub use self::consumer::fetch_budget::FetchBudget;
@@ -189,54 +204,9 @@ pub mod connection {
     };
 }
 
-// Released programs import these types from the crate root. Each type is documented in its module.
+// One glob, so that the first page lists the modules instead of some 150 names.
 #[doc(no_inline)]
-pub use self::{
-    admin::{
-        Acls, Admin, Cleanup, ClusterTraffic, Durability, IssuedToken, Monitoring, NodePolicyStatus, Permission,
-        Placement, Policies, Restores, RunningPolicies, TopicChanges, TopicConfigs, TopicLineage, TopicOptions,
-        Transactions, UnknownDurability, Users,
-    },
-    connection::{
-        Address, ConnectionState, ConnectionWatch, DEFAULT_PORT, InvalidAddress, RackEvent, RackEvents, Staleness,
-        TlsError, TlsErrorKind,
-    },
-    consumer::{
-        ConsumedRecord, Consumer, ConsumerBuilder, MultiConsumer, MultiConsumerBuilder, OnLoss, ReadFrom, StartAt,
-    },
-    error::{ClientError, ConsumeError, DeliveryError, PublishError, SendError, TransportError, TrySendError},
-    group::{
-        AssignmentChange, AssignmentEvent, BatchWorker, BatchWorkerBuilder, DeadLetterPolicy, Dedup, DeliveryAction,
-        DeliveryEvent, DeliverySettings, Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError,
-        GroupHandle, GroupProgress, GroupStats, HandlerError, Health, HealthStatus, Job, LeaseEnd, OffsetUpdate,
-        PartitionClaim, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
-    },
-    patterns::{
-        DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
-        DiscardReport, GroupReplay, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay,
-        RelayBuilder, RelayError, RelayHandle, RelayStats, ReplayReport, Replier, ReplierStats, ReplyError, Request,
-        RequestError, RequestReport, RequestStatus, Requester, RequesterBuilder, RequesterStats, Responder,
-        ResponderBuilder, ResponderError, ShadowBuilder, ShadowError, ShadowFollower, ShadowStats,
-    },
-    producer::{
-        Attempt, AttemptOutcome, BreakerState, BrokerStats, CircuitBreaker, Delivered, Delivery, DeliveryReport,
-        LastStored, MultiTopicProducer, MultiTopicProducerBuilder, PolicyAction, PolicyEffect, Producer,
-        ProducerBuilder, ProducerStats, RetryBudget, RetryDecision, StoredOnce,
-    },
-    queue::{InvalidReceipt, LeasedRecord, PullOptions, Queue, Receipt, Settle, Settled},
-    transactional::{
-        Transaction, TransactionError, TransactionOutcome, TransactionToken, TransactionalProducer,
-        TransactionalProducerBuilder,
-    },
-    why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
-};
-
-#[doc(no_inline)]
-pub use self::{
-    consumer::{Backlog, LastRecords},
-    error::{EnvironmentError, LookupError, TableError},
-    table::{Table, TableBuilder, TableChanges},
-};
+pub use self::types::*;
 
 #[cfg(feature = "cloudevents")]
 pub use self::events::EventError;
@@ -246,11 +216,3 @@ pub use self::json::Json;
 pub use self::protobuf::Protobuf;
 use self::runtime::time;
 pub use self::runtime::{env, signal::stop_signal};
-
-// The first release's names for these types. Programs that use them keep compiling.
-#[doc(no_inline)]
-pub use self::{
-    AttemptOutcome as Verdict, DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory,
-    DeadLetterPolicy as DeadLetter, DeadLetterReader as Letters, DeadLetterRecord as Letter,
-    RequestStatus as RequestFate, RetryDecision as NextStep, ScheduleTime as Moment,
-};

@@ -1,0 +1,60 @@
+//! An index of the types that the other modules document. Each can also be imported from the crate's root, as in
+//! `busbar_client::Producer`.
+
+#[doc(no_inline)]
+pub use crate::{
+    admin::{
+        Acls, Admin, Cleanup, ClusterTraffic, Durability, IssuedToken, Monitoring, NodePolicyStatus, Permission,
+        Placement, Policies, Restores, RunningPolicies, TopicChanges, TopicConfigs, TopicLineage, TopicOptions,
+        Transactions, UnknownDurability, Users,
+    },
+    connection::{
+        Address, ConnectionState, ConnectionWatch, DEFAULT_PORT, InvalidAddress, RackEvent, RackEvents, Staleness,
+        TlsError, TlsErrorKind,
+    },
+    consumer::{
+        Backlog, ConsumedRecord, Consumer, ConsumerBuilder, LastRecords, MultiConsumer, MultiConsumerBuilder, OnLoss,
+        ReadFrom, StartAt,
+    },
+    error::{
+        ClientError, ConsumeError, DeliveryError, EnvironmentError, LookupError, PublishError, SendError, TableError,
+        TransportError, TrySendError,
+    },
+    group::{
+        AssignmentChange, AssignmentEvent, BatchWorker, BatchWorkerBuilder, DeadLetterPolicy, Dedup, DeliveryAction,
+        DeliveryEvent, DeliverySettings, Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError,
+        GroupHandle, GroupProgress, GroupStats, HandlerError, Health, HealthStatus, Job, LeaseEnd, OffsetUpdate,
+        PartitionClaim, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
+    },
+    patterns::{
+        DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
+        DiscardReport, GroupReplay, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay,
+        RelayBuilder, RelayError, RelayHandle, RelayStats, ReplayReport, Replier, ReplierStats, ReplyError, Request,
+        RequestError, RequestReport, RequestStatus, Requester, RequesterBuilder, RequesterStats, Responder,
+        ResponderBuilder, ResponderError, ShadowBuilder, ShadowError, ShadowFollower, ShadowStats,
+    },
+    producer::{
+        Attempt, AttemptOutcome, BreakerState, BrokerStats, CircuitBreaker, Delivered, Delivery, DeliveryReport,
+        LastStored, MultiTopicProducer, MultiTopicProducerBuilder, PolicyAction, PolicyEffect, Producer,
+        ProducerBuilder, ProducerStats, RetryBudget, RetryDecision, StoredOnce,
+    },
+    queue::{InvalidReceipt, LeasedRecord, PullOptions, Queue, Receipt, Settle, Settled},
+    table::{Table, TableBuilder, TableChanges},
+    transactional::{
+        Transaction, TransactionError, TransactionOutcome, TransactionToken, TransactionalProducer,
+        TransactionalProducerBuilder,
+    },
+    why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
+};
+
+// The first release's names for these types. Programs that use them keep compiling.
+#[doc(no_inline)]
+pub use crate::{
+    ScheduleTime as Moment,
+    group::DeadLetterPolicy as DeadLetter,
+    patterns::{
+        DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory, DeadLetterReader as Letters,
+        DeadLetterRecord as Letter, RequestStatus as RequestFate,
+    },
+    producer::{AttemptOutcome as Verdict, RetryDecision as NextStep},
+};
