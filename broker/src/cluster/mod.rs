@@ -22,6 +22,7 @@
 //! | `serving` | whether this node serves clients |
 //! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
+//! | `replay_topics` | deletes a group's replay topics with the group |
 //! | `flush` | uploads that can't wait: before a deletion, at a stop, and on request |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 //! | `voters` | which nodes should vote on the catalog |
@@ -40,6 +41,7 @@ pub(crate) mod placement;
 pub(crate) mod quorum;
 pub mod read_barrier;
 pub(crate) mod refresh;
+pub(crate) mod replay_topics;
 pub(crate) mod replica_counts;
 pub mod replicas;
 pub mod serving;

@@ -19,7 +19,7 @@ use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::Policy
 
 use super::transactions;
 use crate::{
-    cluster::{LocalNode, shard_topics::topic_updates},
+    cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
     env::clock::Downtime,
     groups::{Shard, canary, consumer_times::ConsumerTimes, queue_sessions::QueueSessions},
 };
@@ -231,18 +231,23 @@ impl GroupCoordinator {
 
         let before_ms = self.node.clock.older_than(retention_ms, Downtime::Ignored);
         let Some(command) = shard.read().idle_before(before_ms) else { return Ok(()) };
-        let mut names: Vec<GroupName> =
-            shard.read().names_idle_before(before_ms).take(LOGGED_IDS_MAX).cloned().collect();
+        let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
         if let Outcome::IdleRemoved(count @ 1..) = shard.propose(&command).await? {
             // A member may have joined meanwhile.
             names.retain(|name| shard.read().group(name).is_none());
-            let groups: Vec<&str> = names.iter().map(GroupName::as_str).collect();
+            let groups: Vec<&str> = names.iter().take(LOGGED_IDS_MAX).map(GroupName::as_str).collect();
             tracing::info!(
                 count,
                 ?groups,
                 "deleted the offsets of groups that were idle for groups.offsets_retention_ms"
             );
             self.node.metrics.expired_groups.fetch_add(count as u64, Relaxed);
+
+            // A deletion may wait for the bucket, and logs its own failures.
+            let node = self.node.clone();
+            self.node.tasks.spawn("delete replay topics", async move {
+                replay_topics::delete_of(&node, &names).await.ok();
+            });
         }
         Ok(())
     }

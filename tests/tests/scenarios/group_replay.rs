@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use busbar_client::{
     Client, DeadLetterFilter, GroupConsumer, GroupReplay, LeasedRecord, PullOptions, Queue, Received, Record, Settle,
-    TopicOptions,
+    SettleError, TopicOptions,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -186,6 +186,51 @@ async fn under_key_order_a_queue_never_leases_a_replay_beside_its_key() -> anyho
     nothing().await?;
     settle(&queue, again, Settle::Ack).await?;
     job("later").await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow::Result<()> {
+    const REPLAYS: &str = "orders.for-group.billing.replay";
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let run = async |line: &str| busbar.run(&Vec::from_iter(line.split(' '))).await?.success();
+    run("topic create orders --replicas 1 --partitions 1").await?;
+    let mut member = client.group("billing").topics(["orders"]).lease(10 * LIMIT).build().await?;
+    for value in ["first", "skipped", "trimmed", "kept"] {
+        publish(&client, value).await?;
+        let record = next(&mut member).await?;
+        if value == "first" { record.ack()? } else { record.reject("malformed")? }
+    }
+    wait_for_letters(&client, 3).await?;
+    assert_eq!(replay(&client).await?, 3);
+
+    let skipped = next(&mut member).await?;
+    let trimmed = next(&mut member).await?;
+    assert_eq!((skipped.offset(), skipped.stored_at()), (1, (REPLAYS, 0, 0)));
+    run(&format!("group skip billing {REPLAYS}/0/0")).await?;
+    assert!(matches!(skipped.ack(), Err(SettleError::Skipped { .. })));
+
+    run(&format!("topic trim {REPLAYS} --partition 0 --before 2")).await?;
+    trimmed.nack(10 * LIMIT)?;
+    let kept = next(&mut member).await?;
+    assert_eq!(kept.value(), "kept");
+    kept.ack()?;
+    let drained = async {
+        while member.handle().lag().await? != Some(0) {
+            // A member drops trimmed records while it is asked for the next one.
+            let record = tokio::time::timeout(Duration::from_millis(100), member.next()).await;
+            ensure!(record.is_err(), "{record:?}");
+        }
+        Ok(())
+    };
+    within(LIMIT, "the lag to end", drained).await?;
+    member.close().await?;
+
+    client.admin().delete_group("billing").await?;
+    assert_eq!(run("sub orders --group billing --until end").await?.stdout, "first\nskipped\ntrimmed\nkept\n");
+    ensure!(!run("topic list").await?.stdout.contains(REPLAYS));
     cluster.finish().await
 }
 

@@ -18,7 +18,7 @@ use super::{
     router::{ShardRouter, unknown_group},
 };
 use crate::{
-    cluster::{LocalNode, shard_topics::topic_updates},
+    cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     raft::network::rpc_client::Callee,
     service::{RequestContext, replica_states},
@@ -266,7 +266,8 @@ impl LedGroups {
 
     pub(crate) async fn delete(&self, group: &GroupName) -> Result<(), Refusal> {
         let shard = self.router.led_shard_of_existing(group)?;
-        shard.propose(&Command::Delete { group: group.clone() }).await.map(drop)
+        shard.propose(&Command::Delete { group: group.clone() }).await?;
+        replay_topics::delete_of(&self.node, std::slice::from_ref(group)).await
     }
 }
 

@@ -19,7 +19,10 @@ use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, ops};
 use bytes::Bytes;
 
 use super::{GroupError, KafkaGroups};
-use crate::service::{RequestContext, authorization::topics::is_visible, groups::router::unknown_group};
+use crate::{
+    cluster::replay_topics,
+    service::{RequestContext, authorization::topics::is_visible, groups::router::unknown_group},
+};
 
 /// The name of the assignor of native groups.
 const NATIVE_ASSIGNOR: &str = "busbar";
@@ -199,7 +202,10 @@ pub async fn describe_consumers(
 pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) -> Result<(), Refusal> {
     let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
     groups.require_level().await?;
-    let delete = async { led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop) };
+    let delete = async {
+        led.shard.propose(&Command::Delete { group: led.name.clone() }).await?;
+        replay_topics::delete_of(&groups.node, std::slice::from_ref(&led.name)).await
+    };
     groups.authorizer.audit().record(context, "group.delete", name, delete).await
 }
 
