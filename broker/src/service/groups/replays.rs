@@ -27,6 +27,7 @@ use crate::{
         RequestContext,
         authorization::{Authorizer, topics::unknown_topic},
         derived_topics,
+        queues::announce_replays,
         topic_matching::replay_topics,
     },
 };
@@ -100,6 +101,11 @@ impl ReplayHandler {
         }
         let topic = self.find(name).filter(|topic| topic.partition_count() >= origin.partition_count());
         let topic = topic.ok_or_else(no_leader)?;
+
+        let is_queue = shard.read().group(group).is_some_and(|found| found.queue().is_some());
+        if is_queue {
+            announce_replays(&self.node, group, origin, topic.id).await?;
+        }
 
         let entries: Vec<ResetEntry> = {
             let machine = shard.read();

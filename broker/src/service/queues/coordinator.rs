@@ -94,6 +94,13 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
         Call::Describe(group) => describe(node, &group).await.map(Reply::Described),
         Call::Status { group, partitions } => {
+            // The caller's catalog may be ahead. `turns::announce` relies on this wait.
+            let knows_all =
+                node.catalog.read(|all| partitions.iter().all(|(key, _)| all.topics().by_id(key.topic).is_some()));
+            if !knows_all && !node.catalog.catch_up().await {
+                return Err(no_leader());
+            }
+
             let statuses = futures::stream::iter(partitions).map(|(key, offset)| status(node, &group, key, offset));
             Ok(Reply::Status(statuses.buffered(STATUS_READS_MAX).collect().await))
         }

@@ -54,11 +54,11 @@ use busbar_delivery::window::Clock;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupName, Reason, Refusal, policy::Scope, replay_topic::ReplayTopic};
 
-pub(super) use self::letter_target::configure;
 pub use self::{
     admin::{Heartbeat, Membership, QueueAdmin, SettingChanges},
     handler::{Exchange, Exchanged, Leased, QueueHandler, Worker},
 };
+pub(super) use self::{letter_target::configure, turns::announce as announce_replays};
 use super::authorization::Authorizer;
 pub use crate::queue::{Action, LeasedRecord, Settled, Settlement, WorkerKind, settings};
 use crate::{

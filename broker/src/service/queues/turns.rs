@@ -10,24 +10,46 @@
 //! leases nothing until the coordinator agrees. The original partition is also refused while its twin asks for the turn,
 //! or a busy topic would keep its replays waiting for ever.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
+    catalog::{Catalog, FeatureLevel, Topic},
     group::{
         PartitionKey,
         queue::{Call, Reply},
     },
 };
-use busbar_proto::{GroupName, Refusal, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, NodeId, Offset, PartitionId, Refusal, TopicId, replay_topic::ReplayTopic};
+use futures::future::try_join_all;
 
 use super::calls;
 use crate::{
-    cluster::LocalNode,
-    queue::{Handle, LocalQueue},
+    cluster::{LocalNode, shards::leader_of},
+    queue::{Handle, LocalQueue, settings::Settings},
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Waits until the leaders of `origin` know the queue's replay topic, if the queue has key order. A leader that does not
+/// know it would not ask for its turn. A later leader catches up when it opens its partition.
+pub(in crate::service) async fn announce(
+    node: &LocalNode,
+    queue: &GroupName,
+    origin: &Topic,
+    replays: TopicId,
+) -> Result<(), Refusal> {
+    let settings =
+        node.catalog.read(|all| Settings::of(all.entity_configs(), queue).of_partition(origin.name.as_str()));
+    if !settings.by_key {
+        return Ok(());
+    }
+
+    let key = PartitionKey { topic: replays, partition: PartitionId::new(0) };
+    let call = Call::Status { group: queue.clone(), partitions: vec![(key, Offset::ZERO)] };
+    let leaders: BTreeSet<NodeId> = origin.groups().filter_map(|group| leader_of(node, group)).collect();
+    let responses: Vec<_> = leaders.into_iter().map(|leader| calls::to_node(node, leader, call.clone())).collect();
+    try_join_all(responses).await.map(drop)
+}
 
 /// Whether a partition may send the leases that it has committed. Cancel safe.
 pub(super) async fn take(node: &LocalNode, queue: &LocalQueue, handle: &Arc<Handle>) -> Result<bool, Refusal> {
