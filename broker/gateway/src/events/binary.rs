@@ -15,7 +15,7 @@ use super::{
     CONTENT_TYPE, STRUCTURED,
     attributes::{self, Attributes},
     input,
-    output::{URI_ESCAPES, header, is_json, media_type_of, missing_trace, of_headers, wrapper},
+    output::{URI_ESCAPES, header, is_json, media_type_of, missing_trace, of_headers, with_replay_id, wrapper},
 };
 
 const JSON: &str = "application/json";
@@ -57,7 +57,7 @@ impl<'a> BinaryEvent<'a> {
     /// Splits a stored event in the JSON format into attributes and data. `None` if `value` is no valid event.
     fn of_structured(record: &RecordView<'a>, value: &[u8]) -> Option<Self> {
         let members = input::members(value).ok()?;
-        let attributes = completed(record, input::attributes_of(&members).ok()?);
+        let attributes = completed(record, with_replay_id(record, input::attributes_of(&members).ok()?));
         // The attributes borrow from `members`, which this function drops.
         let owned = |text: Cow<'_, str>| Cow::<'a, str>::Owned(text.into_owned());
         let attributes = attributes.into_iter().map(|(name, value)| (owned(name), owned(value))).collect();

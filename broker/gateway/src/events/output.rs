@@ -22,6 +22,10 @@ use super::{
 };
 use crate::json::RecordJson;
 
+const ORIGINAL_HEADER: &str = "busbar-dlq-original";
+const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
+const TOPIC_HEADER: &str = "busbar-dlq-topic";
+
 pub(super) const URI_ESCAPES: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'.').remove(b'-').remove(b'_');
 
@@ -83,11 +87,15 @@ impl Serialize for StructuredEvent<'_> {
             && let Ok(attributes) = input::attributes_of(&members)
             && let Ok(stored) = serde_json::from_slice::<&RawValue>(value)
         {
+            let new_id = replay_id(record, &attributes);
             let mut event: Event<'_> = members.0.iter().map(|(name, it)| (name.as_str(), Member::Json(it))).collect();
             let trace = missing_trace(record, &attributes);
             let was_repaired = repair(&mut event, &attributes);
-            if !was_repaired && trace.is_empty() {
+            if !was_repaired && trace.is_empty() && new_id.is_none() {
                 return stored.serialize(serializer);
+            }
+            if let Some(id) = &new_id {
+                event.insert("id", Member::Text(id));
             }
             for (name, value) in trace {
                 event.insert(name, Member::Text(value));
@@ -147,18 +155,28 @@ pub(super) fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> 
             }
         }
     }
-    attributes::check(&attributes).is_ok().then_some(attributes)
+    attributes::check(&attributes).is_ok().then(|| with_replay_id(record, attributes))
+}
+
+/// The id of an event that was replayed to its group. With its original's id, a receiver would take it for a repeat.
+fn replay_id(record: &RecordView<'_>, attributes: &Attributes<'_>) -> Option<String> {
+    // The dead letter of a replay keeps the replay's headers, and adds its own.
+    let is_replay = header(record, ORIGINAL_HEADER).is_some() && header(record, TOPIC_HEADER).is_none();
+    let entry = header(record, ENTRY_HEADER).filter(|_| is_replay)?;
+    Some(format!("{}-replay-{entry}", attributes.get("id")?))
+}
+
+pub(super) fn with_replay_id<'a>(record: &RecordView<'_>, mut attributes: Attributes<'a>) -> Attributes<'a> {
+    if let Some(id) = replay_id(record, &attributes) {
+        attributes.insert("id", id.into());
+    }
+    attributes
 }
 
 /// The attributes for a record that is no event. Without `id`, the record's partition and offset form the id.
 pub(super) fn wrapper<'a>(record: &RecordView<'a>, id: Option<&str>) -> Attributes<'a> {
-    // A replay to a group has its original's position, and must not seem to be a repeat.
-    let replay = header(record, "busbar-dlq-original").and(header(record, "busbar-dlq-replay-entry"));
-    let id = match (id, replay) {
-        (Some(id), _) => id.to_owned(),
-        (None, Some(entry)) => format!("{}-{}-replay-{entry}", record.partition, record.offset),
-        (None, None) => format!("{}-{}", record.partition, record.offset),
-    };
+    let is_by_position = id.is_none();
+    let id = id.map_or_else(|| format!("{}-{}", record.partition, record.offset), str::to_owned);
     let source = format!("/topics/{}", record.topic);
     let event = CloudEvent { specversion: "1.0", id, source, r#type: "busbar.record" };
     let mut attributes = Attributes::from([
@@ -175,7 +193,7 @@ pub(super) fn wrapper<'a>(record: &RecordView<'a>, id: Option<&str>) -> Attribut
 
     let key = record.key.and_then(|key| str::from_utf8(key).ok());
     attributes.extend(key.map(|key| ("partitionkey", Cow::Borrowed(key))));
-    attributes
+    if is_by_position { with_replay_id(record, attributes) } else { attributes }
 }
 
 /// Removes an invalid time and percent-encodes invalid URIs. Returns whether any attribute was invalid.
@@ -228,6 +246,24 @@ mod tests {
         let many: Vec<_> = (0..ATTRIBUTES_MAX).map(|number| format!(r#","a{number}":0"#)).collect();
         let wide = want.replace('}', &(many.concat() + "}"));
         assert!(served(&structured, &wide).starts_with(&format!(r#"{{"data":{wide},"#)));
+    }
+
+    #[test]
+    fn a_replay_to_a_group_gets_a_new_id_in_each_form() {
+        let event = r#"{"id":"own","source":"/a","specversion":"1.0","type":"t"}"#;
+        let binary = vec![("ce_specversion", "1.0"), ("ce_id", "own"), ("ce_source", "/a"), ("ce_type", "t")];
+        for mut headers in [binary, vec![(CONTENT_TYPE, STRUCTURED)]] {
+            headers.extend([(ORIGINAL_HEADER, "4"), (ENTRY_HEADER, "7")]);
+            assert!(served(&headers, event).contains(r#""id":"own-replay-7""#));
+
+            let pairs: Vec<_> = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes()))).collect();
+            let stored = crate::fuzz::stored(None, &pairs, Some(event.as_bytes()));
+            let pushed = crate::events::binary::BinaryEvent::new(&RecordView::in_batch("t", 0, &stored), "given");
+            assert!(pushed.attributes.iter().any(|(name, value)| name == "id" && value == "own-replay-7"));
+
+            headers.push((TOPIC_HEADER, "t"));
+            assert!(!served(&headers, event).contains("own-replay"), "a dead letter is no replay");
+        }
     }
 
     #[test]
