@@ -183,6 +183,10 @@ impl Leases {
         available
     }
 
+    pub(super) fn has_leases(&self) -> bool {
+        self.jobs.values().any(|job| matches!(job.phase, Phase::Leased { .. }))
+    }
+
     fn free_leases(&self) -> u64 {
         self.rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })))
     }

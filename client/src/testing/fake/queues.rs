@@ -231,6 +231,21 @@ impl State {
         settled
     }
 
+    /// Under key order, a partition and its twin lease in turn, and the replays go first. If it is the twin's turn, the
+    /// round wakes when a lease of the twin ends.
+    fn has_turn(&mut self, group: &str, key: &TopicPartition, round: &mut Round) -> bool {
+        let Some(twin_key) = self.twin_of(group, key) else { return true };
+        self.advance(group, &twin_key).ok();
+        let Some((twin, _)) = self.leases(group, &twin_key) else { return true };
+
+        let is_origin = ReplayTopic::origin_for(&key.0, group).is_none();
+        let must_wait = twin.rules.by_key && (twin.has_leases() || (is_origin && !twin.available().is_empty()));
+        if must_wait {
+            round.wake_at = round.wake_at.into_iter().chain(twin.wake_at()).min();
+        }
+        !must_wait
+    }
+
     fn lease(&mut self, node: u64, request: &ops::LeaseRequest) -> Round {
         let bytes = if request.max_bytes == 0 { BYTES_MAX } else { request.max_bytes.min(BYTES_MAX) };
         let mut room = Room { records: request.max_records.min(RECORDS_MAX) as usize, bytes: bytes as usize };
@@ -250,6 +265,10 @@ impl State {
             let mut leased = ops::LeasedPartition::default();
             match opened {
                 Ok(key) => {
+                    if !self.has_turn(&request.group, &key, &mut round) {
+                        continue;
+                    }
+
                     let clock = self.queue_clock(&request.group);
                     let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
                     leased = leases.lease(&mut room, &clock);

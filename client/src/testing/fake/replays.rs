@@ -1,5 +1,4 @@
-//! The replay topics of groups and queues. Unlike a broker's, a queue here does not keep a replay apart from the other
-//! jobs of its key.
+//! The replay topics of groups and queues.
 
 use busbar_proto::{
     Reason, Refusal,
@@ -12,13 +11,19 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{State, access::unsupported, service::Service};
+use super::{State, access::unsupported, groups::TopicPartition, service::Service};
 
 impl State {
     /// A group's replay topic for `origin`, if there is one.
     pub(super) fn replay_topic(&self, origin: &str, group: &str) -> Option<String> {
         let name = ReplayTopic { origin, group }.name().ok()?.to_string();
         self.topics.contains_key(&name).then_some(name)
+    }
+
+    /// The partition with the same keys, in the queue's replay topic or in that topic's origin.
+    pub(super) fn twin_of(&self, group: &str, (topic, partition): &TopicPartition) -> Option<TopicPartition> {
+        let origin = ReplayTopic::origin_for(topic, group).map(str::to_owned);
+        Some((origin.or_else(|| self.replay_topic(topic, group))?, *partition))
     }
 
     /// The replay topics that a worker asks for.

@@ -144,6 +144,31 @@ pub(super) async fn only_the_failing_queue_gets_a_replay(client: &Client, name: 
     Ok(())
 }
 
+pub(super) async fn a_queues_replay_waits_for_its_key(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, ["bad", "slow"].map(|value| Record::new(value).key("k"))).await?;
+    let queue = client.queue(name);
+    let settings = [("busbar.key.order", "true"), ("share.record.lock.duration.ms", "600000")];
+    queue.configure(settings.map(|(name, value)| (name.to_owned(), Some(value.to_owned()))).into()).await?;
+    let pull = async |wait| {
+        let mut options = PullOptions::default();
+        options.wait = wait;
+        anyhow::Ok(queue.pull(&[name], options).await?.pop())
+    };
+
+    let bad = pull(LIMIT).await?.context("no job")?;
+    queue.settle(vec![(bad.receipt, Settle::Reject { reason: "malformed".into() })]).await.remove(0)?;
+    let slow = pull(LIMIT).await?.context("no job")?;
+    dead_letters(client, name, 1).await?;
+    replay(client, name, GroupReplay::default()).await?;
+
+    // A correct queue passes however long this is. A wrong one gets time to show.
+    let early = pull(50 * SHORT).await?;
+    ensure!(early.is_none(), "{early:?} runs beside another job of its key");
+    queue.settle(vec![(slow.receipt, Settle::Ack)]).await.remove(0)?;
+    ensure!(pull(LIMIT).await?.is_some_and(|job| job.record.is_replay()));
+    Ok(())
+}
+
 pub(super) async fn a_replay_to_the_topic_names_the_other_groups(client: &Client, name: &str) -> anyhow::Result<()> {
     topic_with(client, name, ["bad"]).await?;
     let other = format!("{name}-shipping");
