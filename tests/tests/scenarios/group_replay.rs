@@ -56,7 +56,7 @@ async fn settle(queue: &Queue, job: LeasedRecord, settle: Settle) -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replay_takes_the_right_to_publish_and_a_denied_reader_works_on() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_secure(1, &[ONE_SHARD]).await?;
+    let cluster = ProcessCluster::start_secure(1, &[ONE_SHARD, ("security.strict_replay_journals", "true")]).await?;
     let admin = User::admin(&cluster, &["orders"]).await?;
     let billing = admin.create(&cluster, "billing", "--subscribe orders --group billing*").await?;
     let shipping = admin.create(&cluster, "shipping", "--subscribe orders* --group shipping").await?;
@@ -83,8 +83,11 @@ async fn a_replay_takes_the_right_to_publish_and_a_denied_reader_works_on() -> a
     }
     wait_for_letters(&admin.client, 4).await?;
 
-    // The corrected values differ from the original's.
+    // The corrected values differ from the original's, and only a group's rights allow a comparison with its replays.
     ensure!(operator.ok("dlq replay orders.dlq --to-group").await?.contains("2 have no matching original"));
+    let owner = admin.create(&cluster, "owner", "--subscribe orders --publish orders --group billing").await?;
+    let replayed = owner.ok("dlq replay orders.dlq --to-group").await?;
+    ensure!(replayed.contains("1 to group billing in") && replayed.contains("1 have no matching"), "{replayed}");
     operator.ok("dlq replay orders.dlq --to-group --trust orders").await?;
 
     // The member has a replay to commit when it loses the topic.

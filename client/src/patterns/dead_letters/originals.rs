@@ -2,18 +2,23 @@
 //!
 //! Every group member that may read a topic can write to its dead-letter topic, and a replay publishes with the rights
 //! of whoever runs it. So in a cluster that enforces ACLs, a dead letter returns to the topic in its headers only if
-//! that topic has the same record at that offset.
+//! that topic has the same record at that offset. The dead letter of a corrected replay is compared with that replay,
+//! which only a principal that may publish to the topic can have written.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_delivery::times::{DELIVER_AT, EXPIRES_AT};
-use busbar_proto::{ErrorCode, Reason};
+use busbar_delivery::{
+    dead_letter::{ORIGINAL_HEADER, original_position},
+    times::{DELIVER_AT, EXPIRES_AT},
+};
+use busbar_proto::{ErrorCode, Reason, replay_topic::ReplayTopic};
 use bytes::Bytes;
 
 use super::{
     error::DeadLetterError,
     reader::Scan,
     record::{DeadLetterRecord, HEADER_PREFIX},
+    replayed::{ReplayId, index_replays, replay_id},
 };
 use crate::{
     cluster::Cluster,
@@ -46,6 +51,8 @@ pub(super) struct Originals {
     /// The offsets of each topic, or the result for all its dead letters.
     topics: BTreeMap<String, Result<Vec<Span>, Original>>,
     cursors: BTreeMap<(String, u32), Cursor>,
+    /// The offsets of the records in partitions of replay topics.
+    replays: BTreeMap<(String, u32), BTreeMap<ReplayId, u64>>,
 }
 
 struct Cursor {
@@ -55,15 +62,52 @@ struct Cursor {
 
 impl Originals {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, topics: BTreeMap::new(), cursors: BTreeMap::new() }
+        Self { cluster, topics: BTreeMap::new(), cursors: BTreeMap::new(), replays: BTreeMap::new() }
     }
 
     /// Reads the record that `letter` names as its original, and compares the two. A missing, undecodable or forbidden
     /// original is a result and not an error, so that one such dead letter does not stop the replay.
     pub(super) async fn compare(&mut self, letter: &DeadLetterRecord) -> Result<Original, DeadLetterError> {
-        let topic = &letter.metadata().topic;
+        let original = self.compare_at(letter, &letter.metadata().topic, letter.metadata().offset).await?;
+        if original != Original::Unverified {
+            return Ok(original);
+        }
+
+        let Some((topic, offset)) = self.find_replay(letter).await? else { return Ok(original) };
+        let is_same = self.compare_at(letter, &topic, offset).await? == Original::Same;
+        Ok(if is_same { Original::Same } else { original })
+    }
+
+    /// The replay topic and the offset of the replay that has become this dead letter, if the caller may read it.
+    async fn find_replay(&mut self, letter: &DeadLetterRecord) -> Result<Option<(String, u64)>, DeadLetterError> {
+        let metadata = letter.metadata();
+        let position = original_position(metadata.offset, metadata.timestamp_ms);
+        let names_its_original = letter.header(ORIGINAL_HEADER).is_some_and(|named| named == position.as_bytes());
+        let Some(id) = replay_id(letter).filter(|_| names_its_original) else { return Ok(None) };
+        let replays = ReplayTopic { origin: &metadata.topic, group: &metadata.group };
+        let Ok(topic) = replays.name() else { return Ok(None) };
+
+        let key = (topic.to_string(), metadata.partition);
+        if !self.replays.contains_key(&key) {
+            let index = match index_replays(&self.cluster, &key.0, key.1).await {
+                Err(error) if is_unreadable(&error) => BTreeMap::new(),
+                index => index?,
+            };
+            if self.replays.len() >= CURSORS_MAX {
+                self.replays.pop_first();
+            }
+            self.replays.insert(key.clone(), index);
+        }
+        Ok(self.replays[&key].get(&id).map(|offset| (topic.to_string(), *offset)))
+    }
+
+    async fn compare_at(
+        &mut self,
+        letter: &DeadLetterRecord,
+        topic: &str,
+        offset: u64,
+    ) -> Result<Original, DeadLetterError> {
         let partition = letter.metadata().partition;
-        let offset = letter.metadata().offset;
         let has_offset = |span: &&Span| span.partition == partition && (span.from..span.to).contains(&offset);
         let span = match self.spans(topic).await? {
             Ok(spans) => spans.iter().find(has_offset).copied(),
@@ -73,14 +117,8 @@ impl Originals {
 
         match self.read(topic, Span { from: offset, ..span }).await {
             Ok(Some(original)) if is_same(letter, &original) => Ok(Original::Same),
-            Ok(_) | Err(DeadLetterError::Consume(ConsumeError::Undecodable { .. })) => Ok(Original::Unverified),
-            Err(DeadLetterError::Client(error)) if is_denied(&error) => Ok(Original::Unverified),
-            Err(DeadLetterError::Consume(ConsumeError::Refused { refusal, .. }))
-                if refusal.error_code() == Some(ErrorCode::PermissionDenied) =>
-            {
-                Ok(Original::Unverified)
-            }
-            Err(error) => Err(error),
+            Err(error) if !is_unreadable(&error) => Err(error),
+            Ok(_) | Err(_) => Ok(Original::Unverified),
         }
     }
 
@@ -142,6 +180,18 @@ impl Cursor {
         // The scan has ended. This value keeps the cursor from being used again.
         self.next_offset = u64::MAX;
         Ok(None)
+    }
+}
+
+/// Whether a record is forbidden or undecodable, so that another attempt would not help.
+fn is_unreadable(error: &DeadLetterError) -> bool {
+    match error {
+        DeadLetterError::Client(error) => is_denied(error),
+        DeadLetterError::Consume(ConsumeError::Undecodable { .. }) => true,
+        DeadLetterError::Consume(ConsumeError::Refused { refusal, .. }) => {
+            refusal.error_code() == Some(ErrorCode::PermissionDenied)
+        }
+        _ => false,
     }
 }
 

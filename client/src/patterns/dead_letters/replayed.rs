@@ -1,17 +1,34 @@
 //! Finds the record that has replayed a dead letter to its group. The journal does not say where that record is.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::Reason;
 
-use super::{DeadLetterError, reader::Scan, record::REPLAYED_HEADER};
+use super::{
+    DeadLetterError,
+    reader::Scan,
+    record::{ENTRY_HEADER, REPLAYED_HEADER},
+};
 use crate::{
     cluster::Cluster,
+    consumer::ConsumedRecord,
     patterns::scan::{Span, bounds},
 };
 
 /// Only this many of a partition's newest records are read.
 const RECORDS_MAX: u64 = 100_000;
+/// Longer than any dead letter's location. It bounds the memory of an index.
+const LOCATION_BYTES_MAX: usize = 300;
+
+/// The location of the replayed dead letter, and the offset of the journal's entry.
+pub(super) type ReplayId = (Vec<u8>, u64);
+
+/// The id of a replay, or of the replay that has become a dead letter.
+pub(super) fn replay_id(record: &ConsumedRecord) -> Option<ReplayId> {
+    let location = record.header(REPLAYED_HEADER).filter(|location| location.len() <= LOCATION_BYTES_MAX)?;
+    let entry = std::str::from_utf8(record.header(ENTRY_HEADER)?).ok()?.parse().ok()?;
+    Some((location.to_vec(), entry))
+}
 
 /// The offset of the last replay of the dead letter at `location`, in one partition of a replay topic.
 pub(crate) async fn find_replay(
@@ -20,19 +37,27 @@ pub(crate) async fn find_replay(
     partition: u32,
     location: &str,
 ) -> Result<Option<u64>, DeadLetterError> {
+    let index = index_replays(cluster, replay_topic, partition).await?;
+    Ok(index.into_iter().filter(|((replayed, _), _)| replayed == location.as_bytes()).map(|(_, offset)| offset).max())
+}
+
+/// The offsets of the newest replays in one partition of a replay topic. Empty if there is no such topic.
+pub(super) async fn index_replays(
+    cluster: &Arc<Cluster>,
+    replay_topic: &str,
+    partition: u32,
+) -> Result<BTreeMap<ReplayId, u64>, DeadLetterError> {
     let spans = match bounds(cluster, replay_topic).await {
-        Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(None),
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(BTreeMap::new()),
         described => described?.0,
     };
     let newest = |span: Span| Span { from: span.from.max(span.to.saturating_sub(RECORDS_MAX)), ..span };
     let spans = spans.into_iter().filter(|span| span.partition == partition).map(newest);
 
     let mut scan = Scan::new(cluster, replay_topic, spans);
-    let mut found = None;
+    let mut index = BTreeMap::new();
     while let Some(record) = scan.next().await? {
-        if record.header(REPLAYED_HEADER).is_some_and(|replayed| replayed == location.as_bytes()) {
-            found = Some(record.offset());
-        }
+        index.extend(replay_id(&record).map(|id| (id, record.offset())));
     }
-    Ok(found)
+    Ok(index)
 }
