@@ -215,7 +215,7 @@ async fn an_unavailable_dependency_splits_nothing_uses_up_nothing_and_logs_littl
 
         until("the first call has failed", || handle.stats().nacked > 0).await;
         assert_eq!(*database.calls.lock(), [100]);
-        sleep(600 * SECOND).await;
+        sleep(60 * SECOND).await;
         assert_eq!(logged.count("WARN"), 1);
 
         is_up.store(true, Ordering::Relaxed);

@@ -6,20 +6,26 @@ use busbar_client::{Client, GroupBuilder, GroupHandle, HandlerError, HealthStatu
 use tokio::time::sleep;
 
 use crate::{
-    condition,
     fake::Cluster,
     groups::{joined, member},
-    within,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
-const MEMBERS: [fn(&Client) -> GroupBuilder; 2] = [member, |client| client.group("q").topics(["t"]).queue()];
+/// The rebalance timeout, after which waiting records are a stall.
+const STALL: Duration = Duration::from_secs(30);
+const MEMBERS: [fn(&Client) -> GroupBuilder; 2] = [
+    |client| member(client).rebalance_timeout(STALL),
+    |client| client.group("q").topics(["t"]).queue().rebalance_timeout(STALL),
+];
 
-/// Waits for a status, and returns its cause.
-async fn becomes(handle: &GroupHandle, status: HealthStatus) -> String {
-    let reached = tokio::time::timeout(MINUTE, condition(|| handle.health().status == status)).await;
-    assert!(reached.is_ok(), "not {status:?}, but {}", handle.health());
-    handle.health().cause
+/// Waits until the health's text begins with `text`.
+async fn becomes(handle: &GroupHandle, text: &str) {
+    let probe = async {
+        while !handle.health().to_string().starts_with(text) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    assert!(tokio::time::timeout(MINUTE, probe).await.is_ok(), "not {text:?}, but {}", handle.health());
 }
 
 /// Starts a worker whose dependency is down for its first `failures` deliveries.
@@ -40,32 +46,33 @@ async fn each_problem_is_named_while_it_lasts() {
     for member in MEMBERS {
         let (cluster, client) = Cluster::with_topic(2).await;
         let handle = start(member(&client), 5).await;
-        becomes(&handle, HealthStatus::Healthy).await;
-        sleep(10 * MINUTE).await;
+        becomes(&handle, "healthy").await;
+        sleep(STALL * 3 / 2).await;
         assert!(handle.health().is_healthy(), "an idle worker is healthy");
 
         cluster.fill(0, 1, 1);
-        assert!(becomes(&handle, HealthStatus::Failing).await.ends_with("have failed: no database"));
-        becomes(&handle, HealthStatus::Healthy).await;
+        becomes(&handle, "failing").await;
+        assert!(handle.health().cause.ends_with("have failed: no database"));
+        becomes(&handle, "healthy").await;
 
         cluster.lead(1, 0);
-        assert_eq!(becomes(&handle, HealthStatus::Unreadable).await, "partition 1 of \"t\" has no leader");
+        becomes(&handle, "unreadable: partition 1 of \"t\" has no leader").await;
         assert!(handle.health().has_assignment());
         cluster.lead(1, 2);
-        becomes(&handle, HealthStatus::Healthy).await;
+        becomes(&handle, "healthy").await;
 
         (1..=2).for_each(|node| cluster.kill(node));
-        assert!(becomes(&handle, HealthStatus::Unreachable).await.contains("127.0.0.1"));
+        becomes(&handle, "unreachable: 127.0.0.1").await;
         assert!(!handle.health().is_connected());
         (1..=2).for_each(|node| cluster.restart(node));
-        becomes(&handle, HealthStatus::Healthy).await;
+        becomes(&handle, "healthy").await;
 
         handle.pause();
-        becomes(&handle, HealthStatus::Paused).await;
+        becomes(&handle, "paused").await;
         handle.resume();
 
         client.admin().delete_topic("t").await.unwrap();
-        assert_eq!(becomes(&handle, HealthStatus::Unassigned).await, "the topics were deleted");
+        becomes(&handle, "unassigned: the topics were deleted").await;
         handle.stop();
         assert_eq!(handle.health().status, HealthStatus::Stopped);
     }
@@ -76,13 +83,13 @@ async fn a_member_has_its_assignment_once_its_partitions_are_open_or_it_is_a_spa
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.lead(0, 0);
     let first = start(member(&client), 0).await;
-    sleep(MINUTE).await;
+    sleep(MINUTE / 6).await;
     assert_eq!(first.health().to_string(), "unassigned: partition 0 of \"t\" is not open yet");
 
     cluster.lead(0, 1);
-    becomes(&first, HealthStatus::Healthy).await;
+    becomes(&first, "healthy").await;
     let spare = start(member(&client), 0).await;
-    becomes(&spare, HealthStatus::Healthy).await;
+    becomes(&spare, "healthy").await;
     assert_eq!(spare.assignment(), []);
 }
 
@@ -92,24 +99,18 @@ async fn an_application_that_takes_no_records_has_stalled_and_a_slow_handler_has
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.fill(0, 1, 10);
         let mut stuck = joined(member(&client)).await;
-        let handle = stuck.handle();
-        let probe = async {
-            while handle.health().status != HealthStatus::Stalled {
-                sleep(MINUTE).await;
-            }
-        };
-        within(10 * MINUTE, "the stall is seen", probe).await;
+        becomes(&stuck.handle(), "stalled").await;
         stuck.close().await.unwrap();
 
-        let worker = member(&client).worker().handler_timeout(10 * MINUTE).build().await.unwrap();
+        let worker = member(&client).worker().handler_timeout(MINUTE).build().await.unwrap();
         let handle = worker.handle();
         let slow = async |_: Job| {
-            sleep(9 * MINUTE).await;
+            sleep(STALL * 3 / 2).await;
             Ok(())
         };
         tokio::spawn(worker.run(slow, pending::<()>()));
-        for _ in 0..20 {
-            sleep(MINUTE).await;
+        for _ in 0..12 {
+            sleep(STALL / 6).await;
             assert!(handle.health().is_healthy(), "{}", handle.health());
         }
     }
