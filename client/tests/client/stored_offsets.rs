@@ -110,6 +110,33 @@ async fn a_worker_on_the_test_broker_loses_no_retried_record() -> anyhow::Result
     Ok(())
 }
 
+#[cfg(feature = "testing")]
+#[tokio::test(start_paused = true)]
+async fn a_replay_to_the_group_has_its_effect_once() -> anyhow::Result<()> {
+    use busbar_client::{DeadLetterFilter, GroupReplay, TopicOptions, testing::TestBroker};
+
+    let broker = TestBroker::start();
+    let client = broker.client().await;
+    client.ensure_topic("t", TopicOptions::default()).await?;
+    let producer = client.producer("t").build().await?;
+    for number in 0..3 {
+        producer.send_and_wait(record(number).key("k")).await?;
+    }
+    let database = Database::default();
+    let builder = database.member(&client).dead_letter(DeadLetterPolicy::Default);
+    let mut first = joined(builder.clone()).await;
+    next(&mut first).await.reject("bad")?;
+    assert_eq!(database.drain(&mut first).await, ["1", "2"]);
+
+    client.dead_letters("t.dlq").replay_to_group(DeadLetterFilter::pending(), GroupReplay::default()).await?;
+    assert_eq!(database.drain(&mut first).await, ["1", "2", "0"]);
+    close(first).await;
+
+    producer.send_and_wait(record(3).key("k")).await?;
+    assert_eq!(database.drain(&mut joined(builder).await).await, ["1", "2", "0", "3"]);
+    Ok(())
+}
+
 #[tokio::test(start_paused = true)]
 async fn nothing_overtakes_in_partition_order() {
     let (cluster, client) = Cluster::with_topic(1).await;
