@@ -14,7 +14,7 @@ use std::{
     ops::Range,
 };
 
-use busbar_delivery::{dependency::Unavailable, ranges::Ranges, window::Clock};
+use busbar_delivery::{dependency::Unavailable, outage::RECORDS_MIN, ranges::Ranges, window::Clock};
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
@@ -221,10 +221,15 @@ impl Jobs {
         }
     }
 
-    /// The jobs that could be leased now, apart from those that may have crashed a worker.
-    pub(super) fn due(&self) -> impl Iterator<Item = Offset> {
-        let Index { handed_back, new, redeliveries, .. } = &self.index;
-        handed_back.iter().chain(new).chain(redeliveries.iter().map(|(_, offset)| offset)).copied()
+    /// The jobs that wait only for a worker, and a few that wait for a backoff that an earlier leader has begun.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = Offset> {
+        let Index { handed_back, new, redeliveries, backoffs, .. } = &self.index;
+        let is_inherited =
+            |job: &Job| matches!(job.phase, Phase::Backoff { cause: Pause::Retry, .. }) && job.failure.is_none();
+        // Each nack asks, so the search must not grow with the backlog.
+        let next = backoffs.iter().take(2 * RECORDS_MIN).map(|(_, offset)| offset);
+        let inherited = next.filter(move |offset| self.get(**offset).is_some_and(is_inherited));
+        handed_back.iter().chain(new).chain(redeliveries.iter().map(|(_, offset)| offset)).chain(inherited).copied()
     }
 
     /// Sets [`Index::suspended_below`]. A suspended job keeps its turn and its key.

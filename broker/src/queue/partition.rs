@@ -115,9 +115,8 @@ impl QueuePartition {
         }
     }
 
-    /// The jobs that wait only for a worker.
     pub(super) fn waiting_jobs(&self) -> impl Iterator<Item = RecordId> {
-        self.backlog.jobs.due().map(|offset| (self.outage.partition, offset))
+        self.backlog.jobs.waiting().map(|offset| (self.outage.partition, offset))
     }
 
     /// Whether some worker might get a record now.

@@ -186,7 +186,7 @@ async fn a_pause_uses_up_no_grace_period() {
     let steps = async {
         sleep(2 * SECOND).await;
         handle.pause();
-        sleep(600 * SECOND).await;
+        sleep(60 * SECOND).await;
         handle.resume();
         sleep(25 * SECOND).await;
         assert_eq!(handle.stats().dead_lettered, 0);

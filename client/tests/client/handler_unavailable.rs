@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 use crate::logged::Logged;
 
 const SECOND: Duration = Duration::from_secs(1);
-const OUTAGE: Duration = Duration::from_secs(600);
+/// Longer than the default grace period.
+const OUTAGE: Duration = Duration::from_secs(330);
 /// One probe finds the recovery, and the other records follow.
 const RECOVERY: Duration = Duration::from_secs(5);
 
@@ -80,12 +81,12 @@ async fn a_long_outage_with_other_successes_gets_few_calls_and_one_log_line_and_
         publish(&client, vec![Record::new("order"); 50], Duration::ZERO).await;
         let database = Database::down_for(OUTAGE);
 
-        let others = publish(&client, vec![Record::new("ignored"); 100], 5 * SECOND);
+        let others = publish(&client, vec![Record::new("ignored"); 60], 5 * SECOND);
         let (stats, ()) = tokio::join!(database.work(group, OUTAGE + RECOVERY), others);
 
         assert_eq!(database.stored.lock().len(), 50, "queue: {is_queue}");
-        assert_eq!(stats.acked, 150);
-        assert!(stats.unavailable < 50 * 20, "{stats:?}");
+        assert_eq!(stats.acked, 110);
+        assert!(stats.unavailable < 3 * OUTAGE.as_secs(), "{stats:?}");
         assert_eq!(logged.count("no database"), 1);
     }
 }
@@ -104,7 +105,7 @@ async fn one_key_is_probed_every_few_seconds_and_stays_in_order_across_a_restart
         let failed_at = database.failed_at.lock();
         let longest_gap = failed_at.windows(2).map(|pair| pair[1] - pair[0]).max();
         assert!(longest_gap <= Some(RECOVERY), "{longest_gap:?}");
-        assert!(failed_at.len() < 250, "{} calls", failed_at.len());
+        assert!(failed_at.len() < 140, "{} calls", failed_at.len());
     }
 }
 

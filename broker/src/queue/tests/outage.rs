@@ -175,3 +175,19 @@ fn a_bad_job_with_good_ones_behind_its_key_gets_no_extra_delivery() {
 
     assert_eq!(queue.given_up().len(), 1);
 }
+
+#[test]
+fn an_outage_is_detected_again_after_an_election_although_the_backoffs_end_far_apart() {
+    let mut queue = with_default_rule(3);
+    assert_eq!(queue.lease(1, 3), [0, 1, 2]);
+    for (offset, seconds) in [(0, 1), (1, 8), (2, 9)] {
+        queue.settle(1, offset, &nack_after(seconds * SECOND));
+    }
+
+    queue.elect();
+    for _ in 0..200 {
+        round(&mut queue, 1, &nack_after(Duration::ZERO), SECOND / 10);
+    }
+
+    assert_eq!(queue.given_up(), []);
+}

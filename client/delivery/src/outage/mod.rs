@@ -130,7 +130,7 @@ struct Streak {
     outage_since: Option<Instant>,
     /// The end of the grace period, once the outage has spared a nack.
     spares_until: Option<Instant>,
-    /// Some of the records that could be delivered now.
+    /// Some of the records that wait for their turn.
     waiting: Vec<RecordId>,
 }
 
@@ -159,7 +159,7 @@ impl Detector {
         self.streak.spares_until.is_some_and(|until| now < until)
     }
 
-    /// Notes which of the topic's records could be delivered now. Call it before a record's last delivery fails.
+    /// Notes which of the topic's records wait for their turn. Call it before a record's last delivery fails.
     pub fn note_waiting(&mut self, records: impl IntoIterator<Item = RecordId>) {
         self.streak.waiting = records.into_iter().take(RECORDS_MIN).collect();
     }

@@ -565,11 +565,6 @@ impl<R> Window<R> {
         self.prefers_first_deliveries = prefers;
     }
 
-    /// The records that wait only for their turn or for a commit.
-    pub fn queued(&self) -> impl Iterator<Item = Offset> {
-        self.ready.iter().chain(self.redeliveries.iter().map(|(_, offset)| offset)).copied()
-    }
-
     pub fn has_redeliveries(&self) -> bool {
         !self.redeliveries.is_empty()
     }

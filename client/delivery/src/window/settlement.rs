@@ -157,6 +157,15 @@ impl<R> Window<R> {
         })
     }
 
+    /// The records that wait only for their turn, for a commit, or for a backoff that an earlier owner has begun.
+    pub fn waiting(&self, now: Instant) -> impl Iterator<Item = Offset> {
+        let is_inherited = |entry: &Entry<R>| matches!(entry.phase, Phase::Backoff { .. }) && entry.failure.is_none();
+        let backoffs = self.timers.iter().take_while(move |(at, _)| *at - now <= self.policy.backoff.cap);
+        let inherited =
+            backoffs.map(|(_, offset)| offset).filter(move |it| self.entries.get(*it).is_some_and(is_inherited));
+        self.ready.iter().chain(self.redeliveries.iter().map(|(_, offset)| offset)).chain(inherited).copied()
+    }
+
     /// The time of a record's first delivery, in milliseconds since the Unix epoch.
     pub fn first_delivery_ms(&self, offset: Offset) -> Option<i64> {
         self.entries.get(&offset).map(|entry| entry.first_ms)

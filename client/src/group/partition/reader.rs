@@ -222,7 +222,9 @@ impl PartitionReader {
         let can_read = self.window.has_capacity() && !self.window.stops_before(next) && !self.waits_for_earlier();
 
         let first_unread = (can_read && (is_in_batch || !self.batches.is_empty())).then_some(next);
-        self.window.queued().chain(std::iter::successors(first_unread, |offset| Some(offset.advance(1))))
+        self.window
+            .waiting(self.core.cluster.env.now())
+            .chain(std::iter::successors(first_unread, |offset| Some(offset.advance(1))))
     }
 
     /// The state of a record.
