@@ -32,7 +32,8 @@ fn run(owner: &mut Fixture, log_end: u64, crash_at: u64) -> Life {
             assert_eq!(owner.ack(offset, delivery), Ok(()));
         } else if owner.window.prepare_read(&owner.clock) {
             owner.take(next..next + 1);
-        } else {
+        } else if !owner.window.has_pending_dlq() {
+            // A solo turn that starts with a dead letter delivers nothing, and needs no commit yet.
             assert!(owner.window.is_urgent(), "stuck before {next}");
             life.last_commit = owner.commit();
             life.commits += 1;
