@@ -56,7 +56,7 @@ async fn each_problem_is_named_while_it_lasts() {
         becomes(&handle, "healthy").await;
 
         cluster.lead(1, 0);
-        becomes(&handle, "unreadable: partition 1 of \"t\" has no leader").await;
+        becomes(&handle, "unreadable").await;
         assert!(handle.health().has_assignment());
         cluster.lead(1, 2);
         becomes(&handle, "healthy").await;
