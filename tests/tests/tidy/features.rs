@@ -12,6 +12,8 @@ const MACROS: &str = "busbar-macros";
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--format-version", "1"])
+        // Within a package, cargo reports only that package as a default member.
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()
         .expect("cargo runs");
     serde_json::from_slice(&output.stdout).expect("cargo prints the metadata")
