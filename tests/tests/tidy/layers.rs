@@ -261,7 +261,8 @@ mod tests {
             ("broker/raft/src/group.rs", "let a = std::time::Instant::now();", 1),
             ("broker/env/src/clock.rs", "Instant::now()", 0),
             ("client/src/retry.rs", "std::thread::sleep(d)", 1),
-            ("client/src/retry.rs", "tokio::time::sleep(d)", 0),
+            ("client/src/retry.rs", "tokio::time::sleep(d)", 1),
+            ("client/src/retry.rs", "crate::time::sleep(d)", 0),
             ("broker/raft/src/group.rs", "use tokio::sync::mpsc::unbounded_channel;", 1),
         ] {
             let found = misplaced_words(&Source::new(path, code));
