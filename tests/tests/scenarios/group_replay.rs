@@ -87,7 +87,8 @@ async fn a_replay_takes_the_right_to_publish_and_a_denied_reader_works_on() -> a
     ensure!(operator.ok("dlq replay orders.dlq --to-group").await?.contains("2 have no matching original"));
     let owner = admin.create(&cluster, "owner", "--subscribe orders --publish orders --group billing").await?;
     let replayed = owner.ok("dlq replay orders.dlq --to-group").await?;
-    ensure!(replayed.contains("1 to group billing in") && replayed.contains("1 have no matching"), "{replayed}");
+    ensure!(replayed.contains("1 to group billing in"), "{replayed}");
+    ensure!(replayed.contains("1 have no matching"), "{replayed}");
     operator.ok("dlq replay orders.dlq --to-group --trust orders").await?;
 
     // The member has a replay to commit when it loses the topic.

@@ -266,7 +266,7 @@ impl LedGroups {
 
     pub(crate) async fn delete(&self, group: &GroupName) -> Result<(), Refusal> {
         let shard = self.router.led_shard_of_existing(group)?;
-        shard.propose(&Command::Delete { group: group.clone() }).await?;
+        shard.propose(&Command::Delete { group: group.clone() }).await.map(drop)?;
         replay_topics::delete_of(&self.node, std::slice::from_ref(group)).await
     }
 }

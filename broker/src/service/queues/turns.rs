@@ -30,8 +30,8 @@ use crate::{
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Waits until the leaders of `origin` know the queue's replay topic, if the queue has key order. A leader that does not
-/// know it would not ask for its turn. A later leader catches up when it opens its partition.
+/// Waits until the leaders of `origin` know the queue's replay topic, if the queue has key order. A leader that does
+/// not know it would not ask for its turn. A later leader catches up when it opens its partition.
 pub(in crate::service) async fn announce(
     node: &LocalNode,
     queue: &GroupName,

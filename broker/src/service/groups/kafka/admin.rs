@@ -203,7 +203,7 @@ pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) 
     let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
     groups.require_level().await?;
     let delete = async {
-        led.shard.propose(&Command::Delete { group: led.name.clone() }).await?;
+        led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop)?;
         replay_topics::delete_of(&groups.node, std::slice::from_ref(&led.name)).await
     };
     groups.authorizer.audit().record(context, "group.delete", name, delete).await
