@@ -192,7 +192,7 @@ async fn sub_and_http_pulls_take_patterns() -> anyhow::Result<()> {
             let body = json!({"topics": [format!("{later}*")], "queue": is_queue, "wait_ms": wait_ms});
             let (status, body) = http::post(address, &format!("/v1/groups/{group}/pull"), &body.to_string()).await?;
             ensure!(status == 200, "{body}");
-            Ok(serde_json::from_str::<Value>(&body)?["deliveries"][0]["record"]["topic"].take())
+            Ok(serde_json::from_str::<Value>(&body)?["deliveries"][0]["record"]["topic"].clone())
         };
         ensure!(pull(0).await?.is_null(), "a delivery without a topic");
 
