@@ -134,8 +134,11 @@ async fn a_pattern_follows_growth_and_outlives_its_coordinator() -> anyhow::Resu
     publish(&client, "orders.eu", Record::new("grown").partition(2)).await?;
     readers.expect(&["grown"]).await?;
 
-    cluster.stop(client.admin().describe_group("billing").await?.leader).await?;
-    create_with(&client, "orders.us", 2, "us").await?;
+    let coordinator = client.admin().describe_group("billing").await?.leader;
+    cluster.stop(coordinator).await?;
+    cluster.restart(coordinator).await?;
+    cluster.in_sync(&client, "orders.eu").await?;
+    create_with(&client, "orders.us", 3, "us").await?;
     publish(&client, "orders.eu", Record::new("after the failover").partition(1)).await?;
     readers.expect(&["us", "after the failover"]).await?;
     cluster.finish().await
