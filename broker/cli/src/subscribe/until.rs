@@ -306,7 +306,8 @@ impl<'a> Limit<'a> {
 }
 
 fn includes(ends: &Mutex<Ends>, record: &ConsumedRecord) -> bool {
-    lock(ends).includes(record.partition(), record.offset(), record.timestamp_ms())
+    // A replay to the group is not in the topic's order, so no end applies to it.
+    record.is_replay() || lock(ends).includes(record.partition(), record.offset(), record.timestamp_ms())
 }
 
 fn lock(ends: &Mutex<Ends>) -> MutexGuard<'_, Ends> {

@@ -126,7 +126,10 @@ pub(in crate::group) struct ReadOptions {
 impl ReadOptions {
     /// Whether the application's stop condition holds for a record.
     fn stops_before(&self, owned: &AssignedPartition, view: &RecordView) -> bool {
-        let record = || ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view.clone());
+        let record = || {
+            ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view.clone())
+                .shown_in(owned.origin.as_ref())
+        };
         self.stop.as_ref().is_some_and(|stop| stop.call(&record()))
     }
 }

@@ -109,7 +109,7 @@ fn take(member: &Member, topic: &str, control: &TopicControl) -> Option<TopicFai
 
 fn add_unavailable(member: &Member, failures: &mut TopicFailures) {
     for owned in member.partitions() {
-        if *owned.topic == *failures.topic
+        if **owned.source() == *failures.topic
             && let Some((records, reason)) = owned.with_window(|window| window.unavailable()).flatten()
         {
             failures.unavailable_records += records;
