@@ -176,8 +176,8 @@ async fn a_pattern_pushes_later_topics_with_their_own_event_ids() -> anyhow::Res
 
     let mut accepted = setup.responded(204, 2).await?;
     accepted.sort_by_key(|request| request["body"].to_string());
-    assert_eq!([0, 1].map(|at| &accepted[at]["headers"]["busbar-topic"]), ["orders.eu", "orders"]);
-    assert_ne!(accepted[0]["headers"]["ce-id"], accepted[1]["headers"]["ce-id"]);
+    assert_eq!([0, 1].map(|at| &accepted[at]["busbar-topic"]), ["orders.eu", "orders"]);
+    assert_ne!(accepted[0]["ce-id"], accepted[1]["ce-id"]);
     setup.cluster.finish().await
 }
 
@@ -192,7 +192,7 @@ async fn a_replay_has_its_originals_position_and_a_new_event_id() -> anyhow::Res
     setup.publish([Record::new("12.50")]).await?;
     let original = setup.responded(204, 1).await?.remove(0);
 
-    let partition = original["headers"]["busbar-partition"].as_str().unwrap_or_default().to_owned();
+    let partition = original["busbar-partition"].as_str().unwrap_or_default().to_owned();
     let letter = Record::new("12.50").header("busbar-dlq-group", "billing").header("busbar-dlq-topic", "orders");
     let letter = letter.header("busbar-dlq-partition", partition).header("busbar-dlq-offset", "0");
     setup.client.producer("orders.dlq").build().await?.send_and_wait(letter).await?;
@@ -200,9 +200,9 @@ async fn a_replay_has_its_originals_position_and_a_new_event_id() -> anyhow::Res
 
     let replay = setup.responded(204, 2).await?.remove(1);
     for name in ["busbar-topic", "busbar-partition", "busbar-offset"] {
-        assert_eq!(replay["headers"][name], original["headers"][name], "{name}");
+        assert_eq!(replay[name], original[name], "{name}");
     }
-    assert_eq!(replay["headers"]["busbar-replay"], "true");
-    assert_ne!(replay["headers"]["ce-id"], original["headers"]["ce-id"]);
+    assert_eq!(replay["busbar-replay"], "true");
+    assert_ne!(replay["ce-id"], original["ce-id"]);
     setup.cluster.finish().await
 }
