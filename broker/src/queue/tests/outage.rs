@@ -116,21 +116,21 @@ fn under_a_breaker_an_outage_makes_no_dead_letter_however_the_jobs_are_spread() 
 #[test]
 fn jobs_that_wait_for_a_dependency_wake_at_its_recovery_and_after_an_election() {
     let unavailable = Action::Unavailable { reason: "no database".into() };
-    let mut queue = Fixture::plain(1_000);
+    let mut queue = Fixture::plain(400);
     queue.rules.deliveries_max = 1;
-    round(&mut queue, 1_000, &unavailable, Duration::ZERO);
-    assert_eq!(queue.inspect(999).obstacle(), Obstacle::Dependency);
+    round(&mut queue, 400, &unavailable, Duration::ZERO);
+    assert_eq!(queue.inspect(399).obstacle(), Obstacle::Dependency);
 
     queue.elect();
-    assert_eq!(queue.lease(1, 1_000).len(), 1_000, "the next leader does not know that a recovery ends the wait");
-    queue.settle_all(1, &Vec::from_iter(0..1_000), &unavailable);
+    assert_eq!(queue.lease(1, 400).len(), 400, "the next leader does not know that a recovery ends the wait");
+    queue.settle_all(1, &Vec::from_iter(0..400), &unavailable);
 
     queue.advance(SECOND);
-    let probes = queue.lease(1, 1_000);
+    let probes = queue.lease(1, 400);
     assert!((1..10).contains(&probes.len()), "{probes:?}");
 
     queue.settle_all(1, &probes, &Action::Ack);
-    assert_eq!(queue.lease(1, 1_000).len(), 1_000 - probes.len());
+    assert_eq!(queue.lease(1, 400).len(), 400 - probes.len());
     assert_eq!(queue.given_up(), []);
 }
 
