@@ -3,11 +3,12 @@
 //! A consumer group's pulls are forwarded to one node, the group's *home*, where they share a group member. In a queue
 //! the partitions' leaders hold the leases, so any node serves the pull.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use axum::{extract::State, http::request::Parts, response::Response};
 use busbar_client::{ConsumedRecord, ErrorCode, LeasedRecord, PullOptions, Reason, Received, StartAt};
 use busbar_proto::policy::Canary;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -243,7 +244,9 @@ async fn pull_while_allowed(
 ) -> Result<MemberResult, Problem> {
     let MemberPull { max, wait, lease, format } = options;
     let key = &member.key;
-    let describe = |number, lease: Duration, record: &Received| {
+    let leased = Mutex::new(Leased::default());
+    let describe = |number: u64, lease: Duration, record: &Received| {
+        leased.lock().add(key, number, record.topic());
         let receipt = Receipt { node: gateway.backend.node(), member: member.id, number };
         Delivery::new(receipt.to_string(), record.attempt(), lease, record, format)
     };
@@ -259,7 +262,43 @@ async fn pull_while_allowed(
         refusal = caller.identity().membership_revoked(&key.group, &key.topics) => return Err(refusal.into()),
         pulled = gateway.documents.batches().scope(pull) => pulled,
     };
+
+    let leased = std::mem::take(&mut *leased.lock());
+    leased.require_readable(caller, member).await?;
     Ok(pulled)
+}
+
+/// The leases of one pull, and those of their topics that only a pattern selects.
+#[derive(Default)]
+struct Leased {
+    numbers: Vec<u64>,
+    matched: BTreeSet<String>,
+}
+
+impl Leased {
+    fn add(&mut self, key: &MemberKey, number: u64, topic: &str) {
+        self.numbers.push(number);
+        if !self.matched.contains(topic) && !key.topics.iter().any(|named| named == topic) {
+            self.matched.insert(topic.to_owned());
+        }
+    }
+
+    /// Releases the leases and fails, unless the caller may read the matched topics. The member matches with the rights
+    /// of whichever caller's credentials it has, and a principal's rights may differ by host.
+    async fn require_readable(self, caller: &Caller, member: &Member) -> Result<(), Problem> {
+        if self.matched.is_empty() {
+            return Ok(());
+        }
+
+        let topics = Vec::from_iter(self.matched);
+        let Err(refusal) = caller.identity().require_membership(&member.key.group, &topics).await else {
+            return Ok(());
+        };
+
+        let release = |record: Received| record.release(Duration::ZERO, "a pull was denied").is_ok();
+        member.settle(&self.numbers, release).await;
+        Err(refusal.into())
+    }
 }
 
 async fn pull_from_queue(
