@@ -24,8 +24,8 @@ async fn run(member: Arc<Member>, set: Arc<TopicSet>) {
         member.controls.retain(is_read);
         member.dlq.retain(is_read);
 
-        // Other readers' patterns leave a chosen dead-letter topic out only while it is some topic's companion. With one
-        // source, they would read it between the deletion of that source and the next announcement.
+        // Other readers' patterns leave a chosen dead-letter topic out only while it is some topic's companion. With
+        // one source, they would read it between the deletion of that source and the next announcement.
         let sources: BTreeSet<Arc<str>> = names.first().into_iter().chain(names.last()).cloned().collect();
         for source in &sources {
             if !announced.contains(source) {
