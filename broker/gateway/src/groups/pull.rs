@@ -78,6 +78,9 @@ struct Delivery {
     /// Only in a queue: the record may have crashed a worker, so process no other until it is settled.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     isolated: bool,
+    /// A dead letter was replayed to this group. The record has its original's offset, but is no repeat.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    replay: bool,
     /// With the format `record`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -95,6 +98,7 @@ impl Delivery {
             attempt,
             lease_ms: lease.as_millis().try_into().unwrap_or(u64::MAX),
             isolated: false,
+            replay: record.is_replay(),
             record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
             event: (format == Some(Format::CloudEvents)).then(|| EventJson(RecordJson::of(record))),
         }
