@@ -33,6 +33,7 @@ pub mod flush;
 pub(crate) mod healing;
 pub mod in_sync;
 pub(crate) mod isolation;
+pub(crate) mod known_bounds;
 pub mod leaders;
 pub mod local_node;
 pub mod move_rate;

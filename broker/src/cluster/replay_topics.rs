@@ -1,14 +1,53 @@
 //! Deletes the replay topics of groups that are gone. A new group of the same name would get their records again.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::FeatureLevel;
+use busbar_delivery::state::State;
+use busbar_machine::{
+    catalog::FeatureLevel,
+    group::{Committed, PartitionKey},
+};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, replay_topic::ReplayTopic};
 
-use super::{LocalNode, flush::deletion::upload_and_delete};
+use super::{LocalNode, flush::deletion::upload_and_delete, known_bounds::bounds};
+use crate::groups::Shard;
+
+/// The number of unfinished records in each replay topic.
+pub(crate) type WaitingReplays = BTreeMap<TopicId, u64>;
+
+/// Counts the replays that wait for `groups`, as far as this node knows the partitions' bounds. Call this before the
+/// groups are deleted, because their offsets go with them.
+pub(crate) fn count_waiting(node: &LocalNode, shard: &Shard, groups: &[GroupName]) -> WaitingReplays {
+    let mut commits: Vec<(PartitionKey, Committed)> = Vec::new();
+    for name in groups {
+        let machine = shard.read();
+        let Some(group) = machine.group(name) else { continue };
+        for (key, position) in group.partitions() {
+            let replays = machine.topics().get(&key.topic).and_then(|topic| ReplayTopic::of(topic.name.as_str()));
+            if replays.is_some_and(|replays| replays.group == name.as_str()) {
+                commits.extend(position.committed.clone().map(|committed| (*key, committed)));
+            }
+        }
+    }
+
+    let mut waiting = WaitingReplays::new();
+    for (key, committed) in commits {
+        let Some(known) = bounds(node, key) else { continue };
+        let start = committed.offset.max(known.log_start);
+        if start < known.high_watermark {
+            let state = State::decode(committed.offset, &committed.state).unwrap_or_default();
+            *waiting.entry(key.topic).or_default() += state.unfinished_within(start, known.high_watermark);
+        }
+    }
+    waiting
+}
 
 /// Deletes the replay topics of `groups`, which the caller has just deleted. One failure does not stop the others.
-pub(crate) async fn delete_of(node: &Arc<LocalNode>, groups: &[GroupName]) -> Result<(), Refusal> {
+pub(crate) async fn delete_of(
+    node: &Arc<LocalNode>,
+    groups: &[GroupName],
+    waiting: &WaitingReplays,
+) -> Result<(), Refusal> {
     let topics: Vec<(String, TopicId)> = node.catalog.read(|catalog| {
         // Below this level, a topic of such a name is a user's own.
         if catalog.feature_level() < FeatureLevel::V13 {
@@ -22,7 +61,13 @@ pub(crate) async fn delete_of(node: &Arc<LocalNode>, groups: &[GroupName]) -> Re
 
     let mut result = Ok(());
     for (topic, id) in topics {
+        let records = waiting.get(&id).copied().unwrap_or(0);
         match upload_and_delete(node, &topic, Some(id)).await {
+            Ok(()) if records > 0 => tracing::warn!(
+                topic,
+                records,
+                "deleted replays that still waited for their group; `busbar dlq replay --all` replays them again"
+            ),
             Ok(()) => tracing::info!(topic, "deleted a replay topic with its group"),
             Err(refusal) if refusal.reason == Reason::UnknownTopic => {}
             Err(refusal) => {

@@ -232,6 +232,7 @@ impl GroupCoordinator {
         let before_ms = self.node.clock.older_than(retention_ms, Downtime::Ignored);
         let Some(command) = shard.read().idle_before(before_ms) else { return Ok(()) };
         let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
+        let waiting = replay_topics::count_waiting(&self.node, shard, &names);
         if let Outcome::IdleRemoved(count @ 1..) = shard.propose(&command).await? {
             // A member may have joined meanwhile.
             names.retain(|name| shard.read().group(name).is_none());
@@ -246,7 +247,7 @@ impl GroupCoordinator {
             // A deletion may wait for the bucket, and logs its own failures.
             let node = self.node.clone();
             self.node.tasks.spawn("delete replay topics", async move {
-                replay_topics::delete_of(&node, &names).await.ok();
+                replay_topics::delete_of(&node, &names, &waiting).await.ok();
             });
         }
         Ok(())

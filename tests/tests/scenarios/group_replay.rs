@@ -232,7 +232,14 @@ async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow
     within(LIMIT, "the lag to end", drained).await?;
     member.close().await?;
 
+    run("dlq replay orders.dlq --to-group --all").await?;
     client.admin().delete_group("billing").await?;
+    eventually(LIMIT, "the warning of the deleted replays", || async {
+        let log = cluster.node(1)?.log();
+        ensure!(log.lines().any(|line| line.contains("replays that still waited") && line.contains("records=3")));
+        Ok(())
+    })
+    .await?;
     assert_eq!(run("sub orders --group billing --until end").await?.stdout, "first\nskipped\ntrimmed\nkept\n");
     ensure!(!run("topic list").await?.stdout.contains(REPLAYS));
     cluster.finish().await
@@ -273,5 +280,6 @@ async fn the_command_and_http_replay_to_a_group_and_warn() -> anyhow::Result<()>
     let (_, pulled) = post("/v1/groups/billing/pull", json!({"topics": ["orders"], "wait_ms": 20_000})).await?;
     let record = &pulled["deliveries"][0]["record"];
     assert_eq!([&record["topic"], &record["value"]], ["orders", "7.25"], "{pulled}");
+    assert_eq!(pulled["deliveries"][0]["replay"], true, "{pulled}");
     cluster.finish().await
 }

@@ -266,8 +266,10 @@ impl LedGroups {
 
     pub(crate) async fn delete(&self, group: &GroupName) -> Result<(), Refusal> {
         let shard = self.router.led_shard_of_existing(group)?;
+        let names = std::slice::from_ref(group);
+        let waiting = replay_topics::count_waiting(&self.node, &shard, names);
         shard.propose(&Command::Delete { group: group.clone() }).await.map(drop)?;
-        replay_topics::delete_of(&self.node, std::slice::from_ref(group)).await
+        replay_topics::delete_of(&self.node, names, &waiting).await
     }
 }
 

@@ -7,7 +7,6 @@
 //! their jobs.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -24,6 +23,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use futures::future::join_all;
 
+pub(crate) use crate::cluster::known_bounds::bounds;
 use crate::{
     cluster::LocalNode,
     groups::Shard,
@@ -32,15 +32,6 @@ use crate::{
 
 /// How long a description waits for the searches of local replicas. Without them, its lag may be too high.
 const SEARCH_WAIT: Duration = Duration::from_millis(200);
-
-/// The newest known bounds of a partition, from the local replica or the leader's report.
-pub(crate) fn bounds(node: &LocalNode, key: PartitionKey) -> Option<LagBounds> {
-    let group = node.catalog.read(|catalog| Some(catalog.set_of(key.topic, key.partition)?.group))?;
-    let local = node.replica(key.topic, key.partition).ok().map(|replica| readable_end::bounds(&replica).0);
-    let known = local.into_iter().chain(node.leaders.bounds(group, key.partition));
-    // The bounds with the higher offsets are newer. In a tie, the lower readable end excludes more from the lag.
-    known.max_by_key(|it| (it.high_watermark, it.log_start, Reverse(it.readable_end)))
-}
 
 /// The node that leads a partition.
 pub(crate) fn leader(node: &LocalNode, key: PartitionKey) -> Option<NodeId> {

@@ -203,8 +203,10 @@ pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) 
     let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
     groups.require_level().await?;
     let delete = async {
+        let names = std::slice::from_ref(&led.name);
+        let waiting = replay_topics::count_waiting(&groups.node, &led.shard, names);
         led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop)?;
-        replay_topics::delete_of(&groups.node, std::slice::from_ref(&led.name)).await
+        replay_topics::delete_of(&groups.node, names, &waiting).await
     };
     groups.authorizer.audit().record(context, "group.delete", name, delete).await
 }
