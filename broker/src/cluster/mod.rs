@@ -8,6 +8,7 @@
 //! | `read_barrier` | the wait until this node's catalog is current |
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
+//! | `known_bounds` | the bounds of any partition, from the local replica or the leader's report |
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
