@@ -191,3 +191,17 @@ fn an_outage_is_detected_again_after_an_election_although_the_backoffs_end_far_a
 
     assert_eq!(queue.given_up(), []);
 }
+
+#[test]
+fn a_job_in_flight_may_show_an_outage_but_long_jobs_keep_no_lone_bad_one_alive() {
+    for (failing, dead_letters) in [(2, 0), (1, 1)] {
+        let mut queue = with_default_rule(3);
+        assert_eq!(queue.lease(2, 3 - failing).len(), 3 - failing);
+
+        for _ in 0..5 {
+            round(&mut queue, failing, &nack(), Duration::ZERO);
+        }
+
+        assert_eq!(queue.given_up().len(), dead_letters, "{failing} failing");
+    }
+}

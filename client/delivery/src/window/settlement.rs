@@ -157,13 +157,19 @@ impl<R> Window<R> {
         })
     }
 
-    /// The records that wait only for their turn, for a commit, or for a backoff that an earlier owner has begun.
+    /// The records that wait only for their turn, for a commit, or for a backoff that an earlier owner has begun, and
+    /// one that is on its first try. With more of those, long jobs would keep a lone bad record from being given up.
     pub fn waiting(&self, now: Instant) -> impl Iterator<Item = Offset> {
         let is_inherited = |entry: &Entry<R>| matches!(entry.phase, Phase::Backoff { .. }) && entry.failure.is_none();
         let backoffs = self.timers.iter().take_while(move |(at, _)| *at - now <= self.policy.backoff.cap);
         let inherited =
             backoffs.map(|(_, offset)| offset).filter(move |it| self.entries.get(*it).is_some_and(is_inherited));
-        self.ready.iter().chain(self.redeliveries.iter().map(|(_, offset)| offset)).chain(inherited).copied()
+        let is_first_try = |entry: &Entry<R>| matches!(entry.phase, Phase::Leased { .. }) && entry.failure.is_none();
+        let running =
+            self.entries.iter().filter(move |(_, entry)| is_first_try(entry)).map(|(offset, _)| offset).take(1);
+
+        let queued = self.ready.iter().chain(self.redeliveries.iter().map(|(_, offset)| offset));
+        queued.chain(inherited).chain(running).copied()
     }
 
     /// The time of a record's first delivery, in milliseconds since the Unix epoch.

@@ -187,6 +187,12 @@ impl Leases {
         self.jobs.values().any(|job| matches!(job.phase, Phase::Leased { .. }))
     }
 
+    /// A job that is on its first try.
+    pub(super) fn running(&self) -> Option<Offset> {
+        let is_first_try = |job: &&Job| matches!(job.phase, Phase::Leased { .. }) && job.last_failure.is_empty();
+        self.jobs.values().find(is_first_try).map(|job| job.record.offset)
+    }
+
     fn free_leases(&self) -> u64 {
         self.rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })))
     }

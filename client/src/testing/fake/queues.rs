@@ -71,11 +71,11 @@ impl Queue {
         sources.any(|it| self.settings.dead_letter_topic(it).as_deref() == Some(name))
     }
 
-    /// The topic's jobs that could be leased now.
+    /// The topic's jobs whose results may still show an outage.
     fn waiting_jobs(&self, topic: &str) -> Vec<RecordId> {
         let of_topic = self.partitions.iter().filter(|((name, _), _)| name == topic);
         let jobs = of_topic.flat_map(|((_, partition), leases)| {
-            leases.available().into_iter().map(|offset| (PartitionId::new(*partition), offset))
+            leases.available().into_iter().chain(leases.running()).map(|offset| (PartitionId::new(*partition), offset))
         });
         jobs.collect()
     }
