@@ -1,7 +1,7 @@
 //! What an application may expect of a broker. The in-memory broker runs it here, and a real one in the scenario
 //! `in_memory_broker`, so that they can't drift apart.
 //!
-//! Each case has a name for its topics and groups, so that all run at once on one broker.
+//! Each case has a name for its topics and groups, so that several run at once on one broker.
 
 mod groups;
 mod patterns;
@@ -17,10 +17,12 @@ use anyhow::{Context as _, ensure};
 use busbar_client::{
     Client, ConsumedRecord, DeadLetterFilter, DeadLetterRecord, GroupConsumer, Received, Record, TopicOptions,
 };
-use futures::future::{LocalBoxFuture, join_all};
+use futures::{StreamExt as _, future::LocalBoxFuture, stream};
 
 /// This time limit leaves room for a machine that stalls.
 const LIMIT: Duration = Duration::from_secs(120);
+/// A real node creates topics one after another. With all cases at once, each would wait for the topics of all.
+const CONCURRENT_CASES: usize = 8;
 const SHORT: Duration = Duration::from_millis(20);
 
 macro_rules! cases {
@@ -53,7 +55,8 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         let result = tokio::time::timeout(LIMIT, case).await.context("it hangs").flatten();
         result.err().map(|error| format!("{name}: {error:#}"))
     });
-    let failures: Vec<_> = join_all(runs).await.into_iter().flatten().collect();
+    let results: Vec<_> = stream::iter(runs).buffer_unordered(CONCURRENT_CASES).collect().await;
+    let failures: Vec<_> = results.into_iter().flatten().collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
