@@ -34,7 +34,7 @@ where
 {
     let worker = worker_of(&broker_with(values).await).await;
     let handle = worker.handle();
-    tokio::spawn(worker.run_service(service, sleep(600 * SECOND))).await.unwrap().expect("a clean stop");
+    tokio::spawn(worker.run_service(service, sleep(600 * SECOND))).await.expect("no panic").expect("a clean stop");
     handle.stats()
 }
 
