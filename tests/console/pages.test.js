@@ -219,27 +219,6 @@ test("dead letters are read, explained and replayed, only those selected", async
   await eventually(async () => assert.match(await rows(page, "Dead-letter topics").innerText(), /mailer.*\t2\t1\t0$/s));
 });
 
-test("a dead letter is replayed to its group, with a corrected value", async () => {
-  await createTopic("prices");
-  await cluster.publish("prices", [{ value: "7,25" }]);
-  const member = ["sub", "prices", "--group", "pricing", "--until", "end"];
-  await cluster.run([...member, "--max-deliveries", "1", "--exec", "exit 3"]);
-  const page = await open("dead-letters/prices.dlq");
-  const dialog = page.getByRole("dialog");
-  const letters = rows(page, "Dead letters");
-  await letters.getByRole("checkbox").check();
-  await click(page, "Replay 1 selected");
-  await dialog.getByLabel("Corrected value").fill("7.25");
-  await shows(dialog, "To pricing in prices");
-  await click(dialog, "Replay");
-  await shows(page, "Nothing is waiting");
-  assert.equal((await cluster.read("prices")).length, 1);
-  assert.deepEqual(
-    (await cluster.read("prices.for-group.pricing.replay")).map(({ value }) => value),
-    ["7.25"],
-  );
-});
-
 test("a policy is validated, applied, changed and rolled back", async () => {
   await createTopic("quotes");
   const text = (setting) => `name: deadlines\ntopics: [quotes]\ntimeouts: {${setting}}\n`;

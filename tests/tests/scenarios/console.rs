@@ -41,6 +41,12 @@ async fn every_page_does_its_job() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs Chromium and Node.js"]
+async fn a_dead_letter_is_replayed_to_its_group() -> anyhow::Result<()> {
+    run("replay.test.js", LIMIT).await
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_topic_gets_remote_storage() -> anyhow::Result<()> {
     run("remote.test.js", LIMIT).await
 }
