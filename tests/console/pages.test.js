@@ -205,7 +205,6 @@ test("dead letters are read, explained and replayed, only those selected", async
   await letters.filter({ hasText: MARKUP }).getByRole("checkbox").check();
   await click(page, "Replay 1 selected");
   await shows(dialog, "To mailer in mails");
-  await shows(dialog, "Group mailer has no running member");
   await dialog.getByLabel("Replay to").selectOption("topic");
   await shows(dialog, "To mails");
   assert.equal((await cluster.read("mails")).length, 3);

@@ -19,6 +19,7 @@ test("a dead letter is replayed to its group, with a corrected value", async () 
   await click(page, "Replay 1 selected");
   await dialog.getByLabel("Corrected value").fill("7.25");
   await shows(dialog, "To pricing in prices");
+  await shows(dialog, "Group pricing has no running member");
   await click(dialog, "Replay");
   await shows(page, "Nothing is waiting");
   assert.equal((await cluster.read("prices")).length, 1);
