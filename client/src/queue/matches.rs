@@ -20,7 +20,8 @@ use crate::{
 const SETS_MAX: usize = 8;
 
 impl Queue {
-    /// The matched topics to which the queue's start applies: all of them, until the queue has an offset in one.
+    /// The matched topics to which the queue's start applies: all of them, until the queue has an offset in one. A queue
+    /// that exists and has no offset left has begun too, because a deleted topic takes its offsets with it.
     ///
     /// Workers often begin together. So the start still applies to a topic that the first worker is opening, which that
     /// worker's heartbeat lists. A later topic is listed only once it is open.
@@ -32,7 +33,7 @@ impl Queue {
         };
 
         let mut begun: BTreeSet<&str> = described.partitions.iter().map(|it| it.topic.as_str()).collect();
-        if topics.iter().any(|topic| begun.contains(&*topic.name)) {
+        if begun.is_empty() || topics.iter().any(|topic| begun.contains(&*topic.name)) {
             begun.extend(described.workers.iter().flat_map(|worker| &worker.topics).map(String::as_str));
             topics.retain(|topic| begun.contains(&*topic.name));
         }

@@ -59,6 +59,21 @@ async fn a_matched_topic_has_far_less_credit_than_a_largest_batch() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_lag_of_several_topics_is_unknown_until_each_has_responded() {
+    let cluster = Cluster::start(2);
+    cluster.create("t.a", 1);
+    cluster.create("t.b", 1);
+    cluster.edit_all(|state| state.topics.values_mut().for_each(|topic| topic.partitions[0].log.append_plain(1)));
+    let mut reader = cluster.client().await.multi_consumer(["t.*"]).build().await.unwrap();
+    until("the lag is known", || reader.known_lag() == Some(2)).await;
+
+    cluster.create("t.c", 1);
+    until("the new topic's lag is unknown", || reader.known_lag().is_none()).await;
+    soon("a record", reader.next()).await.unwrap().unwrap();
+    until("the lag is known again", || reader.known_lag() == Some(1)).await;
+}
+
 fn incompressible(bytes: usize) -> Vec<u8> {
     let numbers =
         std::iter::successors(Some(1_u64), |it| Some(it.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));

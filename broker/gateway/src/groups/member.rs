@@ -175,6 +175,12 @@ impl Member {
         }
     }
 
+    /// The topics of these deliveries.
+    pub(super) fn leased_topics(&self, numbers: &[u64]) -> BTreeSet<String> {
+        let leases = self.leases.lock();
+        numbers.iter().filter_map(|number| Some(leases.get(number)?.record.topic().to_owned())).collect()
+    }
+
     /// Where these deliveries go if they are rejected.
     pub(super) fn dead_letter_topics(&self, numbers: &[u64]) -> BTreeSet<String> {
         let leases = self.leases.lock();

@@ -77,13 +77,25 @@ impl Members {
     }
 
     /// Finds a member of the caller's principal, checks the caller's rights, and renews the member's credentials.
-    pub(super) async fn find(&self, id: u64, caller: &Caller, group: &str) -> Result<Option<Arc<Member>>, Problem> {
+    ///
+    /// The caller must also be allowed to read the topics of the leases in `numbers`. A pattern may have matched those
+    /// with another caller's credentials, and a principal's rights may differ by host.
+    pub(super) async fn find(
+        &self,
+        id: u64,
+        numbers: &[u64],
+        caller: &Caller,
+        group: &str,
+    ) -> Result<Option<Arc<Member>>, Problem> {
         let principal = caller.identity().principal();
         let found = self
             .running
             .find(|member| member.id == id && member.key.principal == principal && member.key.group == group);
         if let Some(member) = &found {
-            caller.identity().require_membership(group, &member.key.topics).await?;
+            let mut topics = member.leased_topics(numbers);
+            topics.extend(member.key.topics.iter().cloned());
+            let topics = Vec::from_iter(topics);
+            caller.identity().require_membership(group, &topics).await?;
             member.client.renew(caller);
         }
         Ok(found)

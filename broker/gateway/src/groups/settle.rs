@@ -148,7 +148,9 @@ impl<T: Serialize + Sync> Settlement<T> {
         // Check the rights for all members first, so that a denied request settles nothing.
         let mut found = Vec::new();
         for (id, numbers) in by_member {
-            let Some(member) = self.gateway.members.find(id, &self.caller, &self.group).await? else { continue };
+            let Some(member) = self.gateway.members.find(id, &numbers, &self.caller, &self.group).await? else {
+                continue;
+            };
             // A reject makes the member publish a dead letter. The member may run with another caller's credentials, so
             // the brokers would not check this caller's right to publish.
             if matches!(action, Action::Reject(_)) {

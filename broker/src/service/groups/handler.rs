@@ -199,7 +199,11 @@ impl GroupHandler {
         } else {
             Command::JoinAs { join, version: version.clone() }
         };
-        let (member, joins) = match shard.propose(&command).await? {
+        let outcome = match &mut subscription {
+            Some(subscription) => subscription.propose(&shard, &command).await?,
+            None => shard.propose(&command).await?,
+        };
+        let (member, joins) = match outcome {
             Outcome::Joined { member, joins } => (member, joins),
             other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
         };

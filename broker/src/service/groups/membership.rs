@@ -99,11 +99,15 @@ impl Membership {
     /// Subscribes the member to the topics that its patterns match now. Call it before [`Self::assignment`].
     ///
     /// # Errors
-    /// The membership has ended, or the group has no room for the topics.
+    /// The membership has ended.
     pub async fn follow_topics(&mut self) -> Result<(), Refusal> {
         let Some(subscription) = &mut self.subscription else { return Ok(()) };
         let Some(command) = subscription.change(&self.shard, self.member, self.joins)? else { return Ok(()) };
-        self.shard.propose(&command).await.map(drop)
+        match subscription.propose(&self.shard, &command).await {
+            // The member keeps its current topics, and the subscription has logged that.
+            Err(refusal) if refusal.reason == Reason::LimitReached => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Extends the member's session.

@@ -12,9 +12,9 @@ use std::{
 
 use busbar_machine::{
     catalog::Catalog,
-    group::{Command, Group, GroupShard, Join, Subscribe},
+    group::{Command, Group, GroupShard, Join, Outcome, Subscribe},
 };
-use busbar_proto::{MemberId, Refusal, TopicId, TopicName};
+use busbar_proto::{MemberId, Reason, Refusal, TopicId, TopicName};
 
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
@@ -34,6 +34,8 @@ pub(super) struct Subscription {
     reads_replays: bool,
     /// The matched topics of the last command.
     matched: Topics,
+    /// The group had no room for the last match, and the log has told so.
+    is_over_limit: bool,
 }
 
 impl Subscription {
@@ -44,7 +46,7 @@ impl Subscription {
         version: String,
         reads_replays: bool,
     ) -> Self {
-        Self { node, matcher, join, version, reads_replays, matched: Topics::new() }
+        Self { node, matcher, join, version, reads_replays, matched: Topics::new(), is_over_limit: false }
     }
 
     /// The command with which the member joins; `None` if an ordinary join will do, which every feature level has.
@@ -57,7 +59,7 @@ impl Subscription {
             }
 
             let machine = shard.read();
-            let started = machine.group(&self.join.group).map(|group| self.started_at_join(group));
+            let started = machine.group(&self.join.group).map(|group| self.started_at_join(catalog, group));
             self.command(catalog, &machine, self.join.member, None, started.unwrap_or_default()).map(Some)
         })
     }
@@ -86,6 +88,59 @@ impl Subscription {
         })
     }
 
+    /// Proposes the member's join, or a command of [`Self::change`]. If the group has no room for new matches, a running
+    /// member goes on without them, because one new topic would otherwise stop all members. The next match tries again.
+    pub(super) async fn propose(&mut self, shard: &Shard, command: &Command) -> Result<Outcome, Refusal> {
+        let refusal = match shard.propose(command).await {
+            Err(refusal) if refusal.reason == Reason::LimitReached => refusal,
+            result => {
+                self.is_over_limit = false;
+                return result;
+            }
+        };
+        let Command::Subscribe(refused) = command else { return Err(refusal) };
+        let Some(member) = refused.join.member else { return Err(refusal) };
+
+        if !self.is_over_limit {
+            self.is_over_limit = true;
+            tracing::warn!(
+                group = self.join.group.as_str(),
+                %member,
+                cause = refusal.message.as_str(),
+                "a member keeps its current topics, and does not read the new ones that it matches"
+            );
+        }
+
+        let Some(reduced) = self.without_new_topics(shard, member, refused)? else { return Err(refusal) };
+        shard.propose(&reduced).await
+    }
+
+    /// `refused` with only the matches that the member has already; `None` if that would change nothing.
+    fn without_new_topics(
+        &mut self,
+        shard: &Shard,
+        member: MemberId,
+        refused: &Subscribe,
+    ) -> Result<Option<Command>, Refusal> {
+        let node = self.node.clone();
+        node.catalog.read(|catalog| {
+            let machine = shard.read();
+            let Some(current) = machine.group(&self.join.group).and_then(|group| group.members().get(&member)) else {
+                return Ok(None);
+            };
+            self.matched.retain(|_, name| current.topics.contains(&*name));
+
+            // A topic that was created again has a known name, and still needs its start offsets.
+            let started: BTreeSet<TopicId> =
+                refused.started.iter().copied().filter(|id| self.matched.contains_key(id)).collect();
+            let is_join = refused.joins.is_none();
+            if !is_join && started.is_empty() && current.topics.is_subset(&refused.join.topics) {
+                return Ok(None);
+            }
+            self.command(catalog, &machine, Some(member), refused.joins, started).map(Some)
+        })
+    }
+
     fn find(&mut self, catalog: &Catalog) -> Topics {
         let mut topics = self.matcher.find(catalog);
         if self.reads_replays {
@@ -98,15 +153,20 @@ impl Subscription {
 
     /// The topics that have appeared while the group had no member, or while this member had no stream. A group that
     /// has not begun has none: its members choose where it starts.
-    fn started_at_join(&self, group: &Group) -> BTreeSet<TopicId> {
+    ///
+    /// A group that exists and has no topic left has begun too, because a deleted topic takes its offsets with it.
+    fn started_at_join(&self, catalog: &Catalog, group: &Group) -> BTreeSet<TopicId> {
+        let known: BTreeSet<TopicId> = group.topics().collect();
+        let has_topics = catalog.topics().iter().any(|topic| known.contains(&topic.id));
         let mut committed = group.partitions().iter().filter(|(_, position)| position.committed.is_some());
-        let has_begun = self.join.member.is_some() || committed.any(|(key, _)| self.matched.contains_key(&key.topic));
+        let has_begun = self.join.member.is_some()
+            || !has_topics
+            || committed.any(|(key, _)| self.matched.contains_key(&key.topic));
         if !has_begun {
             return BTreeSet::new();
         }
 
         // A topic that is assigned and has no offset yet is left to its holder, which is looking up where to start.
-        let known: BTreeSet<TopicId> = group.topics().collect();
         self.matched.keys().filter(|id| !known.contains(id)).copied().collect()
     }
 

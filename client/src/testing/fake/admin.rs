@@ -49,7 +49,10 @@ impl State {
             self.group(&group).committed.retain(|(topic, _), _| topic != name);
             self.rebalance(&group);
         }
-        self.queues.values_mut().for_each(|queue| queue.partitions.retain(|(topic, _), _| topic != name));
+        for queue in self.queues.values_mut() {
+            queue.has_lost_offsets |= queue.partitions.keys().any(|(topic, _)| topic == name);
+            queue.partitions.retain(|(topic, _), _| topic != name);
+        }
         self.companions.retain(|(owner, companion)| owner != name && companion != name);
         self.follow_patterns();
         Ok(())

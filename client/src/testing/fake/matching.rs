@@ -25,7 +25,11 @@ impl State {
         let counts: Vec<usize> = matched.iter().map(|topic| self.topics[topic].partitions.len()).collect();
 
         let group = self.group(name);
-        let has_begun = is_running || group.committed.keys().any(|(topic, _)| matched.binary_search(topic).is_ok());
+        // A deleted topic takes its offsets with it, so a group that has had members may have none left.
+        let has_no_topic_left = group.generation > 0 && group.committed.is_empty() && group.targets.is_empty();
+        let has_begun = is_running
+            || has_no_topic_left
+            || group.committed.keys().any(|(topic, _)| matched.binary_search(topic).is_ok());
         let known: BTreeSet<String> = group.targets.keys().map(|(topic, _)| topic.clone()).collect();
         for (topic, count) in matched.iter().zip(counts).filter(|(topic, _)| has_begun && !known.contains(*topic)) {
             for partition in 0..count as u32 {

@@ -35,6 +35,8 @@ pub(super) struct Queue {
     settings: QueueSettings,
     pub(super) workers: BTreeMap<String, Worker>,
     pub(super) partitions: BTreeMap<TopicPartition, Leases>,
+    /// A deleted topic took offsets with it. The queue still exists, even if it has no others.
+    pub(super) has_lost_offsets: bool,
     /// The outage detector of each topic.
     outages: BTreeMap<String, Detector>,
     /// For lease ids and backoffs.
@@ -53,6 +55,7 @@ impl Default for Queue {
             settings: QueueSettings::default(),
             workers: BTreeMap::new(),
             partitions: BTreeMap::new(),
+            has_lost_offsets: false,
             outages: BTreeMap::new(),
             entropy,
         }
@@ -309,7 +312,7 @@ impl State {
     }
 
     fn describe_queue(&mut self, name: &str) -> Result<ops::DescribeQueueResponse, Refusal> {
-        let queue = self.queues.get(name).filter(|queue| queue.is_used());
+        let queue = self.queues.get(name).filter(|queue| queue.is_used() || queue.has_lost_offsets);
         let queue = queue.ok_or_else(|| Refusal::new(Reason::UnknownGroup, format!("there is no queue {name:?}")))?;
         let mut response = ops::DescribeQueueResponse::default();
         response.workers = queue.workers.values().map(|worker| worker.described.clone()).collect();

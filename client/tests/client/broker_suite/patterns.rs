@@ -150,9 +150,24 @@ pub(super) async fn a_topic_that_came_during_a_restart_is_read_whole(
     }
 
     topic_with(client, &format!("{name}.new"), ["first"]).await?;
+    for builder in builders.clone() {
+        let mut member = builder.build().await?;
+        let record = next(&mut member).await?;
+        ensure!(text(&record) == "first");
+        record.ack()?;
+        member.close().await?;
+    }
+
+    // The group and the queue have begun, even if no topic with an offset is left.
+    for suffix in ["old", "new"] {
+        client.admin().delete_topic(&format!("{name}.{suffix}")).await?;
+    }
+    let queue = client.queue(format!("{name}-queue"));
+    until(async || Ok(queue.describe().await?.partitions.is_empty())).await?;
+    topic_with(client, &format!("{name}.last"), ["only"]).await?;
     for builder in builders {
         let mut member = builder.build().await?;
-        ensure!(text(&*next(&mut member).await?) == "first");
+        ensure!(text(&*next(&mut member).await?) == "only");
     }
     Ok(())
 }
