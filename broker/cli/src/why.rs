@@ -68,7 +68,9 @@ fn text(Location { topic, partition, offset }: &Location, report: &RecordReport)
     let presence = match report.presence {
         RecordPresence::Stored => "stored".to_owned(),
         RecordPresence::NoSuchOffset => format!("no such offset; the next record gets offset {}", offsets.end),
-        RecordPresence::RemovedByRetention => format!("removed by retention; the log starts at {}", offsets.start),
+        RecordPresence::RemovedByRetention => {
+            format!("removed by retention or a trim; the log starts at {}", offsets.start)
+        }
         RecordPresence::RemovedByCompaction => "removed by compaction".to_owned(),
         RecordPresence::Aborted => "its transaction was aborted, so readers skip it".to_owned(),
         RecordPresence::Marker => "no record: the offset marks the end of a transaction".to_owned(),

@@ -48,7 +48,10 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     // facts come first: an open transaction, a removal, or a delay.
     let is_in_memory = delivery.is_live && stage != RecordStage::Unread;
     let is_stage_known = stage != RecordStage::Unspecified;
-    let (state, detail) = if stage == RecordStage::Done {
+    let (state, detail) = if stage == RecordStage::Done && record.is_removed() && !delivery.is_queue {
+        // A group's commit does not say which of the records below it were removed unfinished.
+        (DeliveryState::Done, "the group is past it: it was acknowledged, skipped, or removed while unfinished")
+    } else if stage == RecordStage::Done {
         describe(stage)
     } else if !is_in_memory && record.presence == RecordPresence::HeldBack {
         (DeliveryState::Waiting, "an open transaction holds it back")

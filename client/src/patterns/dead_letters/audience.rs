@@ -180,8 +180,8 @@ impl Audience {
             let cause = if !status.is_running {
                 "has no running member"
             } else if !self.is_dry_run && is_undecided(&status) {
-                "has members that take no replays now (Kafka share consumers never do; others need Busbar's client \
-                 0.6.0, and no denial of the topic)"
+                "has members that have not asked for replays yet (HTTP workers ask at their next pull, and Kafka share \
+                 consumers never do; others need Busbar's client 0.6.0, and no denial of the topic)"
             } else {
                 continue;
             };

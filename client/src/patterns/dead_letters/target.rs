@@ -85,7 +85,7 @@ pub(super) async fn only_letter(mut letters: DeadLetterReader) -> Result<Option<
     let Some(first) = letters.next().await? else { return Ok(None) };
     let Some(second) = letters.next().await? else { return Ok(Some((first.partition(), first.offset()))) };
 
-    let found = format!("for both {} and {}", first.location(), second.location());
+    let found = format!("given for both {} and {}", first.location(), second.location());
     let rule = "select a single dead letter, by its partition and offset";
     Err(ClientError::InvalidOption { option: "value", found, rule }.into())
 }
