@@ -142,6 +142,8 @@ pub struct Detector {
     last_failure_ms: i64,
     /// The time of the last failure during any outage.
     last_outage_ms: i64,
+    /// The time of the success that ended the last outage.
+    recovered_ms: i64,
     paused_at: Option<Instant>,
     resumed_ms: i64,
 }
@@ -181,6 +183,10 @@ impl Detector {
         // The time may be from an earlier owner whose clock is ahead.
         let first_delivery_ms = latest_ms.min(clock.unix_ms);
         self.successes = Some(Successes { first_delivery_ms, acknowledged_ms: clock.unix_ms });
+
+        if self.streak.outage_since.is_some() {
+            self.recovered_ms = clock.unix_ms;
+        }
         self.streak = Streak::default();
     }
 
@@ -192,6 +198,13 @@ impl Detector {
         }
 
         self.last_failure_ms = clock.unix_ms;
+
+        // A delivery that began in an outage can fail after the success that ends it, which says nothing of the record.
+        let is_last = nack.attempt >= nack.deliveries_max;
+        if is_last && nack.failed_before(self.recovered_ms) && self.age(nack, clock) < rule.grace {
+            return Some(Spared { backoff: BACKOFF_MIN, is_first: false });
+        }
+
         if self.have_others_passed(nack) {
             // The handlers work, so the record itself is at fault.
             return None;

@@ -212,3 +212,19 @@ fn deliveries_that_were_running_at_the_recovery_make_no_dead_letters() {
 
     assert_eq!(fixture.dead_letters(), 0);
 }
+
+#[test]
+fn a_last_delivery_that_fails_just_after_the_recovery_is_spared_once() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.fail_rounds(0..2, DELIVERIES_MAX - 1);
+    fixture.fail_rounds(2..3, 1);
+    fixture.fail_rounds(0..3, 1);
+    fixture.succeed();
+
+    assert!(fixture.fail(0).is_some());
+    assert_eq!(fixture.dead_letters(), 0);
+
+    fixture.advance(SECOND);
+    assert!(fixture.fail(0).is_none());
+    assert_eq!(fixture.dead_letters(), 1);
+}
