@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 /// The suffix of a dead-letter topic's default name.
 const SUFFIX: &str = ".dlq";
-/// Whoever may publish dead letters chooses the names in them, so their number and their length are bounded.
+/// A publisher of dead letters chooses the names in them, so their number and their length are bounded.
 const SOURCES_MAX: usize = 1_000;
 
 /// The topics with the default name of a dead-letter topic that the caller may read, by name.

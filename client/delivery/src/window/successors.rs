@@ -30,7 +30,7 @@ impl<R> Window<R> {
 
         for offset in self.key_queues.after(key, last.offset, limit) {
             if !may_lead || !self.may_follow(offset, clock) {
-                // An urgent commit is under way, and may clear the record.
+                // An urgent commit is in flight, and may clear the record.
                 successors.holds_up_key = !self.is_urgent();
                 break;
             }

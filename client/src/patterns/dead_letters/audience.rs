@@ -27,7 +27,7 @@ use crate::{
 /// How long running members get to find a new replay topic, before the report says that none receives it.
 const DISCOVERY_TIME: Duration = Duration::from_secs(8);
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
-/// Whoever may publish dead letters chooses the names in them, so the causes in a report are bounded.
+/// A publisher of dead letters chooses the names in them, so the causes in a report are bounded.
 const REFUSALS_MAX: usize = 100;
 
 /// The groups that one replay or dry run concerns.
