@@ -167,6 +167,7 @@ impl Poster {
     /// posts the record's key meanwhile.
     async fn post_with_renewal(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
         record.extend(FIRST_LEASE_MIN)?;
+        record.set_unstarted(true);
         let renewal = record.renew_until_settled();
 
         let mut post = pin!(self.post_in_turn(record, plan));
@@ -189,22 +190,33 @@ impl Poster {
 
         let posted = {
             let request = pin!(self.post(&record, topic_id, plan));
-            if plan.is_alone { self.lone.alone(request).await } else { Some(self.lone.beside_others(request).await) }
+            if plan.is_alone {
+                self.lone.alone(request).await.flatten()
+            } else {
+                self.lone.beside_others(request).await
+            }
         };
         match posted {
             Some(posted) => self.state.lock().settle(record, posted),
+            None if record.is_removed() => record.release(Duration::ZERO, "a trim or retention has removed the record"),
             None => record.release(LONE_RETRY_DELAY, "the record waits for its turn to be posted alone"),
         }
     }
 
     /// Sends one request for the record, and reports its result to the judge and the limiter. Health checks before and
-    /// after the request help the judge to tell a bad record from an outage.
-    async fn post(&self, record: &Received, topic_id: TopicId, plan: Plan) -> Posted {
+    /// after the request help the judge to tell a bad record from an outage. `None` if the record was removed while it
+    /// waited for its turn or for the health check.
+    async fn post(&self, record: &Received, topic_id: TopicId, plan: Plan) -> Option<Posted> {
         let was_healthy = if plan.checks_first {
             self.endpoint.check_health(self.authorization()).await.map(|result| result.is_ok())
         } else {
             None
         };
+
+        if record.is_removed() {
+            return None;
+        }
+        record.set_unstarted(false);
 
         // The service is told the number of this request: the counted attempts, plus those that used up no delivery.
         // `deliveries` alone is too high in a queue, where it includes leases that were given back unposted. The number
@@ -239,7 +251,7 @@ impl Poster {
         if verdict != Verdict::Done {
             state.note_failure(record, &reply, verdict, is_healthy);
         }
-        Posted { attempt, reply, verdict }
+        Some(Posted { attempt, reply, verdict })
     }
 }
 

@@ -415,6 +415,26 @@ impl Received {
         self.source.extend(&self.member, &self.record, by)
     }
 
+    /// For batches and `busbar push`: says whether the record still waits for its handler. A queue's worker keeps
+    /// [`Self::is_removed`] current only for such records.
+    #[doc(hidden)]
+    pub fn set_unstarted(&self, is_unstarted: bool) {
+        if let Source::Queue(lease) = &self.source {
+            lease.set_unstarted(is_unstarted);
+        }
+    }
+
+    /// Whether a trim or retention has removed the record. If it is released, it is dropped and counted.
+    #[doc(hidden)]
+    pub fn is_removed(&self) -> bool {
+        match &self.source {
+            Source::Window(owned, delivery_id) => owned.is_removed(delivery_id.offset),
+            Source::Queue(lease) => lease.is_removed(),
+            #[cfg(feature = "testing")]
+            Source::Test(_) => false,
+        }
+    }
+
     /// For `busbar push`, whose requests have their own timeout. The future renews the lease without a limit, and ends
     /// when a renewal fails.
     #[doc(hidden)]

@@ -106,6 +106,20 @@ impl Queue {
         Ok(response)
     }
 
+    /// Asks a leader once for the log starts of its partitions. A node up to 0.5.0 reports none.
+    pub(crate) async fn log_starts(
+        &self,
+        node: NodeId,
+        partitions: Vec<PartitionKey>,
+    ) -> Result<BTreeMap<PartitionKey, u64>, ClientError> {
+        let mut request = ops::LeaseRequest::default();
+        request.group = self.name().to_owned();
+        request.log_starts_of = partitions.iter().copied().map(wire_partition).collect();
+
+        let response = self.exchange(node, request, RESPONSE_TIMEOUT).await?;
+        Ok(partitions.into_iter().zip(response.log_starts).collect())
+    }
+
     pub(super) async fn exchange_at(
         &self,
         address: &Address,

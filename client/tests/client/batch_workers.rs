@@ -125,17 +125,20 @@ async fn a_batch_ends_at_its_size_or_its_time_however_few_keys_there_are() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_gets_no_record_that_was_trimmed_while_its_batch_filled() {
-    let client = broker_with(3, 10).await;
-    let database = Database::default();
-    let builder = client.group("g").topics(["t"]).worker().batches(10, 5 * SECOND);
-    let _worker = database.start(builder, async |_| Ok(())).await;
-    sleep(SECOND).await;
+    for is_queue in [false, true] {
+        let client = broker_with(3, 10).await;
+        let database = Database::default();
+        let group = client.group("g").topics(["t"]);
+        let group = if is_queue { group.queue() } else { group };
+        let _worker = database.start(group.worker().batches(10, 5 * SECOND), async |_| Ok(())).await;
+        sleep(SECOND).await;
 
-    client.admin().trim_topic("t", StartAt::Latest).run().await.expect("trimmed");
-    publish(&client, 3..4, 10).await;
+        client.admin().trim_topic("t", StartAt::Latest).run().await.expect("trimmed");
+        publish(&client, 3..4, 10).await;
 
-    database.wait_for(1).await;
-    assert_eq!(database.values(), [3]);
+        database.wait_for(1).await;
+        assert_eq!(database.values(), [3], "queue: {is_queue}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -84,19 +84,41 @@ async fn a_record_in_flight_may_succeed_after_a_trim_but_gets_no_retry_and_no_de
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_leaves_out_the_records_that_are_trimmed_during_its_wait() {
+    for is_queue in [false, true] {
+        let (cluster, client) = Cluster::with_topic(1).await;
+        cluster.fill(0, 1, 3);
+        let builder = member(&client).revoke_timeout(10 * SECOND);
+        let mut consumer =
+            if is_queue { builder.queue().build().await.expect("a worker") } else { joined(builder).await };
+        let trim_and_publish = async {
+            tokio::time::sleep(SECOND).await;
+            trim(&client, "t").await;
+            cluster.fill(0, 1, 1);
+        };
+
+        let (batch, ()) = tokio::join!(soon("a batch", consumer.next_batch(10, 5 * SECOND)), trim_and_publish);
+
+        let offsets: Vec<_> = batch.expect("no error").iter().map(|record| record.offset()).collect();
+        assert_eq!(offsets, [3], "queue: {is_queue}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_drops_and_counts_a_trimmed_job_in_the_buffer_of_a_worker() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.fill(0, 1, 3);
-    let mut consumer = joined(member(&client).revoke_timeout(10 * SECOND)).await;
-    let trim_and_publish = async {
-        tokio::time::sleep(SECOND).await;
-        trim(&client, "t").await;
-        cluster.fill(0, 1, 1);
-    };
+    let mut worker = member(&client).queue().build().await.expect("a worker");
+    // The worker leases the job for a call that has given up.
+    tokio::time::timeout(SECOND, worker.next()).await.expect_err("the topic is empty");
+    cluster.fill(0, 1, 1);
+    tokio::time::sleep(SECOND).await;
+    let status = async || client.queue("g").describe().await.expect("a queue").partitions.remove(0);
+    assert_eq!(status().await.backlog.map(|backlog| backlog.leased), Some(1));
 
-    let (batch, ()) = tokio::join!(soon("a batch", consumer.next_batch(10, 5 * SECOND)), trim_and_publish);
+    trim(&client, "t").await;
 
-    let offsets: Vec<_> = batch.expect("no error").iter().map(|record| record.offset()).collect();
-    assert_eq!(offsets, [3]);
+    cluster.fill(0, 1, 1);
+    assert_eq!(next(&mut worker).await.offset(), 1);
+    assert_eq!(status().await.dropped, 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -115,6 +115,7 @@ impl Queues for QueuesService {
         let (context, request) = convert::split(request);
         let worker = worker(&request)?;
         let exchange = exchange(&request)?;
+        let log_starts_of: Vec<_> = request.log_starts_of.iter().map(partition_key).collect::<Result<_, _>>()?;
         let mut known_replays: Option<BTreeSet<TopicId>> = None;
         if request.reads_replay_topics {
             known_replays = Some(request.known_replay_topics.iter().filter_map(|id| TopicId::from_slice(id)).collect());
@@ -148,10 +149,12 @@ impl Queues for QueuesService {
             exchanged = self.exchange(&context, &connection, &worker, exchange) => exchanged?,
         };
 
+        let log_starts = self.broker.queues.log_starts(&context, &log_starts_of).await;
         let mut response = Response::new(message!(ops::LeaseResponse {
             settled: settled.into_iter().map(settled_partition).collect(),
             leased: leased.into_iter().map(|(key, leased)| leased_partition(key, leased)).collect(),
             new_replay_topics: find_replays(),
+            log_starts: log_starts.into_iter().map(Offset::get).collect(),
         }));
         if let Some(turn) = turn {
             // The transport takes the turn from here, and holds it while the response is sent.
@@ -245,7 +248,7 @@ fn worker(request: &ops::LeaseRequest) -> Result<Worker, Refusal> {
 
 /// Validates a lease request. The codec has already limited the elements of all lists together.
 fn exchange(request: &ops::LeaseRequest) -> Result<Exchange, Refusal> {
-    if request.partitions.len().max(request.settlements.len()) > GROUP_PARTITIONS_MAX {
+    if request.partitions.len().max(request.settlements.len()).max(request.log_starts_of.len()) > GROUP_PARTITIONS_MAX {
         return Err(invalid(format!("a request names at most {GROUP_PARTITIONS_MAX} partitions")));
     }
 

@@ -216,6 +216,19 @@ impl QueueHandler {
         Ok(Exchanged { settled, leased })
     }
 
+    /// The log start of each partition; zero unless this node leads the partition and the caller may read it.
+    pub async fn log_starts(&self, context: &RequestContext, partitions: &[PartitionKey]) -> Vec<Offset> {
+        let Shared { node, authorizer, .. } = &*self.shared;
+        let mut lookup = TopicLookup::new(node, authorizer, context, |topic| Access::Subscribe(topic));
+        let mut log_starts = Vec::new();
+        for key in partitions {
+            let topic = lookup.find(&TopicKey::Id(key.topic)).await;
+            let replica = topic.and_then(|topic| topic.leader(i32::try_from(key.partition.get()).unwrap_or(-1)));
+            log_starts.push(replica.map_or(Offset::ZERO, |replica| replica.bounds().0));
+        }
+        log_starts
+    }
+
     /// Ends the leases of a Kafka worker on this node. `has_stopped` says that it has closed its session itself.
     pub fn end_session(&self, worker: &Worker, has_stopped: bool) {
         if let Some(queue) = self.shared.node.queues.get(&worker.group) {

@@ -4,6 +4,8 @@
 //! needs. Such a call returns at once, and also carries the settlements for that leader. When no leader has records and
 //! the application is waiting, the driver sends a long poll to every leader.
 //!
+//! While records wait in the worker, the driver asks their leaders for the log starts, so that a trim reaches them.
+//!
 //! Invariants: each leader has at most one call that leases. A long poll carries no settlement, because the settlement
 //! would be confirmed only when the poll ends.
 
@@ -41,6 +43,9 @@ const TURN: Duration = Duration::from_millis(200);
 const WAIT: Duration = Duration::from_secs(1);
 /// How often the topics' metadata is looked at.
 const ROUTES_MAX_AGE: Duration = Duration::from_millis(250);
+/// How often log starts are asked for, and how long a record waits before it counts for that. Twice this, and a round
+/// trip, must fit into the second after which no trimmed record starts.
+const LOG_START_INTERVAL: Duration = Duration::from_millis(300);
 
 type Results = Vec<Result<Settled, ClientError>>;
 
@@ -49,6 +54,7 @@ enum Event {
     Leased(NodeId, Vec<ops::SettledPartition>, Vec<LeasedRecord>, Option<ClientError>),
     Settled(Option<NodeId>, Vec<Pending>, Results),
     Renewed(Vec<Renewal>, Results),
+    LogStarts(Result<BTreeMap<PartitionKey, u64>, ClientError>),
 }
 
 struct Leader {
@@ -86,6 +92,7 @@ pub(super) struct Driver {
     turn: (NodeId, Instant),
     /// The leaders with a call that only settles; `None` stands for the partitions without a known leader.
     settling: BTreeSet<Option<NodeId>>,
+    log_starts_due: Instant,
     calls: FuturesUnordered<BoxFuture<'static, Event>>,
     wake_at: Instant,
 }
@@ -108,6 +115,7 @@ impl Driver {
             lacks_topic: false,
             turn,
             settling: BTreeSet::new(),
+            log_starts_due: now,
             calls: FuturesUnordered::new(),
             wake_at: now,
         }
@@ -151,6 +159,7 @@ impl Driver {
         // Every buffered record has a release time.
         let is_buffer_empty = release_at.is_none();
         let (renewals, renew_at) = state.renewals(now);
+        self.ask_for_log_starts(&state, now);
 
         let wanted = Self::records_to_lease(&state, admission, now);
         let is_waiting = state.demand.is_waiting;
@@ -224,12 +233,39 @@ impl Driver {
             // Consecutive settlements of one partition share a lookup.
             let leader = match last_route {
                 Some((last_key, leader)) if last_key == key => leader,
-                _ => self.worker.queue.known_watch(key.0).and_then(|topic| topic.view().leader(key.1)),
+                _ => self.leader_of(key),
             };
             last_route = Some((key, leader));
             by_leader.entry(leader).or_default().push(pending);
         }
         by_leader
+    }
+
+    fn leader_of(&self, (topic, partition): PartitionKey) -> Option<NodeId> {
+        self.worker.queue.known_watch(topic)?.view().leader(partition)
+    }
+
+    /// Asks for the log starts of the partitions whose records have waited for a while, if that is due. A worker that
+    /// starts its records promptly asks for none.
+    fn ask_for_log_starts(&mut self, state: &State, now: Instant) {
+        if !state.has_unstarted() {
+            return;
+        }
+
+        if self.log_starts_due <= now {
+            self.log_starts_due = now + LOG_START_INTERVAL;
+            let mut by_leader: BTreeMap<NodeId, Vec<PartitionKey>> = BTreeMap::new();
+            for key in state.unstarted_partitions(LOG_START_INTERVAL, now) {
+                let Some(node) = self.leader_of(key) else { continue };
+                by_leader.entry(node).or_default().push(key);
+            }
+
+            for (node, partitions) in by_leader {
+                let queue = self.worker.queue.clone();
+                self.calls.push(async move { Event::LogStarts(queue.log_starts(node, partitions).await) }.boxed());
+            }
+        }
+        self.wake_by([self.log_starts_due], now);
     }
 
     /// Lets the environment lengthen an interval, unless a topic is missing: only polling finds a topic that is created
@@ -425,6 +461,8 @@ impl Driver {
                     worker.state.lock().renewed(renewal, result.ok(), now);
                 }
             }
+            Event::LogStarts(Ok(log_starts)) => worker.state.lock().remove_below(&log_starts, now),
+            Event::LogStarts(Err(error)) => tracing::debug!(%error, "a leader has not reported its log starts"),
         }
     }
 

@@ -327,6 +327,19 @@ impl Lease {
         if is_running { Ok(()) } else { Err(self.expired(record)) }
     }
 
+    pub(super) fn set_unstarted(&self, is_unstarted: bool) {
+        let mut state = self.worker.state.lock();
+        // The driver has a timer for the log starts only while a record is unstarted.
+        if is_unstarted && !state.has_unstarted() {
+            self.worker.wake_driver.notify_one();
+        }
+        state.set_unstarted(self.id, is_unstarted);
+    }
+
+    pub(super) fn is_removed(&self) -> bool {
+        self.worker.state.lock().is_removed(self.id)
+    }
+
     /// When the worker must assume that the lease has ended; `None` once the record is settled.
     pub(super) fn confirmed_until(&self) -> Option<Instant> {
         self.worker.state.lock().confirmed_until(self.id)

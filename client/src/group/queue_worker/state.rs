@@ -2,6 +2,9 @@
 //! until the application settles it. The settlement is *pending* until the leader confirms it. To *release* a record is
 //! to give it back untried.
 //!
+//! A record is *unstarted* while it is buffered, or held for a handler that has not begun, as in a batch that fills. A
+//! trim must keep such a record from starting.
+//!
 //! A leader sets `is_isolated` on a suspect. Such a solo record is handled alone, so that another crash can be blamed
 //! on it.
 //!
@@ -16,7 +19,7 @@ use busbar_delivery::shares::SuspectTurns;
 use tokio::time::Instant;
 
 use super::demand::Demand;
-use crate::queue::{LeasedRecord, Receipt, Settle, Settled};
+use crate::queue::{LeasedRecord, Receipt, Settle, Settled, exchange::PartitionKey};
 
 /// A record that was leased ahead is released if the application has not taken it by then.
 const AHEAD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,6 +33,7 @@ const PROBE_CHOICE_MAX: usize = 1_000;
 #[derive(Debug)]
 struct Buffered {
     leased: LeasedRecord,
+    arrived_at: Instant,
     lease_start: Instant,
     release_at: Instant,
 }
@@ -38,6 +42,9 @@ struct Buffered {
 struct Held {
     receipt: Receipt,
     is_solo: bool,
+    arrived_at: Instant,
+    /// The record is below its partition's log start.
+    is_removed: bool,
     /// The end of the lease, and the end that the application has asked for.
     until: Instant,
     wanted: Instant,
@@ -72,6 +79,8 @@ pub(super) struct State {
     held: BTreeMap<u64, Held>,
     /// The held records whose extension is still to be sent.
     extended: BTreeSet<u64>,
+    /// The held records that are unstarted.
+    unstarted: BTreeSet<u64>,
     /// Whether a solo record is buffered or held.
     is_in_solo_mode: bool,
     /// A leader does not see what the worker holds from other leaders, so the worker limits the suspects' time too.
@@ -127,7 +136,7 @@ impl State {
             // A waiting application has asked only for the first record. The others are leased ahead.
             let timeout = if is_asked_for { leased.lease / 2 } else { AHEAD_TIMEOUT.min(leased.lease / 4) };
             is_asked_for = false;
-            self.buffered.push_back(Buffered { leased, lease_start: now, release_at: now + timeout });
+            self.buffered.push_back(Buffered { leased, arrived_at: now, lease_start: now, release_at: now + timeout });
         }
         has_declined
     }
@@ -158,7 +167,7 @@ impl State {
             self.send(leased.receipt.clone(), Settle::Extend { by }, now);
             lease_start = release_at;
         }
-        self.buffered.push_back(Buffered { leased, lease_start, release_at });
+        self.buffered.push_back(Buffered { leased, arrived_at: now, lease_start, release_at });
     }
 
     /// How many records to lease for a circuit breaker's probe. A leader leases failed records first, which may be
@@ -194,7 +203,7 @@ impl State {
 
         // A solo record waits until the application holds no other.
         let deliverable = self.buffered.pop_front_if(|front| !front.leased.is_isolated || self.held.is_empty());
-        let Some(Buffered { leased, lease_start, .. }) = deliverable else {
+        let Some(Buffered { leased, arrived_at, lease_start, .. }) = deliverable else {
             self.demand.is_waiting = true;
             return None;
         };
@@ -210,7 +219,17 @@ impl State {
         let is_solo = leased.is_isolated;
         let until = lease_start + leased.lease;
         let renew_at = Some(lease_start + leased.lease / 3);
-        let held = Held { receipt, is_solo, until, wanted: until, renew_at, response_due: None, is_lost: false };
+        let held = Held {
+            receipt,
+            is_solo,
+            arrived_at,
+            is_removed: false,
+            until,
+            wanted: until,
+            renew_at,
+            response_due: None,
+            is_lost: false,
+        };
         self.held.insert(self.last_number, held);
         Some((self.last_number, leased))
     }
@@ -228,6 +247,47 @@ impl State {
             }
         }
         self.buffered.iter().map(|buffered| buffered.release_at).min()
+    }
+
+    pub(super) fn set_unstarted(&mut self, id: u64, is_unstarted: bool) {
+        if is_unstarted && self.held.contains_key(&id) {
+            self.unstarted.insert(id);
+        } else {
+            self.unstarted.remove(&id);
+        }
+    }
+
+    pub(super) fn has_unstarted(&self) -> bool {
+        !self.buffered.is_empty() || !self.unstarted.is_empty()
+    }
+
+    /// The partitions of the unstarted records that arrived at least `age` ago.
+    pub(super) fn unstarted_partitions(&self, age: Duration, now: Instant) -> BTreeSet<PartitionKey> {
+        let buffered = self.buffered.iter().map(|it| (&it.leased.receipt, it.arrived_at));
+        let held = self.unstarted.iter().filter_map(|id| self.held.get(id)).map(|it| (&it.receipt, it.arrived_at));
+        let old = buffered.chain(held).filter(|(_, arrived_at)| *arrived_at + age <= now);
+        old.map(|(receipt, _)| receipt.key()).collect()
+    }
+
+    /// Releases the buffered records below the log starts, and marks the held ones. Their leader drops and counts the
+    /// records that it gets back.
+    pub(super) fn remove_below(&mut self, log_starts: &BTreeMap<PartitionKey, u64>, now: Instant) {
+        let is_below = |receipt: &Receipt| log_starts.get(&receipt.key()).is_some_and(|start| receipt.offset < *start);
+        for held in self.held.values_mut() {
+            held.is_removed |= is_below(&held.receipt);
+        }
+
+        for buffered in std::mem::take(&mut self.buffered) {
+            if is_below(&buffered.leased.receipt) {
+                self.release_untaken(buffered.leased, now);
+            } else {
+                self.buffered.push_back(buffered);
+            }
+        }
+    }
+
+    pub(super) fn is_removed(&self, id: u64) -> bool {
+        self.held.get(&id).is_some_and(|held| held.is_removed)
     }
 
     /// Releases a record that has left the buffer without reaching the application.
@@ -253,6 +313,7 @@ impl State {
     pub(super) fn settle(&mut self, id: u64, settle: Settle, now: Instant) -> bool {
         let Some(held) = self.held.remove(&id) else { return false };
         self.extended.remove(&id);
+        self.unstarted.remove(&id);
         if held.is_solo {
             self.is_in_solo_mode = false;
         }
@@ -438,6 +499,22 @@ mod tests {
         assert_eq!(state.release_buffered(|at| at <= later, later), Some(now + LEASE / 2));
         assert!(state.take(now + LEASE).is_none());
         assert_eq!(released(&state), [1, 0]);
+    }
+
+    #[test]
+    fn only_records_that_stay_unstarted_cause_a_request_for_the_log_start() {
+        let mut state = State::default();
+        let now = Instant::now();
+        state.arrive(vec![leased(0, false)], now);
+        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, now).len(), 0);
+
+        let (id, _) = state.take(now).unwrap();
+        let later = now + AHEAD_TIMEOUT;
+        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, later).len(), 0);
+        state.set_unstarted(id, true);
+        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, later).len(), 1);
+        state.settle(id, Settle::Ack, later);
+        assert!(!state.has_unstarted());
     }
 
     #[test]

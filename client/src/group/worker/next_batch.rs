@@ -9,6 +9,13 @@ use crate::group::{
 /// The records so far. If the call is cancelled, they are given back without using up a delivery.
 struct Collected(Vec<Received>);
 
+impl Collected {
+    fn push(&mut self, record: Received) {
+        record.set_unstarted(true);
+        self.0.push(record);
+    }
+}
+
 impl Drop for Collected {
     fn drop(&mut self) {
         self.0.drain(..).for_each(Received::give_back);
@@ -30,10 +37,8 @@ pub(in crate::group) async fn collect(
             return Ok(batch);
         }
 
-        // A trim may have come during the wait. The window drops the records that it gets back.
-        let is_removed =
-            |record: &mut Received| record.in_window().is_some_and(|(owned, id)| owned.is_removed(id.offset));
-        batch.extract_if(.., is_removed).for_each(Received::give_back);
+        // A trim may have come during the wait.
+        batch.extract_if(.., |record| record.is_removed()).for_each(Received::give_back);
         if !batch.is_empty() {
             return Ok(batch);
         }
@@ -52,14 +57,15 @@ async fn fill(
     let wait = wait.min(first.renewal().lease() / 2).min(member.options.revoke_timeouts.settle / 2);
     let deadline = member.cluster.env.now() + wait;
 
-    let mut batch = Collected(vec![first]);
+    let mut batch = Collected(Vec::new());
+    batch.push(first);
     while batch.0.len() < records_max {
         let next = match consumer.try_next() {
             Ok(None) => crate::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None)),
             ready => ready,
         };
         match next {
-            Ok(Some(record)) => batch.0.push(record),
+            Ok(Some(record)) => batch.push(record),
             Ok(None) => break,
             Err(error) => {
                 // The next call returns the error, if the cause remains.
@@ -71,6 +77,7 @@ async fn fill(
 
     // The wait has used up part of the leases, and the application is promised a whole lease for each record.
     for record in &batch.0 {
+        record.set_unstarted(false);
         // If the lease is lost, the application learns that when it settles the record.
         let _ = record.extend(record.renewal().lease());
     }

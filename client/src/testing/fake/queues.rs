@@ -355,6 +355,12 @@ impl Queues for Service {
             response.settled.push(self.shared.edit(|state| state.settle(self.node, &request, all)));
         }
 
+        for wire in &request.log_starts_of {
+            let mut state = self.shared.state.lock();
+            let led = state.by_id(&wire.topic_id, wire.partition).ok().filter(|it| it.leader == self.node);
+            response.log_starts.push(led.map_or(0, |partition| partition.log.start));
+        }
+
         let mut changes = self.shared.changes.subscribe();
         loop {
             changes.mark_unchanged();

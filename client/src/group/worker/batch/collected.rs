@@ -106,6 +106,8 @@ impl Batch {
         let index = self.len();
         self.leases.renewals.push(record.renewal().until_lost().map(move |end| (index, end)).boxed());
         self.leases.is_lost.push(false);
+        // This holds until the record is settled, because a batch that fails is called again in parts.
+        record.set_unstarted(true);
         self.records.push(Some(record));
         self.successors.push(None);
         index
@@ -148,8 +150,7 @@ impl Batch {
         let mut indexes = Vec::new();
         for index in part {
             let Some(record) = &self.records[index] else { continue };
-            let is_leaving =
-                record.in_window().is_some_and(|(owned, id)| owned.is_revoking() || owned.is_removed(id.offset));
+            let is_leaving = record.is_removed() || record.in_window().is_some_and(|(owned, _)| owned.is_revoking());
             // An extension tells at once whether the lease still runs.
             if is_leaving || self.leases.is_lost[index] || record.extend(Duration::ZERO).is_err() {
                 self.give_back(index);
