@@ -15,7 +15,7 @@ use busbar_machine::group::{
     Canary, HeldClaim, PartitionKey,
     queue::{QueueCommit, QueueUpdate},
 };
-use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, Reason, Refusal};
+use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, Reason, Refusal, TopicId};
 use tokio::{
     sync::{Notify, oneshot, watch},
     time::Instant,
@@ -85,9 +85,20 @@ pub(crate) struct LedPartition {
     pub(crate) is_behind: bool,
     /// When a worker last asked or waited for the partition's records.
     pub(crate) asked_at: Option<Instant>,
+    /// When a worker of each kind last made a request.
+    kafka_asked_at: Option<Instant>,
+    native_asked_at: Option<Instant>,
 }
 
 impl LedPartition {
+    pub(crate) fn note_request(&mut self, kind: WorkerKind, now: Instant) {
+        self.asked_at = Some(now);
+        match kind {
+            WorkerKind::Kafka => self.kafka_asked_at = Some(now),
+            WorkerKind::Native => self.native_asked_at = Some(now),
+        }
+    }
+
     pub(crate) fn was_asked_within(&self, time: Duration, now: Instant) -> bool {
         self.asked_at.is_some_and(|at| now < at + time)
     }
@@ -128,6 +139,16 @@ impl QueueState {
         self.slots.get_mut(&key)
     }
 
+    /// Whether a worker of this kind has made a request for one of the topic's partitions within `time`.
+    pub(crate) fn was_asked_by(&self, kind: WorkerKind, topic: TopicId, time: Duration, now: Instant) -> bool {
+        let slots = self.slots.values().filter(|slot| slot.handle.key.topic == topic);
+        let mut times = slots.filter_map(|slot| match kind {
+            WorkerKind::Kafka => slot.kafka_asked_at,
+            WorkerKind::Native => slot.native_asked_at,
+        });
+        times.any(|at| now < at + time)
+    }
+
     /// The principals that a rate limit keeps from leasing records of this partition now.
     pub(crate) fn debtors(&self, key: PartitionKey) -> Vec<Arc<str>> {
         self.debts.keys().filter(|(topic, _)| *topic == key.topic).map(|(_, principal)| principal.clone()).collect()
@@ -165,6 +186,8 @@ impl QueueState {
             needs_check: false,
             is_behind: true,
             asked_at: None,
+            kafka_asked_at: None,
+            native_asked_at: None,
         };
         self.slots.insert(slot.handle.key, slot);
     }

@@ -131,6 +131,39 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replay_is_refused_while_a_queue_has_only_kafka_workers() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    for broker in cluster.brokers() {
+        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V13).await);
+    }
+    cluster.publish(b"job").await;
+    let topic = TOPIC.to_string().parse().unwrap();
+    // The request is repeated with each attempt, because a leader forgets the workers in an election.
+    let prepare_after = async |kind: WorkerKind, broker: &Broker| {
+        let (worker, exchange) = request(TOPIC, None);
+        let worker = Worker { kind, ..worker };
+        for leader in cluster.brokers() {
+            leader.queues.exchange(&CONTEXT, &worker, exchange.clone()).await?;
+        }
+        let is_dry_run = true;
+        broker.replays.prepare(&CONTEXT, &group(), &topic, is_dry_run).await
+    };
+    lease_as(&cluster, TOPIC, WorkerKind::Kafka).await;
+
+    let refused = async |broker: &Broker| match prepare_after(WorkerKind::Kafka, broker).await {
+        Err(refusal) if refusal.reason == Reason::InvalidArgument => Ok(Some(refusal.message)),
+        other => other.map(|_| None),
+    };
+    let message = retry(&cluster, refused).await;
+    assert!(message.contains("only Kafka share consumers"), "{message}");
+
+    // This worker never joins, as one that pulls over HTTP.
+    let accepted = async |broker: &Broker| prepare_after(WorkerKind::Native, broker).await.map(Some);
+    assert_eq!(retry(&cluster, accepted).await.partitions, 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_topic_gets_the_replicas_that_a_move_gave_its_origin() {
     let cluster = TestCluster::start_with(TopicConfig::default(), |config| config.groups.shards = 1).await;
     let origin = TopicId::from_bytes([3; 16]);

@@ -325,14 +325,14 @@ impl RpcClient {
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
             Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status,
-            TakeTurn, Update,
+            TakeTurn, Update, WorkerKinds,
         };
         let purpose = match call {
             Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => {
                 Purpose::Queues
             }
             Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) => Purpose::QueueWorkers,
-            Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
+            Status { .. } | Inspect { .. } | WorkerKinds { .. } | Publish { .. } => Purpose::QueuePartitions,
         };
         let mut client = self.peer_within(purpose, peer_address, stall_timeout)?;
         let response = client.call_queue(CallQueueRequest { hello: self.hello(), call: call.encode() }).await;

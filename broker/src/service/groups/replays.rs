@@ -27,7 +27,7 @@ use crate::{
         RequestContext,
         authorization::{Authorizer, topics::unknown_topic},
         derived_topics,
-        queues::announce_replays,
+        queues::{announce_replays, coordinator::has_only_kafka_workers},
         topic_matching::replay_topics,
     },
 };
@@ -64,7 +64,9 @@ impl ReplayHandler {
         self.authorizer.catch_up().await?;
         shard.read_barrier().await?;
         let origin = self.find(topic).ok_or_else(|| unknown_topic(&self.authorizer, context, topic.as_str()))?;
-        require_reader(&shard, group, &origin, self.find(&name).map(|topic| topic.id))?;
+        let is_queue = shard.read().group(group).is_some_and(|found| found.queue().is_some());
+        let is_share_group = is_queue && has_only_kafka_workers(&self.node, group, &origin).await;
+        require_reader(&shard, group, &origin, self.find(&name).map(|topic| topic.id), is_share_group)?;
 
         if !is_dry_run {
             let resource = format!("{group} {topic}");
@@ -157,13 +159,21 @@ fn keys_of(topic: &Topic) -> impl Iterator<Item = PartitionKey> + use<> {
 }
 
 /// Refuses a group that could not read its replay topic.
-fn require_reader(shard: &Shard, name: &GroupName, origin: &Topic, replays: Option<TopicId>) -> Result<(), Refusal> {
+fn require_reader(
+    shard: &Shard,
+    name: &GroupName,
+    origin: &Topic,
+    replays: Option<TopicId>,
+    is_share_group: bool,
+) -> Result<(), Refusal> {
     let machine = shard.read();
     let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
     let other_partitions = group.partitions().keys().filter(|key| Some(key.topic) != replays).count();
 
     let cause = if group.kafka().is_some() {
         "it is a Kafka group, whose consumers read only the topics that they name".to_owned()
+    } else if is_share_group {
+        "in the last minute it had only Kafka share consumers, which read only the topics that they name".to_owned()
     } else if !group.topics().any(|topic| topic == origin.id) {
         format!("it does not read topic '{}'", origin.name)
     } else if other_partitions + origin.partition_count() as usize > limits::GROUP_PARTITIONS_MAX {

@@ -11,6 +11,7 @@ use busbar_delivery::{
     queue_state::{SavedQueue, SavedStage},
     state::State,
 };
+use busbar_machine::catalog::Topic;
 use busbar_machine::group::{
     Command, Committed, Group, GroupShard, Outcome, PartitionKey,
     queue::{
@@ -28,7 +29,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
 
-use super::{calls, clock, has_level_10};
+use super::{WorkerKind, calls, clock, has_level_10, leader::IDLE_TIME};
 use crate::{
     cluster::{
         LocalNode,
@@ -108,6 +109,7 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             let inspection = inspect_record(node, &group, key, offset);
             Ok(Reply::Inspected(inspection.map(|inspection| inspection.encode_to_vec().into())))
         }
+        Call::WorkerKinds { group, topic } => Ok(worker_kinds(node, &group, topic)),
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
     }
 }
@@ -179,6 +181,31 @@ fn inspect_record(node: &LocalNode, group: &GroupName, key: PartitionKey, offset
         inspection.policy_version = policy.version;
     }
     Some(inspection)
+}
+
+fn worker_kinds(node: &LocalNode, group: &GroupName, topic: TopicId) -> Reply {
+    let now = clock(node).now;
+    let queue = node.queues.get(group);
+    let has = |kind| queue.as_ref().is_some_and(|queue| queue.state.lock().was_asked_by(kind, topic, IDLE_TIME, now));
+    Reply::WorkerKinds { has_kafka: has(WorkerKind::Kafka), has_native: has(WorkerKind::Native) }
+}
+
+/// Whether Kafka's share consumers, and no other workers, have lately used a topic. Only the partitions' leaders can
+/// tell, because HTTP workers never join. False if a leader does not respond.
+pub(crate) async fn has_only_kafka_workers(node: &LocalNode, name: &GroupName, topic: &Topic) -> bool {
+    let leaders: BTreeSet<NodeId> = topic.groups().filter_map(|group| leader_of(node, group)).collect();
+    let mut requests = Vec::new();
+    for leader in leaders {
+        let call = Call::WorkerKinds { group: name.clone(), topic: topic.id };
+        requests.push(tokio::time::timeout(STATUS_TIMEOUT, calls::to_node(node, leader, call)));
+    }
+
+    let mut has_any = false;
+    for reply in join_all(requests).await {
+        let Ok(Ok(Reply::WorkerKinds { has_kafka, has_native: false })) = reply else { return false };
+        has_any |= has_kafka;
+    }
+    has_any
 }
 
 /// Returns the topics that the queue's stable workers read.

@@ -45,7 +45,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A partition counts as in use for this long after a request.
 pub(super) const USE_TIME: Duration = Duration::from_secs(2);
 /// How long a partition without unfinished records stays open after the last request for it.
-const IDLE_TIME: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// What the task has to do next.
 struct Plan {
@@ -148,7 +148,7 @@ impl Leader {
 
         let handle = state.get(key).map(|slot| {
             if opener.start.is_some() {
-                slot.asked_at = Some(now);
+                slot.note_request(opener.rules.kind, now);
             }
             slot.handle.clone()
         });

@@ -108,6 +108,13 @@ pub enum Call {
         /// The record.
         offset: Offset,
     },
+    /// Asks which kinds of workers have lately used the callee's partitions of a topic. Needs feature level 13.
+    WorkerKinds {
+        /// The queue.
+        group: GroupName,
+        /// The topic.
+        topic: TopicId,
+    },
     /// Stores a dead letter.
     Publish {
         /// The partition of the dead-letter topic.
@@ -160,6 +167,13 @@ pub enum Reply {
     StableTopics(BTreeSet<TopicId>),
     /// Whether it is the caller's turn.
     Turn(bool),
+    /// The kinds of workers that have lately used a topic.
+    WorkerKinds {
+        /// Kafka's share consumers.
+        has_kafka: bool,
+        /// Any others.
+        has_native: bool,
+    },
 }
 
 impl Reply {
@@ -262,6 +276,7 @@ variants!(Call {
     11 => Update { updates, outcomes },
     12 => ReportCanary { group, report },
     13 => TakeTurn { group, key, twin, is_replay },
+    14 => WorkerKinds { group, topic },
 });
 variants!(Reply {
     1 => Done,
@@ -274,6 +289,7 @@ variants!(Reply {
     8 => Inspected(inspection),
     9 => StableTopics(topics),
     10 => Turn(has_turn),
+    11 => WorkerKinds { has_kafka, has_native },
 });
 fields!(CanaryReport { version, workers, canary_topics, stable_topics, is_stalled });
 fields!(Description { queue, partitions });
@@ -295,6 +311,15 @@ mod tests {
         assert_eq!(call.encode(), &b"\x0d\x01q0123456789abcdef\x03fedcba9876543210\x03\x01"[..]);
         assert_eq!(Call::decode(&call.encode()), Ok(call));
         assert_eq!(Reply::Turn(true).encode(), &b"\x0a\x01"[..]);
+    }
+
+    #[test]
+    fn a_request_for_the_kinds_of_workers_and_its_reply_keep_their_bytes() {
+        let call = Call::WorkerKinds { group: "q".parse().unwrap(), topic: TopicId::from_bytes(*b"0123456789abcdef") };
+
+        assert_eq!(call.encode(), &b"\x0e\x01q0123456789abcdef"[..]);
+        assert_eq!(Call::decode(&call.encode()), Ok(call));
+        assert_eq!(Reply::WorkerKinds { has_kafka: true, has_native: false }.encode(), &b"\x0b\x01\x00"[..]);
     }
 
     #[test]
