@@ -1,6 +1,10 @@
-//! Deletes the replay topics of groups that are gone. A new group of the same name would get their records again.
+//! Counts the replays that wait for a group, and deletes the replay topics of groups that are gone. A new group of the
+//! same name would get their records again.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use busbar_delivery::state::State;
 use busbar_machine::{
@@ -18,28 +22,42 @@ pub(crate) type WaitingReplays = BTreeMap<TopicId, u64>;
 /// Counts the replays that wait for `groups`, as far as this node knows the partitions' bounds. Call this before the
 /// groups are deleted, because their offsets go with them.
 pub(crate) fn count_waiting(node: &LocalNode, shard: &Shard, groups: &[GroupName]) -> WaitingReplays {
-    let mut commits: Vec<(PartitionKey, Committed)> = Vec::new();
-    for name in groups {
-        let machine = shard.read();
-        let Some(group) = machine.group(name) else { continue };
-        for (key, position) in group.partitions() {
-            let replays = machine.topics().get(&key.topic).and_then(|topic| ReplayTopic::of(topic.name.as_str()));
-            if replays.is_some_and(|replays| replays.group == name.as_str()) {
-                commits.extend(position.committed.clone().map(|committed| (*key, committed)));
-            }
-        }
-    }
-
     let mut waiting = WaitingReplays::new();
-    for (key, committed) in commits {
-        let Some(known) = bounds(node, key) else { continue };
-        let start = committed.offset.max(known.log_start);
-        if start < known.high_watermark {
-            let state = State::decode(committed.offset, &committed.state).unwrap_or_default();
-            *waiting.entry(key.topic).or_default() += state.unfinished_within(start, known.high_watermark);
-        }
+    for (key, committed) in groups.iter().flat_map(|name| replay_commits(shard, name)) {
+        *waiting.entry(key.topic).or_default() += unfinished(node, key, &committed).unwrap_or(0);
     }
     waiting
+}
+
+/// Whether replays wait for a group, or this node can't tell.
+pub(crate) fn may_have_waiting(node: &LocalNode, shard: &Shard, name: &GroupName) -> bool {
+    replay_commits(shard, name).iter().any(|(key, committed)| unfinished(node, *key, committed) != Some(0))
+}
+
+/// A group's commits in its replay topics.
+fn replay_commits(shard: &Shard, name: &GroupName) -> Vec<(PartitionKey, Committed)> {
+    let machine = shard.read();
+    let Some(group) = machine.group(name) else { return Vec::new() };
+    let mut commits = Vec::new();
+    for (key, position) in group.partitions() {
+        let replays = machine.topics().get(&key.topic).and_then(|topic| ReplayTopic::of(topic.name.as_str()));
+        if replays.is_some_and(|replays| replays.group == name.as_str()) {
+            commits.extend(position.committed.clone().map(|committed| (*key, committed)));
+        }
+    }
+    commits
+}
+
+/// `None` if this node does not know the partition's bounds.
+fn unfinished(node: &LocalNode, key: PartitionKey, committed: &Committed) -> Option<u64> {
+    let known = bounds(node, key)?;
+    let start = committed.offset.max(known.log_start);
+    if start >= known.high_watermark {
+        return Some(0);
+    }
+
+    let state = State::decode(committed.offset, &committed.state).unwrap_or_default();
+    Some(state.unfinished_within(start, known.high_watermark))
 }
 
 /// Deletes the replay topics of `groups`, which the caller has just deleted. One failure does not stop the others.
@@ -63,11 +81,14 @@ pub(crate) async fn delete_of(
     for (topic, id) in topics {
         let records = waiting.get(&id).copied().unwrap_or(0);
         match upload_and_delete(node, &topic, Some(id)).await {
-            Ok(()) if records > 0 => tracing::warn!(
-                topic,
-                records,
-                "deleted replays that still waited for their group; `busbar dlq replay --all` replays them again"
-            ),
+            Ok(()) if records > 0 => {
+                node.metrics.deleted_replays.fetch_add(records, Relaxed);
+                tracing::warn!(
+                    topic,
+                    records,
+                    "deleted replays that still waited for their group; `busbar dlq replay --all` replays them again"
+                );
+            }
             Ok(()) => tracing::info!(topic, "deleted a replay topic with its group"),
             Err(refusal) if refusal.reason == Reason::UnknownTopic => {}
             Err(refusal) => {

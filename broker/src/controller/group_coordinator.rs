@@ -11,7 +11,7 @@ use std::{
 
 use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
-    Command, Group, Outcome, ShardLimits, TopicView,
+    Command, Edit, Group, Outcome, ShardLimits, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
     queue::{self, QueueCommand},
 };
@@ -222,6 +222,22 @@ impl GroupCoordinator {
         propose_all(shard, commands).await
     }
 
+    /// Postpones the expiry of the groups for which replays wait, because those would be deleted with the group.
+    async fn keep_groups_with_replays(&self, shard: &Shard, before_ms: i64) -> Result<(), Refusal> {
+        if self.node.catalog.read(|catalog| catalog.feature_level() < FeatureLevel::V13) {
+            return Ok(());
+        }
+
+        let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
+        names.retain(|name| replay_topics::may_have_waiting(&self.node, shard, name));
+        for group in names {
+            let edit = Edit::PostponeExpiry { group: group.clone(), now_ms: self.node.clock.unix_ms() };
+            shard.propose(&Command::Edit(Box::new(edit))).await.map(drop)?;
+            tracing::warn!(%group, "an idle group does not expire while replays wait for it: run it, or delete it");
+        }
+        Ok(())
+    }
+
     /// Deletes the groups that have been idle for the retention of offsets.
     async fn expire_groups(&self, shard: &Shard) -> Result<(), Refusal> {
         let retention_ms = self.node.config.groups.offsets_retention_ms.get();
@@ -230,6 +246,8 @@ impl GroupCoordinator {
         }
 
         let before_ms = self.node.clock.older_than(retention_ms, Downtime::Ignored);
+        self.keep_groups_with_replays(shard, before_ms).await?;
+
         let Some(command) = shard.read().idle_before(before_ms) else { return Ok(()) };
         let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
         let waiting = replay_topics::count_waiting(&self.node, shard, &names);

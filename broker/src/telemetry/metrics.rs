@@ -38,6 +38,8 @@ pub struct Metrics {
     pub(crate) replication_duration: Histogram,
     /// The groups and queues whose offsets this node has expired.
     pub(crate) expired_groups: AtomicU64,
+    /// The replays that still waited for a group which this node has deleted.
+    pub(crate) deleted_replays: AtomicU64,
     /// The unfinished records that resets have skipped, in the groups that this node coordinates.
     pub(crate) reset_skipped_records: AtomicU64,
     /// The transactions that were aborted so that retention could free a full disk.
@@ -118,6 +120,7 @@ impl Metrics {
             replication_duration: Histogram::default(),
             sendfile_bytes: AtomicU64::new(0),
             expired_groups: AtomicU64::new(0),
+            deleted_replays: AtomicU64::new(0),
             reset_skipped_records: AtomicU64::new(0),
             retention_aborts: AtomicU64::new(0),
             incomplete_erasures: AtomicU64::new(0),

@@ -6,8 +6,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use busbar_client::{GroupProgress, RemovedRecords};
-use busbar_proto::{ops, v1};
+use busbar_client::{Admin, ClientError, GroupProgress, RemovedRecords};
+use busbar_proto::{ops, replay_topic::ReplayTopic, v1};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -17,6 +17,35 @@ use super::{
     some_unless_empty, some_unless_zero,
     topics::topic_id_text,
 };
+
+/// A group that was deleted, and the work that it has left.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DeletedGroup {
+    pub deleted: String,
+    /// The group's unfinished records, which stay in their topics. Absent without any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unfinished: Option<u64>,
+    /// The replays that still waited, which are deleted with the group. Absent without any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deleted_replays: Option<u64>,
+}
+
+impl DeletedGroup {
+    /// Deletes a group. The counts are missing if the caller may not describe the group.
+    pub async fn delete(admin: &Admin, group: &str) -> Result<Self, ClientError> {
+        // The deletion reports its own errors.
+        let partitions = admin.describe_group(group).await.map(|group| group.partitions).unwrap_or_default();
+        admin.delete_group(group).await?;
+
+        let lag = |of_replays: bool| {
+            let states =
+                partitions.iter().filter(|it| ReplayTopic::origin_for(&it.topic, group).is_some() == of_replays);
+            let records = states.filter_map(|state| GroupProgress::of(state).lag).fold(0, u64::saturating_add);
+            (records > 0).then_some(records)
+        };
+        Ok(Self { deleted: group.to_owned(), unfinished: lag(false), deleted_replays: lag(true) })
+    }
+}
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct GroupSummary {

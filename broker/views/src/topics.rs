@@ -217,7 +217,7 @@ impl Partition {
     }
 }
 
-/// The name of a topic or group that was deleted.
+/// The name of a topic that was deleted.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Deleted {
     pub deleted: String,

@@ -541,7 +541,7 @@ impl Admin {
         group_offsets::create(&self.cluster, group.into()).await
     }
 
-    /// Deletes a consumer group without members, and its offsets.
+    /// Deletes a consumer group without members, with its offsets and the replays that wait for it.
     ///
     /// # Errors
     /// The group does not exist or has members.

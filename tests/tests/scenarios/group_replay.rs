@@ -11,6 +11,7 @@ use busbar_client::{
 use busbar_tests::{
     cli::Busbar,
     http::{self, HTTP_PORT},
+    metrics::Scrape,
     process::ProcessCluster,
     topic,
     wait::{eventually, within},
@@ -196,7 +197,7 @@ async fn under_key_order_a_queue_never_leases_a_replay_beside_its_key() -> anyho
 #[tokio::test(flavor = "multi_thread")]
 async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow::Result<()> {
     const REPLAYS: &str = "orders.for-group.billing.replay";
-    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ONE_SHARD]).await?;
     let client = cluster.client().await?;
     let busbar = Busbar::new(cluster.servers());
     let run = async |line: &str| busbar.run(&Vec::from_iter(line.split(' '))).await?.success();
@@ -233,7 +234,9 @@ async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow
     member.close().await?;
 
     run("dlq replay orders.dlq --to-group --all").await?;
-    client.admin().delete_group("billing").await?;
+    let deleted = run("group delete billing").await?;
+    ensure!(deleted.stderr.contains("deleted 3 waiting replays"), "{deleted:?}");
+    ensure!(Scrape::of(&cluster.http_addresses()).await?.sum("busbar_deleted_replays_total") == 3.0);
     eventually(LIMIT, "the warning of the deleted replays", || async {
         let log = cluster.node(1)?.log();
         ensure!(log.lines().any(|line| line.contains("replays that still waited") && line.contains("records=3")));
@@ -242,6 +245,40 @@ async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow
     .await?;
     assert_eq!(run("sub orders --group billing --until end").await?.stdout, "first\nskipped\ntrimmed\nkept\n");
     ensure!(!run("topic list").await?.stdout.contains(REPLAYS));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_expires_only_once_its_replays_are_done() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD, ("groups.offsets_retention_ms", "1000")]).await?;
+    let client = cluster.client().await?;
+    client
+        .admin()
+        .create_topic("orders", TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() })
+        .await?;
+    let builder = client.group("billing").topics(["orders"]);
+    let logs = async |text: &str| {
+        eventually(LIMIT, text, || async {
+            ensure!(cluster.node(1)?.log().contains(text));
+            Ok(())
+        })
+        .await
+    };
+
+    let mut member = builder.clone().build().await?;
+    publish(&client, "7,25").await?;
+    next(&mut member).await?.reject("malformed")?;
+    wait_for_letters(&client, 1).await?;
+    assert_eq!(replay(&client).await?, 1);
+    member.close().await?;
+    logs("does not expire while replays wait").await?;
+
+    let mut member = builder.build().await?;
+    let again = next(&mut member).await?;
+    ensure!(again.is_replay(), "{again:?}");
+    again.ack()?;
+    member.close().await?;
+    logs("deleted a replay topic with its group").await?;
     cluster.finish().await
 }
 

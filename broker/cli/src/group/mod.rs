@@ -14,9 +14,8 @@ use busbar_client::{ClientError, GroupProgress};
 use busbar_proto::GroupName;
 use busbar_views::{
     group_figures,
-    groups::{Group, GroupSummary, KafkaGroup},
+    groups::{DeletedGroup, Group, GroupSummary, KafkaGroup},
     queues,
-    topics::Deleted,
 };
 use clap::Subcommand;
 use serde::Serialize;
@@ -273,20 +272,21 @@ async fn lift_rollback(args: NameArgs) -> anyhow::Result<()> {
 
 async fn delete(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
-    // The description only serves the warning, and the deletion reports its own errors.
-    let partitions = admin.describe_group(args.group.as_str()).await.map(|group| group.partitions).unwrap_or_default();
-    admin.delete_group(args.group.as_str()).await?;
+    let deleted = DeletedGroup::delete(&admin, args.group.as_str()).await?;
 
-    let lag = partitions.iter().filter_map(|state| GroupProgress::of(state).lag).fold(0, u64::saturating_add);
-    if lag > 0 {
-        let records = count(lag, "unfinished record");
+    if let Some(records) = deleted.unfinished {
+        let records = count(records, "unfinished record");
         diagnose(format_args!(
             "warning: the group had {records}; to process them, start a group from an earlier position"
         ));
     }
+    if let Some(replays) = deleted.deleted_replays {
+        let replays = count(replays, "waiting replay");
+        diagnose(format_args!(
+            "warning: deleted {replays} with the group; `busbar dlq replay --all` replays their dead letters again"
+        ));
+    }
 
-    args.common
-        .output
-        .print(&Deleted { deleted: args.group.to_string() }, |group| format!("deleted {}", group.deleted))?;
+    args.common.output.print(&deleted, |group| format!("deleted {}", group.deleted))?;
     Ok(())
 }

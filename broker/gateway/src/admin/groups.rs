@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_views::{
     group_figures,
-    groups::{Group, GroupPartition, GroupSummary},
+    groups::{DeletedGroup, Group, GroupPartition, GroupSummary},
     pause::PauseChange,
     position,
     queues::{self, QueueSettings},
     reset::{Reset, SavedOffset, Selection, Target},
     skip::{SkipOptions, SkippedRecord},
-    topics::Deleted,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -258,10 +257,12 @@ async fn resume_group(caller: Caller, Path(path): Path<GroupPath>) -> Result<Jso
     Ok(Json(PauseChange::resume(&caller.client().admin(), &path.group).await?))
 }
 
-/// Permanently delete a group without members, and its offsets
+/// Permanently delete a group without members, with its offsets and its waiting replays
 #[utoipa::path(delete, path = "/v1/groups/{group}", tag = "groups", params(GroupPath),
-    responses((status = OK, description = "The group is deleted.", body = Deleted)))]
-async fn delete_group(caller: Caller, Path(GroupPath { group }): Path<GroupPath>) -> Result<Json<Deleted>, Problem> {
-    caller.client().admin().delete_group(&group).await?;
-    Ok(Json(Deleted { deleted: group }))
+    responses((status = OK, description = "The group is deleted.", body = DeletedGroup)))]
+async fn delete_group(
+    caller: Caller,
+    Path(GroupPath { group }): Path<GroupPath>,
+) -> Result<Json<DeletedGroup>, Problem> {
+    Ok(Json(DeletedGroup::delete(&caller.client().admin(), &group).await?))
 }

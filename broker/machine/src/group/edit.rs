@@ -1,4 +1,4 @@
-//! An operator's edits of a group. All of them need feature level 12.
+//! An operator's edits of a group. All of them need at least feature level 12.
 //!
 //! The state beside a committed offset is opaque to the shard. So the coordinator computes an edited commit, and the
 //! shard stores it by compare-and-swap. A partition's *reader* is the member that holds the partition or, in a queue,
@@ -22,6 +22,13 @@ pub enum Edit {
     },
     /// Replaces one partition's commit, and makes the partition's reader restart from the new commit.
     Replace(ReplaceCommit),
+    /// Lets the time until the group expires start again. Needs feature level 13.
+    PostponeExpiry {
+        /// The group.
+        group: GroupName,
+        /// The proposer's time.
+        now_ms: i64,
+    },
 }
 
 /// The arguments of [`Edit::Replace`].
@@ -43,6 +50,7 @@ fields!(ReplaceCommit { group, key, expected, committed, force });
 variants!(Edit {
     1 => Create { group, now_ms },
     2 => Replace(replacement),
+    3 => PostponeExpiry { group, now_ms },
 });
 
 impl Committed {
@@ -59,6 +67,11 @@ pub(super) fn apply(shard: &mut GroupShard, edit: Edit) -> Result<Outcome, Refus
     match edit {
         Edit::Create { group, now_ms } => create(shard, &group, now_ms),
         Edit::Replace(replacement) => replace(shard, replacement),
+        Edit::PostponeExpiry { group, now_ms } => {
+            shard.require(&group)?;
+            shard.change(&group, |group, _| group.idle_since_ms = group.idle_since_ms.max(now_ms));
+            Ok(Outcome::Edited)
+        }
     }
 }
 

@@ -296,6 +296,7 @@ fn the_bytes_of_edits_are_pinned() {
     let key = PartitionKey { topic: ORDERS, partition: PartitionId::new(3) };
     for (edit, bytes) in [
         (Edit::Create { group: billing(), now_ms: 0 }, b"\x01\x16\x01\x07billing\x00".to_vec()),
+        (Edit::PostponeExpiry { group: billing(), now_ms: 0 }, b"\x01\x16\x03\x07billing\x00".to_vec()),
         (Edit::Replace(ReplaceCommit { group: billing(), key, expected, committed, force: true }), replace),
     ] {
         let command = Command::Edit(Box::new(edit));

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
     catalog::{Access, FeatureLevel, Topic},
-    group::{PartitionKey, ResetEntry},
+    group::{Command, Edit, PartitionKey, ResetEntry},
 };
 use busbar_macros::boxed;
 use busbar_proto::{
@@ -97,6 +97,10 @@ impl ReplayHandler {
 
     /// Creates or grows the replay topic, and starts the group at offset 0 wherever it has no offset.
     async fn create(&self, shard: &Shard, group: &GroupName, origin: &Topic, name: &TopicName) -> Result<(), Refusal> {
+        // The group must not expire before its replays are stored, which then keep it.
+        let edit = Edit::PostponeExpiry { group: group.clone(), now_ms: self.node.clock.unix_ms() };
+        shard.propose(&Command::Edit(Box::new(edit))).await.map(drop)?;
+
         match self.find(name) {
             Some(topic) => derived_topics::grow(&self.node, &topic, origin.partition_count()).await?,
             None => derived_topics::create(&self.node, origin, name.as_str()).await.map(drop)?,

@@ -24,6 +24,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.counters("busbar_evicted_transactional_ids_total", "Idle ids that a full shard has forgotten.", evicted);
     let expired = node.metrics.expired_groups.load(Relaxed);
     out.counter("busbar_expired_groups_total", "Groups and queues whose offsets this node has expired.", expired);
+    let replays = node.metrics.deleted_replays.load(Relaxed);
+    out.counter("busbar_deleted_replays_total", "Replays that still waited when their group was deleted.", replays);
 }
 
 fn labels(holder: Holder, usage: &Usage) -> Labels {
