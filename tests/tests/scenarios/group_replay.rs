@@ -10,8 +10,7 @@ use busbar_client::{
 };
 use busbar_tests::{
     cli::Busbar,
-    http::{self, HTTP_PORT},
-    metrics::Scrape,
+    http::{self, HTTP_PORT, Scrape},
     process::ProcessCluster,
     topic,
     wait::{eventually, within},

@@ -14,7 +14,7 @@ use busbar_machine::{
     group::{PartitionKey, queue::PartitionStatus},
     transaction::Outcome,
 };
-use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, batch};
+use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, batch};
 
 use super::{
     CONTEXT, TIMEOUT, TOPIC, TestCluster, create, create_with, replica_counts::move_first_partition,
@@ -137,7 +137,7 @@ async fn a_replay_is_refused_while_a_queue_has_only_kafka_workers() {
         assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V13).await);
     }
     cluster.publish(b"job").await;
-    let topic = TOPIC.to_string().parse().unwrap();
+    let topic: TopicName = TOPIC.to_string().parse().unwrap();
     // The request is repeated with each attempt, because a leader forgets the workers in an election.
     let prepare_after = async |kind: WorkerKind, broker: &Broker| {
         let (worker, exchange) = request(TOPIC, None);
