@@ -242,10 +242,12 @@ impl Producer {
     }
 
     /// Stores a record unless a call with the same `id` has stored it, in any process and before any restart. There are
-    /// four limits. **The content must be equal**: a record with another key, value or partition is stored again.
+    /// three limits. **The content must be equal**: a record with another key, value or partition is stored again.
     /// **The broker remembers a bounded number of ids**: in each partition, those of the last 7 days, and at most
     /// 50,000 if other producers need the space. **Growing the topic can repeat a record** that names no partition.
-    /// **Only nodes with `security.mode = "open"` allow the call**; on others, use HTTP's `Idempotency-Key`.
+    ///
+    /// An id belongs to the client's principal, so no other principal can use it up. The right to publish is enough. A
+    /// client with credentials needs a cluster at feature level 13.
     ///
     /// Headers and timestamps may differ between the calls. A repetition returns the offset of the first copy, with
     /// [`StoredOnce::duplicate`]. So after any error, or a cancelled call, it is safe to call again.
@@ -269,8 +271,8 @@ impl Producer {
     }
 
     /// Stores a list of records unless a call with the same `key` has stored it, in any process. The whole list must be
-    /// equal, the broker remembers a bounded number of keys, growing the topic can repeat a record, and only open nodes
-    /// allow the call: see [`Self::publish_once`].
+    /// equal, the broker remembers a bounded number of keys, and growing the topic can repeat a record: see
+    /// [`Self::publish_once`].
     ///
     /// Each partition's records are one batch, so they must fit the topic's batch limit. They are stored together, or
     /// not at all. **Check the outcome of each record**, because one partition may fail alone. Repeating the whole call

@@ -3,8 +3,8 @@
 //! The producer id is a hash of an idempotency key and the records, and each partition's records are that producer's
 //! only batch. So a partition takes a repetition for a retry, and responds with the offsets of the first copy.
 //!
-//! The HTTP gateway uses this for requests with an idempotency key. A node that is not open accepts such a producer id
-//! only from the gateway, which binds the key to the principal.
+//! A node binds that id to the caller's principal before it stores the batch, so principals share no id. The HTTP
+//! gateway uses this module for requests with an idempotency key, and binds the key itself.
 //!
 //! Invariant: a batch always has epoch 0 and sequence 0. It is never split, routed to another topic or resealed.
 
@@ -230,12 +230,11 @@ async fn deliver_and_count(core: &Core, batch: Batch) -> Outcome {
     outcome
 }
 
-/// A node that is not open denies the producer id, which the application has never seen.
+/// A secure node before 0.6.0 denies the producer id, which the application has never seen.
 fn explain(refusal: Refusal, id: ProducerId) -> Refusal {
     if refusal.denies_access() && refusal.message.contains(&id.to_string()) {
-        return ErrorCode::PermissionDenied.refusal(
-            "publishing once needs nodes whose security.mode is \"open\": use HTTP's Idempotency-Key, or a named producer",
-        );
+        return ErrorCode::PermissionDenied
+            .refusal("publishing once with credentials needs feature level 13: upgrade the nodes to 0.6.0");
     }
     refusal
 }
@@ -308,6 +307,17 @@ async fn attempt(core: &Core, request: &v1::PublishRequest) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_older_nodes_denial_of_the_id_asks_for_an_upgrade() {
+        let id = producer_id(b"a", &[]);
+        let explained = |message: String| explain(ErrorCode::PermissionDenied.refusal(message), id).message;
+        let of_the_id = explained(format!("producer id {id} is reserved for HTTP's idempotency keys: allocate an id"));
+        assert!(of_the_id.contains("upgrade the nodes"), "{of_the_id}");
+
+        let of_the_topic = explained("'shop' is not allowed to publish to t".to_owned());
+        assert!(of_the_topic.contains("not allowed to publish"), "{of_the_topic}");
+    }
 
     #[test]
     fn the_id_follows_the_key_and_the_content_but_not_the_headers() {

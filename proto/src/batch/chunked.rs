@@ -7,8 +7,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{
     error::BatchError,
-    header::{self, Attributes, BatchHeader},
+    header::{self, Attributes, BatchHeader, HEADER_BYTES},
 };
+use crate::ids::ProducerId;
 
 /// The unverified bytes of one batch, as ordered chunks. Most batches are a single chunk, which needs no allocation.
 #[derive(Clone, Debug, Default)]
@@ -67,8 +68,68 @@ impl ChunkedBatch {
         header::verify_chunks(self.iter(), max_bytes, Attributes::TRANSACTIONAL)
     }
 
+    /// Replaces the producer id, and copies only the header. The checksum stays right if it was right, and otherwise
+    /// wrong. A batch that is shorter than a header does not change.
+    pub fn set_producer_id(&mut self, id: ProducerId) {
+        let mut head = Vec::with_capacity(HEADER_BYTES);
+        let mut records = Vec::new();
+        for chunk in iter::once(&self.first).chain(&self.more) {
+            let taken = chunk.len().min(HEADER_BYTES - head.len());
+            head.extend_from_slice(&chunk[..taken]);
+            if taken < chunk.len() {
+                records.push(chunk.slice(taken..));
+            }
+        }
+
+        let Some(whole_head) = head.first_chunk_mut() else { return };
+        header::set_producer_id(whole_head, &records, id);
+        *self = Self { first: Bytes::from(head), more: records };
+    }
+
     /// Appends the bytes to `out`.
     pub fn put_to(&self, out: &mut impl BufMut) {
         self.iter().for_each(|chunk| out.put_slice(chunk));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
+        ids::{ProducerEpoch, Sequence},
+    };
+
+    fn batch_from(producer: i64) -> Bytes {
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        assert!(builder.push(1_000, None, Some(&b"value"[..]), NO_HEADERS).is_ok());
+        let id = ProducerId::new(producer);
+        builder.build(ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) })
+    }
+
+    #[test]
+    fn a_new_producer_id_gives_that_producers_batch_wherever_the_chunks_end() {
+        let whole = batch_from(7);
+        for end in 0..=whole.len() {
+            let mut batch = ChunkedBatch { first: whole.slice(..end), more: vec![whole.slice(end..)] };
+            batch.set_producer_id(ProducerId::new(1 << 62));
+
+            let mut bytes = Vec::<u8>::new();
+            batch.put_to(&mut bytes);
+            assert_eq!(Bytes::from(bytes), batch_from(1 << 62), "{end}");
+        }
+    }
+
+    #[test]
+    fn a_new_producer_id_hides_no_damage() {
+        let mut damaged = batch_from(7).to_vec();
+        damaged[HEADER_BYTES + 1] ^= 1;
+        let mut batch = ChunkedBatch::from(Bytes::from(damaged));
+        batch.set_producer_id(ProducerId::new(8));
+        assert!(matches!(batch.verify(usize::MAX), Err(BatchError::Checksum { .. })));
+
+        let mut short = ChunkedBatch::from(batch_from(7).slice(..HEADER_BYTES - 1));
+        short.set_producer_id(ProducerId::new(8));
+        assert_eq!(short.len(), HEADER_BYTES - 1);
     }
 }

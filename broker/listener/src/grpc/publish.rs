@@ -206,7 +206,7 @@ impl PublishStream {
     }
 
     /// Validates and authorizes a request, and stores its batch unless the throttle keeps the batch for later.
-    async fn accept(&mut self, DecodedPublish { request, batch }: DecodedPublish) {
+    async fn accept(&mut self, DecodedPublish { request, mut batch }: DecodedPublish) {
         let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
         let PublishRequest { correlation, topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
         let arrived_at = self.sends_notices.then(|| self.broker.clock().now());
@@ -218,6 +218,9 @@ impl PublishStream {
             Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
         };
         reply.count = self.meter.count(topic, &batch);
+        if let Err(refusal) = self.guard.bind_producer(&mut batch).await {
+            return reply.send(&self.responses, &self.connection, Err(refusal));
+        }
 
         let partition = PartitionId::new(partition);
         let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);

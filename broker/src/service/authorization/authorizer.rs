@@ -14,7 +14,10 @@ use busbar_machine::catalog::{
 use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName};
 use tokio::sync::watch;
 
-use super::rules::{LocalRules, unconfirmed};
+use super::{
+    derived_ids::DERIVED_ID_MIN,
+    rules::{LocalRules, unconfirmed},
+};
 use crate::{
     cluster::{
         LocalNode,
@@ -27,8 +30,6 @@ use crate::{
 
 /// How often the credentials of an open stream are checked.
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(250);
-/// Producer ids from here on are derived from idempotency keys.
-const DERIVED_ID_MIN: ProducerId = ProducerId::new(1 << 62);
 
 /// Turns a topic's name into a request, as [`Access::Publish`] does.
 pub type TopicAccess = for<'a> fn(&'a str) -> Access<'a>;
@@ -150,10 +151,9 @@ impl Authorizer {
     /// # Errors
     /// A denial does not reveal the producer's name.
     pub async fn require_producer(&self, context: &RequestContext, producer: ProducerId) -> Result<(), Refusal> {
-        // Only the HTTP gateway binds a derived id to the caller. Any other client could use the id of another
-        // principal's request, which would then be dropped as a duplicate.
+        // The id is not bound to the caller, so it could be that of another principal's records; see `derived_ids`.
         if producer >= DERIVED_ID_MIN && context.protocol != ClientProtocol::Http && self.mode() != SecurityMode::Open {
-            let message = format!("producer id {producer} is reserved for HTTP's idempotency keys: allocate an id");
+            let message = format!("producer id {producer} is reserved for idempotency keys: allocate an id");
             return self.refuse(context, ErrorCode::PermissionDenied.refusal(message));
         }
 

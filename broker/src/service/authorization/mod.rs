@@ -5,6 +5,7 @@
 //! | `authorizer` | [`Authorizer`]: decides requests in each mode, and ends streams that have lost their rights |
 //! | `rules` | this node's copy of the rules, and confirming that it is current |
 //! | `publish_guard` | the cached decisions of a publish stream |
+//! | `derived_ids` | binds the producer id of a record that is published once to its principal |
 //! | `topics` | what a caller may learn about topics, and which it may create without the right to manage them |
 //! | `visible_names` | which name patterns a caller may see |
 //! | `handler` | requests to change, list and check the rules |
@@ -16,6 +17,7 @@
 //! - It allows a request by the rules that it has. Cut off from the quorum, it misses revocations until it is back.
 
 mod authorizer;
+mod derived_ids;
 mod handler;
 mod publish_guard;
 mod rules;

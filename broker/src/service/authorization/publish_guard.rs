@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::{Access, Acls};
+use busbar_machine::catalog::{Access, Acls, FeatureLevel};
 use busbar_proto::{
     ErrorCode, Offset, ProducerId, Reason, Refusal, TopicId, TopicName,
     batch::{self, BatchHeader, ChunkedBatch, HEADER_BYTES},
@@ -13,13 +13,13 @@ use busbar_proto::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Authorizer;
+use super::{Authorizer, derived_ids};
 use crate::service::{RequestContext, authentication::unless_stream_ends};
 
 /// The most cached decisions, and the most remembered topics, of one stream.
 const ENTRIES_MAX: usize = 256;
 
-/// The topic of a batch, and its producer unless the header is invalid.
+/// The topic of a batch, and its producer unless the header is invalid or the id is bound to the caller.
 type Target = (TopicId, Option<ProducerId>);
 
 /// The guard of one publish stream. Cheap to clone.
@@ -55,12 +55,32 @@ impl PublishGuard {
         Self(Arc::new(Shared { authorizer, context, state: Mutex::new(state) }))
     }
 
+    /// Binds a derived producer id to the caller. Call it exactly once for each batch, before [`Self::check`]. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// The batch has such an id, and the cluster is below feature level 13.
+    pub async fn bind_producer(&self, batch: &mut ChunkedBatch) -> Result<(), Refusal> {
+        let Shared { authorizer, context, .. } = &*self.0;
+        let Some(sent) = producer_of(batch).filter(|id| derived_ids::needs_binding(context, *id)) else {
+            return Ok(());
+        };
+
+        // An older leader would store a retry under the id that was sent, as a second copy. The wait is boxed, because
+        // it would enlarge the future of every publish.
+        Box::pin(authorizer.node.catalog.require_level(FeatureLevel::V13)).await?;
+        batch.set_producer_id(derived_ids::bind(context.caller.principal(), sent));
+        Ok(())
+    }
+
     /// Checks a batch. It is left to the listener to refuse a malformed `topic_id`. Cancel safe.
     pub async fn check(&self, topic_id: &[u8], batch: &ChunkedBatch) -> Result<(), Denial> {
         let is_open = self.0.authorizer.ignores_rules();
         let Some(topic) = TopicId::from_slice(topic_id).filter(|_| !is_open) else { return Ok(()) };
 
-        let target = (topic, producer_of(batch));
+        // An id that is bound to the caller needs no right.
+        let producer = producer_of(batch).filter(|id| !derived_ids::needs_binding(&self.0.context, *id));
+        let target = (topic, producer);
         match self.cached(target) {
             Some(true) => Ok(()),
             Some(false) => Err(Denial(DenialKind::Repeated(self.clone(), target))),
