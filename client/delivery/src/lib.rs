@@ -7,6 +7,7 @@
 //! | [`window`] | a member's records of one partition that are read and not done |
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
 //! | [`skip`] | marks one record as finished in a commit |
+//! | [`mark`] | says in a commit that the offsets are in the application's database |
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
@@ -26,6 +27,7 @@ pub mod dead_letter;
 pub mod delayed_ranges;
 pub mod dependency;
 pub mod faults;
+pub mod mark;
 pub mod outage;
 #[doc(hidden)]
 pub mod planted;

@@ -24,7 +24,7 @@ pub(crate) mod users;
 
 use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
-use busbar_proto::{NodeId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -46,7 +46,7 @@ use crate::{
     cluster::{Call, Cluster, Repeat, channel::Channel, growth, rpc::Rpc},
     data_loss::LossWarning,
     error::ClientError,
-    group::{GroupProgress, Mark},
+    group::GroupProgress,
     why::RecordQuery,
 };
 
@@ -484,28 +484,17 @@ impl Admin {
         force: bool,
     ) -> Result<(), ClientError> {
         let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
-        self.check_reset(&request).await?;
+        self.warn_of_skipped_records(&request).await;
         self.change("reset the consumer group", request).await.map(drop)
     }
 
-    /// Refuses a reset that the members would override, and warns of the records that a reset skips.
-    fn check_reset<'a>(&'a self, reset: &'a v1::ResetGroupRequest) -> BoxFuture<'a, Result<(), ClientError>> {
+    fn warn_of_skipped_records<'a>(&'a self, reset: &'a v1::ResetGroupRequest) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             // The reset reports its own error. If the reset succeeds after all, the coordinator logs what was skipped.
-            let Ok(group) = self.describe_group(&reset.group).await else { return Ok(()) };
+            let Ok(group) = self.describe_group(&reset.group).await else { return };
 
             let offsets: BTreeMap<_, _> =
                 reset.entries.iter().map(|entry| ((&entry.topic_id, entry.partition), entry.offset)).collect();
-            let mut marked = group.partitions.iter().filter(|it| it.committed.as_ref().is_some_and(Mark::is_in));
-            if marked.any(|partition| offsets.contains_key(&(&partition.topic_id, partition.partition))) {
-                let message = format!(
-                    "group '{}' takes its offsets from the application's database, so a reset would have no effect: \
-                     stop the members, and change the offsets there",
-                    reset.group
-                );
-                return Err(Refusal::new(Reason::FailedPrecondition, message).into());
-            }
-
             let skipped = group.partitions.iter().filter_map(|partition| {
                 let offset = offsets.get(&(&partition.topic_id, partition.partition))?;
                 Some(GroupProgress::skipped_by_reset(partition, *offset))
@@ -515,7 +504,6 @@ impl Admin {
             if records > 0 {
                 LossWarning::Reset { group: &reset.group, records }.log();
             }
-            Ok(())
         })
     }
 

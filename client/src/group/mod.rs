@@ -68,4 +68,4 @@ pub use self::{
         runner::Runner,
     },
 };
-pub(crate) use self::{member::pending_acks::PendingAcks, stored_offsets::Mark, worker::contained::Contained};
+pub(crate) use self::{member::pending_acks::PendingAcks, worker::contained::Contained};

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use anyhow::ensure;
 use busbar_client::{
     Client, ClientError, DeadLetterPolicy, Dedup, GroupBuilder, GroupConsumer, HandlerError, OffsetUpdate,
-    PartitionClaim, Reason, Received, StartAt, ops, v1,
+    PartitionClaim, Received, StartAt, ops,
 };
 use busbar_delivery::skip::{self, Skip};
 use busbar_proto::Offset;
@@ -329,7 +329,7 @@ async fn a_new_topic_with_the_same_name_inherits_the_offset_only_as_far_as_it_is
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_letters_and_skipped_records_stay_finished_and_a_reset_is_refused() {
+async fn dead_letters_and_skipped_records_stay_finished() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 6);
     let database = Database::default();
@@ -349,12 +349,6 @@ async fn dead_letters_and_skipped_records_stay_finished_and_a_reset_is_refused()
     });
     let mut second = joined(database.member(&client)).await;
     assert_eq!(database.drain(&mut second).await, ["0", "3", "5"]);
-
-    let topic_id = client.admin().describe_topic("t").await.expect("the topic").id;
-    let entry = v1::reset_group_request::Entry { topic_id, partition: 0, offset: 0 };
-    let refused = client.admin().reset_group(GROUP, vec![entry], true).await.expect_err("refused");
-    assert_eq!(refused.reason(), Some(Reason::FailedPrecondition));
-    assert!(refused.to_string().contains("change the offsets there"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,6 +16,7 @@ use super::{
     kafka_members::{self, Owners},
     lag,
     router::{ShardRouter, unknown_group},
+    stored_offsets::require_resettable,
 };
 use crate::{
     cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
@@ -249,6 +250,8 @@ impl LedGroups {
     pub(crate) async fn reset(&self, request: &ResetOffsets) -> Result<(), Refusal> {
         let ResetOffsets { group, entries, force } = request;
         let shard = self.router.led_shard_of_existing(group)?;
+        require_resettable(&shard, group, entries.iter().map(|entry| entry.key))?;
+
         let ids: BTreeSet<TopicId> = entries.iter().map(|entry| entry.key.topic).collect();
         let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
         let topics = topics.ok_or_else(no_leader)?;

@@ -9,6 +9,7 @@
 //! | `canaries` | requests about canary versions: reports, their state, lifting a rollback |
 //! | `canary_rollback` | rolls a canary back, and notices when one of its members crashes |
 //! | `admin` | list, describe, reset and delete groups, from any node |
+//! | `stored_offsets` | refuses a reset of offsets that are in the application's database |
 //! | `lag` | the partitions and offsets that count as lag |
 //! | `record_times` | looks up the timestamps of unfinished records |
 //! | `authorized_admin` | the rights that those calls need |
@@ -35,4 +36,5 @@ mod queue_workers;
 pub(crate) mod record_times;
 pub mod replays;
 pub(super) mod router;
+mod stored_offsets;
 mod subscription;

@@ -16,7 +16,6 @@ mod lookup;
 mod resume;
 mod tracker;
 
-pub(crate) use self::resume::Mark;
 pub(super) use self::{lookup::Lookup, tracker::Tracker};
 use super::worker::handler::{FromJob, HandlerError, Job};
 

@@ -4,43 +4,8 @@
 //! dead letters and skipped records, which must stay finished. Or the database has lost acknowledged records, which
 //! must be delivered again. The commit's [`Mark`] tells the two apart.
 
-use busbar_delivery::{ranges::Ranges, state::State};
-use busbar_proto::{Offset, v1};
-
-/// The first identity of a mark.
-const TAG: u64 = u64::from_le_bytes(*b"external");
-
-/// What a member with stored offsets adds to its commits.
-///
-/// The mark takes the place of the identities for deduplication, which such a member does not have. So every broker
-/// can read the state and keeps the mark through a skip, and the first commit of an ordinary member removes the mark.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
-    /// Where to start if the database has no offset.
-    pub(super) origin: Offset,
-    /// A database with this offset or a later one has the effect of every acknowledged record.
-    pub(super) acked_end: Offset,
-}
-
-impl Mark {
-    /// Whether a member with stored offsets has made the commit.
-    pub(crate) fn is_in(committed: &v1::Committed) -> bool {
-        State::decode(Offset::new(committed.offset), &committed.state).is_ok_and(|state| Self::read(&state).is_some())
-    }
-
-    fn read(state: &State) -> Option<Self> {
-        let [TAG, origin, acked_end] = state.seen[..] else { return None };
-        Some(Self { origin: Offset::new(origin), acked_end: Offset::new(acked_end) })
-    }
-
-    pub(super) fn add_to(self, committed: &mut v1::Committed) {
-        let offset = Offset::new(committed.offset);
-        // A window's own snapshot always decodes.
-        let Ok(mut state) = State::decode(offset, &committed.state) else { return };
-        state.seen = vec![TAG, self.origin.get(), self.acked_end.get()];
-        committed.state = state.encode(offset);
-    }
-}
+use busbar_delivery::{mark::Mark, ranges::Ranges, state::State};
+use busbar_proto::Offset;
 
 /// Where a partition resumes.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,7 +64,7 @@ mod tests {
 
     #[test]
     fn finished_records_stay_finished_only_if_the_database_has_every_effect() {
-        let marked = vec![TAG, 3, 8];
+        let marked = Mark { origin: at(3), acked_end: at(8) }.identities();
         for (seen, stored, offset, keeps_done, is_override) in [
             // The records 8 and 9 are dead letters.
             (marked.clone(), Some(8), 10, true, false),
@@ -119,16 +84,5 @@ mod tests {
             assert_eq!(found, (at(offset), keeps_done, is_override), "{stored:?}");
             assert_eq!(state.delivered_up_to, at(offset));
         }
-    }
-
-    #[test]
-    fn a_mark_keeps_its_bytes() {
-        let mut committed = v1::Committed { offset: 10, ..Default::default() };
-        assert!(!Mark::is_in(&committed));
-
-        Mark { origin: at(3), acked_end: at(8) }.add_to(&mut committed);
-
-        assert_eq!(committed.state, &b"\x02\0\0\0\x03external\x03\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0"[..]);
-        assert!(Mark::is_in(&committed));
     }
 }

@@ -1,10 +1,10 @@
 //! Follows what the application's database should have for one open partition, and whether that is in doubt.
 
-use busbar_delivery::window::DeliveryId;
+use busbar_delivery::{mark::Mark, window::DeliveryId};
 use busbar_proto::{Offset, v1};
 use tokio::sync::watch;
 
-use super::{OffsetUpdate, resume::Mark};
+use super::OffsetUpdate;
 use crate::group::hook::PartitionClaim;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,18 +1,54 @@
 //! Offsets that Kafka and native clients share, and what operators see of them.
 
 use anyhow::{Context as _, ensure};
+use busbar_client::Record;
 use busbar_kafka::{
     ErrorCode,
     messages::{
         DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, JoinGroupRequest, ListGroupsRequest,
+        OffsetDeleteRequest,
+        offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
     },
 };
-use busbar_tests::{cli::Busbar, groups::Member, http::Scrape, kafka::KafkaClient, wait::eventually};
+use busbar_tests::{
+    cli::Busbar,
+    groups::Member,
+    http::Scrape,
+    kafka::KafkaClient,
+    wait::{eventually, within},
+};
 use serde_json::json;
 
 use super::{Group, LIMIT, classic, consumer, fill, start};
 
 const NO_MEMBER: (&str, i32) = ("", -1);
+
+#[tokio::test]
+async fn kafkas_tools_cannot_change_offsets_that_are_in_the_applications_database() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    client.producer("orders").build().await?.send_and_wait(Record::new("a").partition(0)).await?;
+    let builder = client.group("ledger").topics(["orders"]).offsets_from(|_| std::future::ready(anyhow::Ok(None)));
+    let mut member = builder.build().await?;
+    within(LIMIT, "a record", async { member.next().await?.context("the member has stopped") }).await?.ack()?;
+    member.close().await?;
+
+    let group = Group::new(&cluster, "ledger");
+    assert_eq!(group.commit(NO_MEMBER, 0).await?, ErrorCode::INVALID_REQUEST);
+    let partitions = vec![OffsetDeleteRequestPartition { partition_index: 0 }];
+    let topics = vec![OffsetDeleteRequestTopic { name: "orders".to_owned(), partitions }];
+    let deleted = group.call(0, OffsetDeleteRequest { group_id: group.name.clone(), topics }).await?;
+    assert_eq!(deleted.error_code, ErrorCode::INVALID_REQUEST);
+    assert_eq!(group.committed().await?.committed_offset, 1);
+    eventually(LIMIT, "the log names the cause", || async {
+        ensure!(cluster.node(1)?.log().contains("takes them from the application's database"), "no such line");
+        Ok(())
+    })
+    .await?;
+
+    client.admin().delete_group("ledger").await?;
+    assert_eq!(group.commit(NO_MEMBER, 0).await?, ErrorCode::NONE);
+    cluster.finish().await
+}
 
 #[tokio::test]
 async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Result<()> {

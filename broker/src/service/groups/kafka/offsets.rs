@@ -28,7 +28,10 @@ use crate::{
     cluster::shard_topics::topic_updates,
     controller::transactions::handover,
     groups::shard::no_leader,
-    service::{RequestContext, authorization::topics::is_visible, transactions::InTransaction, validate},
+    service::{
+        RequestContext, authorization::topics::is_visible, groups::stored_offsets::require_resettable,
+        transactions::InTransaction, validate,
+    },
 };
 
 /// How long a commit waits for its topics to appear in the local catalog. They may have just been created.
@@ -201,6 +204,14 @@ async fn commit_to(
     if valid.is_empty() {
         return Ok(with_outcome(entries, Ok(())));
     }
+
+    // Kafka's tools reset a group by a commit without a member.
+    if committer.generation < 0
+        && let Err(refusal) = require_resettable(&led.shard, &led.name, valid.iter().map(|entry| entry.key))
+    {
+        return Ok(with_outcome(entries, Err(refusal.into())));
+    }
+
     if let Some(transaction) = transaction {
         let enlisted = transaction.enlist(&groups.node, &led.shard, &led.name).await;
         match enlisted {
@@ -380,6 +391,7 @@ pub async fn delete(
         map(allowed, |topic, partition, allowed| allowed.and_then(|()| resolve(catalog, topic, partition)))
     });
     let keys: BTreeSet<PartitionKey> = accepted(&resolved).copied().collect();
+    require_resettable(&led.shard, &led.name, keys.iter().copied())?;
 
     // The audit log takes only a `Refusal`, so the original result is kept in `reply`.
     let mut reply = None;
