@@ -3,8 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{ErrorCode, Permission, Record, TopicOptions, blocking, partition_of_key};
-use busbar_tests::{process::ProcessCluster, secure::create_user};
+use busbar_client::{ErrorCode, Permission, Reason, Record, TopicOptions, blocking, partition_of_key};
+use busbar_proto::{
+    ProducerEpoch, Sequence,
+    batch::{BatchBuilder, BatchHeader, BatchOptions, NO_HEADERS, ProducerState},
+    v1::{PublishRequest, broker_client::BrokerClient, publish_response::Outcome},
+};
+use busbar_tests::{
+    process::ProcessCluster,
+    secure::{Credentials, create_user},
+    wire,
+};
 
 fn one_partition() -> TopicOptions {
     TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() }
@@ -34,14 +43,70 @@ async fn a_denial_affects_only_its_topic_and_ends_with_a_grant() -> anyhow::Resu
     }
     producer.close().await?;
 
-    let refusal = shop.producer("allowed").build().await?.publish_once("id", "c").await.err().context("stored")?;
-    assert_eq!(refusal.error_code(), denied);
-    ensure!(refusal.message.contains("security.mode"), "the cause is not named: {refusal}");
-
     // The denial reaches a blocking reader as an item.
     let read = move || blocking::Consumer::new(shop.consumer("allowed")).map(|mut records| records.next());
     let item = tokio::task::spawn_blocking(read).await??.context("the iterator has ended")?;
     assert_eq!(item.err().and_then(|error| error.error_code()), denied);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishing_once_needs_only_the_right_to_publish_and_each_principal_has_its_own_ids() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let servers = cluster.servers();
+    let admin = cluster.client().await?;
+    for topic in ["a", "b", "readable"] {
+        admin.admin().create_topic(topic, one_partition()).await?;
+    }
+    let rights =
+        [Permission::Publish("a".into()), Permission::Publish("b".into()), Permission::Subscribe("readable".into())];
+    let shop = cluster.certificates()?.token(&create_user(&admin, "shop", &rights[..2]).await?);
+    let till = cluster.certificates()?.client("till").await?;
+    admin.admin().acls().allow("till", rights.to_vec()).await?;
+
+    // Each call has a new client, as after a restart.
+    let publish = async |credentials: &Credentials, topic: &str| {
+        let client = credentials.connect(&servers).await?;
+        let stored = client.producer(topic).build().await?.publish_once("order-1", "9.99").await?;
+        anyhow::Ok((stored.offset, stored.duplicate))
+    };
+    assert_eq!(publish(&shop, "a").await?, (0, false));
+
+    // `till` sends the id that the node has stored for `shop`, with an epoch that would fence `shop`.
+    let mut batches = Vec::new();
+    let topic_id = wire::topic_id(&admin, "a").await?;
+    wire::read_replica(&cluster.admin(), &servers, &topic_id, 0, 1, |_, batch| batches.push(batch)).await?;
+    let id = BatchHeader::parse(&batches[0])?.producer_id;
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    ensure!(builder.push(1_000, None, Some(&b"other"[..]), NO_HEADERS).is_ok(), "the batch is full");
+    let batch = builder.build(ProducerState { id, epoch: ProducerEpoch::new(1), sequence: Sequence::new(0) });
+    let request = PublishRequest { topic_id: wire::topic_id(&admin, "b").await?, batch, ..Default::default() };
+    let mut broker = BrokerClient::new(till.channel(&servers).await?);
+    let response = broker.publish(tokio_stream::once(request)).await?.into_inner().message().await?;
+    let outcome = response.and_then(|it| it.outcome);
+    ensure!(matches!(outcome, Some(Outcome::Acknowledged(_))), "{outcome:?}");
+
+    assert_eq!(publish(&till, "b").await?, (1, false));
+    assert_eq!(publish(&shop, "b").await?, (2, false));
+    assert_eq!(publish(&shop, "b").await?, (2, true));
+    assert_eq!(publish(&till, "b").await?, (1, true));
+
+    let denied = publish(&till, "readable").await.err().context("stored without a right")?;
+    ensure!(denied.to_string().contains("not allowed to publish"), "{denied}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishing_once_with_credentials_names_its_feature_level() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[("cluster.feature_level_max", "12")]).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("t", one_partition()).await?;
+    let producer = client.producer("t").build().await?;
+
+    let refusal = producer.publish_once("id", "a").await.err().context("stored")?;
+    assert_eq!(refusal.reason, Reason::FailedPrecondition);
+    ensure!(refusal.message.contains("feature level 13"), "the cause is not named: {refusal}");
+    assert_eq!(producer.send_and_wait("b").await?.offset, 0);
     cluster.finish().await
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_client::{Permission, TopicOptions};
 use busbar_proto::{
-    ErrorCode, Refusal,
+    batch::BatchHeader,
     v1::{PublishRequest, broker_client::BrokerClient, publish_response::Outcome},
 };
 use busbar_tests::{
@@ -88,21 +88,27 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl"]
-async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyhow::Result<()> {
+async fn a_grpc_client_cannot_use_up_the_producer_id_of_an_idempotency_key() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let (admin, nodes) = prepare(&cluster, 1).await?;
     admin.admin().acls().allow("other", [Permission::Publish("t".into())]).await?;
+
+    // The request has the same producer id in every topic.
+    admin.admin().create_topic("first", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    nodes[0].post("/v1/topics/first/records", &["Idempotency-Key: k"], "a").await?.json()?;
+    let mut batches = Vec::new();
+    let first = wire::topic_id(&admin, "first").await?;
+    wire::read_replica(&cluster.admin(), &cluster.servers(), &first, 0, 1, |_, batch| batches.push(batch)).await?;
+    let batch = wire::batch_from(BatchHeader::parse(&batches[0])?.producer_id.get(), 0, &["a"]);
+
     let channel = cluster.certificates()?.client("other").await?.channel(&cluster.servers()).await?;
-    let topic_id = wire::topic_id(&admin, "t").await?;
-    let batch = wire::batch_from((1 << 62) + 7, 0, &["a"]);
-    let publish = PublishRequest { topic_id, batch, ..Default::default() };
+    let publish = PublishRequest { topic_id: wire::topic_id(&admin, "t").await?, batch, ..Default::default() };
     let mut request = tonic::Request::new(tokio_stream::once(publish));
     // The gateway's clients have this name.
     request.metadata_mut().insert(busbar_proto::headers::CLIENT_NAME, "http:".parse()?);
     let response = BrokerClient::new(channel).publish(request).await?.into_inner().message().await?;
-    let Outcome::Error(error) = response.and_then(|it| it.outcome).context("no outcome")? else { bail!("stored") };
-    assert_eq!(Refusal::from_wire(error).error_code(), Some(ErrorCode::PermissionDenied));
-    assert_eq!(nodes[0].post(RECORDS, &["Idempotency-Key: k"], "a").await?.json()?["offset"], 0);
+    let Outcome::Acknowledged(_) = response.and_then(|it| it.outcome).context("no outcome")? else { bail!("refused") };
+    assert_eq!(nodes[0].post(RECORDS, &["Idempotency-Key: k"], "a").await?.json()?["offset"], 1);
     cluster.finish().await
 }
 
