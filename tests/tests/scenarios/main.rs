@@ -5,6 +5,7 @@ mod acls;
 mod acls_enforcement;
 mod addresses;
 mod bad_input;
+mod batch_workers;
 mod bench;
 mod canaries;
 mod chaos;

@@ -2,13 +2,24 @@
 
 use std::{
     collections::BTreeMap,
+    future::{pending, ready},
+    ops::Range,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use anyhow::Context as _;
-use busbar_client::{GroupConsumer, Permission, Received};
-use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user, wait::within};
+use anyhow::{Context as _, ensure};
+use busbar_client::{
+    Client, GroupConsumer, GroupError, GroupHandle, Job, OffsetUpdate, PartitionClaim, Permission, Received, Record,
+    TopicOptions,
+};
+use busbar_tests::{
+    cli::Busbar,
+    process::{FAST_FAILOVER, ProcessCluster},
+    secure::create_user,
+    wait::{eventually, within},
+};
+use tokio::task::JoinHandle;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -47,7 +58,7 @@ async fn stored_offsets_follow_a_skip_a_restore_and_growth_and_refuse_a_reset() 
     let offsets = Offsets::default();
     let database = offsets.clone();
     let group = client.group("g").topics(["t"]).lease(10 * LIMIT).offsets_from(move |partition| {
-        std::future::ready(anyhow::Ok(database.lock().expect("no panic").get(&partition.key).copied()))
+        ready(anyhow::Ok(database.lock().expect("no panic").get(&partition.key).copied()))
     });
     let mut member = group.build().await?;
     assert_eq!(store_next(&mut member, &offsets).await?, "a");
@@ -74,5 +85,121 @@ async fn stored_offsets_follow_a_skip_a_restore_and_growth_and_refuse_a_reset() 
     assert_eq!(store_next(&mut member, &offsets).await?, "e");
 
     member.close().await?;
+    cluster.finish().await
+}
+
+/// The record after whose transaction the handler hangs, so that only the database knows that the record is done.
+const UNACKNOWLEDGED: u32 = 20;
+
+/// The tables of the guide's example, in memory.
+#[derive(Default)]
+struct Tables {
+    /// The claim and the offset of each key.
+    offsets: BTreeMap<String, (i64, Option<i64>)>,
+    ledger: Vec<u32>,
+}
+
+#[derive(Clone, Default)]
+struct Database(Arc<Mutex<Tables>>);
+
+impl Database {
+    fn stored_offset(&self, partition: PartitionClaim) -> anyhow::Result<Option<i64>> {
+        let mut tables = self.0.lock().expect("no panic");
+        let (claim, next) = tables.offsets.entry(partition.key).or_default();
+        ensure!(*claim <= partition.claim, "the partition has a later owner");
+        *claim = partition.claim;
+        Ok(*next)
+    }
+
+    fn book(&self, update: OffsetUpdate, value: u32) -> anyhow::Result<()> {
+        let mut tables = self.0.lock().expect("no panic");
+        let row = tables.offsets.get_mut(&update.key).context("the hook was not called")?;
+        ensure!(*row == (update.claim, update.previous), "the partition has another offset or owner");
+        row.1 = Some(update.next);
+        tables.ledger.push(value);
+        Ok(())
+    }
+
+    fn ledger(&self) -> Vec<u32> {
+        self.0.lock().expect("no panic").ledger.clone()
+    }
+
+    async fn wait_for(&self, value: u32) -> anyhow::Result<()> {
+        eventually(LIMIT, "a record is booked", || async {
+            ensure!(self.ledger().contains(&value), "{value} is not in {:?}", self.ledger());
+            Ok(())
+        })
+        .await
+    }
+
+    async fn start_worker(&self, client: &Client) -> anyhow::Result<(GroupHandle, JoinHandle<Result<(), GroupError>>)> {
+        let offsets = self.clone();
+        let group = client.group("g").topics(["t"]).session_timeout(Duration::from_secs(3));
+        let group = group.offsets_from(move |partition| ready(offsets.stored_offset(partition)));
+        let worker = group.worker().concurrency(2).build().await?;
+        Ok((worker.handle(), tokio::spawn(worker.run_with_state(self.clone(), handle, pending::<()>()))))
+    }
+}
+
+async fn handle(database: Database, (update, job): (OffsetUpdate, Job)) -> anyhow::Result<()> {
+    let value: u32 = std::str::from_utf8(job.value())?.parse()?;
+    database.book(update, value)?;
+    if value == UNACKNOWLEDGED {
+        pending::<()>().await;
+    }
+    Ok(())
+}
+
+/// Even values go to partition 0, and odd ones to partition 1.
+async fn publish(client: &Client, values: Range<u32>) -> anyhow::Result<()> {
+    let producer = client.producer("t").build().await?;
+    for value in values {
+        drop(producer.send(Record::new(value.to_string()).partition(value % 2)).await?);
+    }
+    producer.close().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_record_has_its_effect_once_through_a_crash_a_killed_coordinator_and_a_rebalance() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("groups.shards", "1")]].concat()).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("t", TopicOptions { partitions: 2, replicas: 3, ..TopicOptions::default() }).await?;
+    publish(&client, 0..100).await?;
+
+    let database = Database::default();
+    let (_, crashing) = database.start_worker(&client).await?;
+    database.wait_for(UNACKNOWLEDGED).await?;
+    crashing.abort();
+
+    let (first, first_running) = database.start_worker(&client).await?;
+    let coordinator = client.admin().describe_group("g").await?.leader;
+    cluster.kill(coordinator).await?;
+    database.wait_for(98).await?;
+    cluster.restart(coordinator).await?;
+    cluster.in_sync(&client, "t").await?;
+
+    // A partition moves while its records arrive, and the running workers lose a leader.
+    let (second, second_running) = database.start_worker(&client).await?;
+    publish(&client, 100..200).await?;
+    let leader = cluster.leader_of(&client, "t", 0).await?;
+    cluster.kill(leader).await?;
+    eventually(LIMIT, "the second worker has a partition", || async {
+        ensure!(second.assignment().len() == 1, "it has {:?}", second.assignment());
+        Ok(())
+    })
+    .await?;
+    publish(&client, 200..300).await?;
+    database.wait_for(298).await?;
+    database.wait_for(299).await?;
+
+    for (worker, running) in [(first, first_running), (second, second_running)] {
+        worker.stop();
+        within(LIMIT, "a worker stops", async { Ok(running.await??) }).await?;
+    }
+    for partition in 0..2 {
+        let booked = Vec::from_iter(database.ledger().into_iter().filter(|value| value % 2 == partition));
+        assert_eq!(booked, Vec::from_iter((partition..300).step_by(2)));
+    }
     cluster.finish().await
 }
