@@ -103,6 +103,10 @@ impl Identity for Caller {
         self.0.principal()
     }
 
+    fn rights_key(&self) -> String {
+        self.0.rights_key()
+    }
+
     fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>> {
         self.builder().env(Env::system().with_dialer(Arc::new(self.clone()))).build().boxed()
     }

@@ -50,6 +50,12 @@ pub trait Identity: Send + Sync + 'static {
     /// The name that rules and policies match.
     fn principal(&self) -> &str;
 
+    /// A text that is equal for two callers of one principal only if their rights are equal. The default suits a
+    /// backend whose callers the rules can't tell apart.
+    fn rights_key(&self) -> String {
+        String::new()
+    }
+
     /// Connects a client that the brokers treat as this caller.
     fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>>;
 

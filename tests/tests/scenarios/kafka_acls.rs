@@ -130,6 +130,52 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
+async fn an_http_pull_matches_its_pattern_with_the_rights_of_its_own_host() -> anyhow::Result<()> {
+    let certificates = Certificates::new().await?;
+    let settings = [SMALL_LOG, SLOW_FAILOVER, KAFKA, &[HTTP_PORT][..]].concat();
+    let cluster = ProcessCluster::start_with_certificates(1, Some(certificates.clone()), &settings, |_| Ok(())).await?;
+    let admin = cluster.client().await?;
+    let publish = async |topic: &str| {
+        admin.producer(topic).build().await?.send_and_wait("a").await?;
+        anyhow::Ok(())
+    };
+    for topic in ["t", "t.open"] {
+        admin.admin().create_topic(topic, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+        publish(topic).await?;
+    }
+
+    let group = AclCreation { resource_type: 3, resource_name: "g".into(), ..acl(ALLOW, "CN=till", READ) };
+    let open = AclCreation { resource_name: "t.open".into(), ..acl(ALLOW, "CN=till", READ) };
+    let denial = AclCreation { host: "127.0.0.2".into(), ..acl(DENY, "CN=till", READ) };
+    create(&cluster, &[group, open, acl(ALLOW, "CN=till", READ), denial]).await?;
+    let allowed = Curl::new(cluster.node(1)?, &certificates.client("till").await?)?;
+    let denied = allowed.at("127.0.0.2");
+
+    let pull = async |worker: &Curl, wait_ms: u64| {
+        let body = json!({"topics": ["t*"], "max": 10, "wait_ms": wait_ms, "lease_ms": 600_000}).to_string();
+        anyhow::Ok(worker.post("/v1/groups/g/pull", &[], body).await?.json()?["deliveries"].take())
+    };
+    let ack = async |worker: &Curl, deliveries: &serde_json::Value| {
+        worker.post("/v1/groups/g/ack", &[], json!({"receipts": [deliveries[0]["receipt"]]}).to_string()).await
+    };
+
+    // The caller with fewer rights is first, and must not narrow what the other one reads.
+    let first = pull(&denied, 30_000).await?;
+    assert_eq!(first[0]["record"]["topic"], "t.open");
+    ack(&denied, &first).await?.json()?;
+    let second = pull(&allowed, 30_000).await?;
+    assert_eq!(second[0]["record"]["topic"], "t");
+
+    ack(&denied, &second).await?.problem(403, DENIED)?;
+    ack(&allowed, &second).await?.json()?;
+    publish("t").await?;
+    assert_eq!(pull(&denied, 1_000).await?, json!([]));
+    assert_eq!(pull(&allowed, 30_000).await?[0]["record"]["topic"], "t");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
 async fn an_open_node_can_apply_them_and_the_command_removes_them() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;

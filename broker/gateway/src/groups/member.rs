@@ -37,6 +37,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct MemberKey {
     pub(super) principal: String,
+    /// The callers' [`rights_key`](crate::backend::Identity::rights_key), if there are patterns. A member matches with
+    /// the rights of its credentials, so only callers with equal rights can share it.
+    pub(super) rights: Option<String>,
     pub(super) group: String,
     pub(super) topics: Vec<String>,
     pub(super) filter: Option<String>,

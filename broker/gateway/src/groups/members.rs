@@ -26,8 +26,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Members {
     running: Cache<MemberKey, Member>,
-    /// The members' clients, by the caller that started each client.
-    clients: Cache<IdentityKey, RenewingClient>,
+    /// The members' clients, by the caller that started each client, and by the `rights` of its members. So a client
+    /// that matches patterns never takes the credentials of a caller with other rights.
+    clients: Cache<(IdentityKey, Option<String>), RenewingClient>,
 }
 
 impl Default for Members {
@@ -64,14 +65,15 @@ impl Members {
 
     /// Joins the group, through the client that all members started by `caller` share.
     async fn join(gateway: &Gateway, caller: &Caller, key: &MemberKey, from: StartAt) -> Result<Member, Problem> {
-        let client = gateway.members.clients.get_or_open(&caller.key(), || RenewingClient::connect(caller)).await?;
+        let client_key = (caller.key(), key.rights.clone());
+        let client = gateway.members.clients.get_or_open(&client_key, || RenewingClient::connect(caller)).await?;
         client.renew(caller);
 
         let joined = Member::join(key.clone(), client.clone(), from, gateway.pulled_batches.for_new_holder()).await;
         if joined.as_ref().is_err_and(|problem| !problem.is_retryable()) {
             // The client may have taken the credentials of a caller with other rights, so the next attempt gets a new
             // client.
-            gateway.members.clients.remove(&caller.key(), &client);
+            gateway.members.clients.remove(&client_key, &client);
         }
         joined
     }
@@ -96,7 +98,9 @@ impl Members {
             topics.extend(member.key.topics.iter().cloned());
             let topics = Vec::from_iter(topics);
             caller.identity().require_membership(group, &topics).await?;
-            member.client.renew(caller);
+            if member.key.rights.as_ref().is_none_or(|rights| *rights == caller.identity().rights_key()) {
+                member.client.renew(caller);
+            }
         }
         Ok(found)
     }

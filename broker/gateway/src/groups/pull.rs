@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use axum::{extract::State, http::request::Parts, response::Response};
 use busbar_client::{ConsumedRecord, ErrorCode, LeasedRecord, PullOptions, Reason, Received, StartAt};
-use busbar_proto::policy::Canary;
+use busbar_proto::{TopicSelection, policy::Canary};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -176,8 +176,10 @@ async fn serve_pull(
         return Ok(response);
     }
 
+    let has_patterns = !pull.topics.iter().all(|topic| TopicSelection::is_name(topic));
     let key = MemberKey {
         principal: caller.identity().principal().to_owned(),
+        rights: has_patterns.then(|| caller.identity().rights_key()),
         group: group.to_owned(),
         topics: pull.topics.clone(),
         filter: pull.filter.clone(),
@@ -287,8 +289,8 @@ impl Leased {
         }
     }
 
-    /// Releases the leases and fails, unless the caller may read the matched topics. The member matches with the rights
-    /// of whichever caller's credentials it has, and a principal's rights may differ by host.
+    /// Releases the leases and fails, unless the caller may read the matched topics. The member may have buffered
+    /// the records before the caller lost a right.
     async fn require_readable(self, caller: &Caller, member: &Member) -> Result<(), Problem> {
         if self.matched.is_empty() {
             return Ok(());

@@ -154,6 +154,11 @@ impl HttpCaller {
         sha256(&serde_json::to_vec(&self.origin).unwrap_or_default())
     }
 
+    /// A text that is equal for two callers of one principal only if their rights are equal.
+    pub fn rights_key(&self) -> String {
+        self.node.broker.authorizer.rights_key(&self.context)
+    }
+
     /// Whether the caller loses its access when its credentials end.
     pub fn is_enforced(&self) -> bool {
         self.node.local.config.security.mode == SecurityMode::Enforced

@@ -192,6 +192,18 @@ impl Authorizer {
         self.may_decide(context) && self.allows_requester(context.requester(), access)
     }
 
+    /// A text that is equal for two callers of one principal only if their rights are equal.
+    pub fn rights_key(&self, context: &RequestContext) -> String {
+        if !self.can_deny() {
+            return String::new();
+        }
+
+        let requester = context.requester();
+        let address = requester.address.filter(|_| self.rules.current().names_a_host_for(requester));
+        let host = address.and_then(|address| address.rsplit_once(':')).map(|(host, _port)| host);
+        format!("{:?} {host:?}", requester.alias)
+    }
+
     /// Checks a right of a principal on whose behalf the node acts by itself. Only rules for its name and all hosts apply.
     pub(crate) fn require_principal(&self, principal: &str, access: Access<'_>) -> Result<(), Refusal> {
         if self.allows_requester(Requester::from(principal), access) {

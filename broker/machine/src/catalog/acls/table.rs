@@ -11,7 +11,7 @@ use std::{
 use busbar_proto::{ANONYMOUS, NamePattern, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId};
+use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId, kafka_acl::WILDCARD};
 use crate::capacity::Usage;
 
 /// The number of rules in a cluster.
@@ -107,6 +107,12 @@ impl Acls {
         let named = requester.users().filter_map(|(user, _)| self.kafka.get(user)).flatten();
         let kafka = named.filter(|rule| requester.is_named_by(&rule.acl) && requester.is_at(&rule.acl.host)).collect();
         Rights { all: self, principal, native, kafka, has_strict_journals: false }
+    }
+
+    /// Whether the rights of a caller with these names may depend on its host.
+    pub fn names_a_host_for(&self, requester: Requester<'_>) -> bool {
+        let mut named = requester.users().filter_map(|(user, _)| self.kafka.get(user)).flatten();
+        named.any(|rule| rule.acl.host != WILDCARD)
     }
 
     pub(in crate::catalog) fn add(
