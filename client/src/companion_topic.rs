@@ -1,8 +1,9 @@
-//! Tells the cluster about a topic's dead-letter topics and journals, so that backups and restores include them.
+//! Tells the cluster about a topic's dead-letter topics and journals, so that backups and restores include them, and
+//! patterns leave them out.
 
 use std::sync::Arc;
 
-use busbar_proto::ops;
+use busbar_proto::{TopicSelection, ops};
 use futures::{FutureExt as _, future::BoxFuture};
 
 use crate::{
@@ -16,9 +17,36 @@ use crate::{
 /// better than an application that does not start.
 pub(crate) fn register<'a>(cluster: &'a Arc<Cluster>, topic: &'a str, companion: &'a str) -> BoxFuture<'a, ()> {
     Box::pin(async move {
+        exclude_from_patterns(cluster, companion).await;
         if let Err(error) = try_register(cluster, topic, companion).await {
             tracing::warn!(%error, "a restore of {topic} from a bucket may lack the topic {companion}");
         }
+    })
+}
+
+/// Keeps a topic for dead letters, replies or a journal out of all patterns. Call it before the topic's first record,
+/// because the cluster excludes only a topic that has had none. A failure is only logged, as in [`register`].
+pub(crate) fn exclude_from_patterns<'a>(cluster: &'a Arc<Cluster>, topic: &'a str) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        if !TopicSelection::can_match(topic) {
+            return;
+        }
+
+        let mut request = ops::ExcludeFromPatternsRequest::default();
+        request.topic = topic.to_owned();
+        let call =
+            Call { what: "exclude a topic from patterns", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+        let cause = match cluster.call(call, |channel| request.send(channel).map(if_implemented)).await {
+            Ok(Some(response)) if response.has_records => "it had records before it was chosen".to_owned(),
+            // An older broker has no patterns.
+            Ok(_) => return,
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(
+            cause,
+            "patterns may match {topic}, which gets dead letters, replies or a journal: run `busbar topic config \
+             {topic} --set busbar.match.patterns=false`, or set it to true"
+        );
     })
 }
 

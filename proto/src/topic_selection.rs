@@ -90,13 +90,18 @@ impl TopicSelection {
         !self.patterns.is_empty()
     }
 
-    /// Whether a topic is matched, as far as its name tells. A broker also leaves out the topics that were chosen for
-    /// dead letters or journals, and those that the caller may not read.
+    /// Whether a topic is matched, as far as its name tells. A broker also leaves out the topics with the config
+    /// `busbar.match.patterns=false`, and those that the caller may not read.
     pub fn matches(&self, name: &str) -> bool {
         self.patterns.iter().any(|pattern| pattern.matches(name))
             && !self.excluded.iter().any(|pattern| pattern.matches(name))
             && !self.is_named(name)
-            && !is_derived(name)
+            && Self::can_match(name)
+    }
+
+    /// Whether any pattern can match this name.
+    pub fn can_match(name: &str) -> bool {
+        !is_derived(name)
     }
 }
 

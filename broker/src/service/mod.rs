@@ -28,6 +28,7 @@
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `relations` | a topic's companions and ancestors |
+//! | `pattern_exclusion` | keeps the topics for dead letters, replies and journals out of patterns |
 //! | `derived_topics` | creates dead-letter topics and replay topics |
 //! | `upload` | brings the bucket up to date on request |
 //! | `append_times` | the append time of a duplicate batch |
@@ -54,6 +55,7 @@ pub mod groups;
 mod join;
 pub mod metadata;
 pub mod monitoring;
+mod pattern_exclusion;
 pub mod peers;
 mod placement;
 pub mod policies;

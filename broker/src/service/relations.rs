@@ -18,6 +18,7 @@ use super::{
         Authorizer,
         topics::{is_visible, unknown_topic},
     },
+    pattern_exclusion::{Exclusion, exclude_if_empty},
 };
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id},
@@ -50,12 +51,8 @@ impl RelationHandler {
             return Err(Refusal::new(Reason::InvalidArgument, format!("topic '{topic}' can't be its own companion")));
         }
 
-        for name in [topic, companion] {
-            if find(&self.node, name).is_none() {
-                self.authorizer.catch_up().await?;
-                find(&self.node, name).ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
-            }
-        }
+        self.require_existing(context, topic).await?;
+        self.require_existing(context, companion).await?;
 
         let links = Links::new(&self.node, topic, companion, |access| self.authorizer.allows(context, access));
         if !links.are_stored(&self.node) {
@@ -63,8 +60,35 @@ impl RelationHandler {
             self.authorizer.audit().record(context, "topic.add_companion", &resource, links.store(&self.node)).await?;
         }
 
+        // A client of release 0.5.0 makes only this call.
+        if let Err(refusal) = self.exclude_from_patterns(context, companion).await {
+            tracing::warn!(%refusal, "patterns may match the dead letters or the journal in {companion}");
+        }
+
         let lacking = links.without_backup(&self.node).into_iter().map(|name| name.to_string());
         Ok(lacking.filter(|name| is_visible(&self.authorizer, context, name)).collect())
+    }
+
+    /// Excludes a topic for dead letters, replies or a journal from patterns. Returns true if patterns go on matching
+    /// the topic, because it has had records.
+    #[boxed]
+    pub async fn exclude_from_patterns(&self, context: &RequestContext, topic: &str) -> Result<bool, Refusal> {
+        self.authorizer.require(context, Access::Publish(topic)).await?;
+        self.require_existing(context, topic).await?;
+
+        let exclusion = exclude_if_empty(&self.node, topic).await?;
+        if exclusion == Exclusion::Made {
+            self.authorizer.audit().change(context, "topic.alter", topic, &Ok(()));
+        }
+        Ok(exclusion == Exclusion::HasRecords)
+    }
+
+    async fn require_existing(&self, context: &RequestContext, name: &str) -> Result<(), Refusal> {
+        if find(&self.node, name).is_none() {
+            self.authorizer.catch_up().await?;
+            find(&self.node, name).ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
+        }
+        Ok(())
     }
 
     /// Audits that the caller is about to discard dead letters of `topic`, by an entry in the topic's journal.

@@ -1,17 +1,17 @@
 //! The topics that a reader's patterns match. Groups, queues and plain readers all get their topics from here. A
 //! group's replay topics are found in the same way.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, Acls, Catalog, FeatureLevel, Topic, TopicKind};
 use busbar_proto::{GroupName, TopicSelection, replay_topic::ReplayTopic};
 use tokio::{sync::watch, time::Instant};
 
 use super::{RequestContext, authorization::Authorizer};
-use crate::{cluster::LocalNode, env::clock::timer_now, queue::settings::DEAD_LETTER_TOPIC};
+use crate::{cluster::LocalNode, env::clock::timer_now};
 
 /// The pause after a match. Matching visits all topics, and its result may be long, so changes are handled together.
-const PAUSE: Duration = Duration::from_millis(250);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
 
 /// Matches one caller's patterns, and tells when to match them again.
 pub(super) struct Matcher {
@@ -41,7 +41,7 @@ impl Matcher {
         self.selection.has_patterns()
     }
 
-    /// The matched topics that the caller may read, without those that were chosen for dead letters or journals.
+    /// The matched topics that the caller may read, without those that are excluded from patterns.
     pub(super) fn find<'a>(&mut self, catalog: &'a Catalog) -> Vec<&'a Topic> {
         self.is_outdated = false;
         self.paused_until = timer_now() + PAUSE;
@@ -49,17 +49,11 @@ impl Matcher {
             return Vec::new();
         }
 
-        // A queue's dead-letter topic becomes a companion only once the queue runs.
-        let queues = catalog.entity_configs().queues().values();
-        let of_queues: BTreeSet<&str> =
-            queues.filter_map(|texts| texts.get(DEAD_LETTER_TOPIC)).map(String::as_str).collect();
-
         let is_match = |topic: &&Topic| {
             let name = topic.name.as_str();
             topic.kind == TopicKind::Records
                 && self.selection.matches(name)
-                && !catalog.topics().companions().contains(&topic.name)
-                && !of_queues.contains(name)
+                && topic.matches_patterns() != Some(false)
                 && self.authorizer.allows(&self.context, Access::Subscribe(name))
         };
         catalog.topics().iter().filter(is_match).collect()

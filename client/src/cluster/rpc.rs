@@ -131,6 +131,7 @@ rpcs! {
         trim_topic(ops::TrimTopicRequest) -> ops::TrimTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
         add_companion_topic(ops::AddCompanionTopicRequest) -> ops::AddCompanionTopicResponse;
+        exclude_from_patterns(ops::ExcludeFromPatternsRequest) -> ops::ExcludeFromPatternsResponse;
         announce_discard(ops::AnnounceDiscardRequest) -> ops::AnnounceDiscardResponse;
         list_topic_ancestors(ops::ListTopicAncestorsRequest) -> ops::ListTopicAncestorsResponse;
     }

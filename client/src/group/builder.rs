@@ -82,6 +82,7 @@ impl GroupBuilder {
             topics: Vec::new(),
             wanted: TopicSelection::default(),
             matched: None,
+            named_partitions: 0,
             member_name: String::new(),
             version: None,
             session_timeout: None,
@@ -497,6 +498,7 @@ impl GroupBuilder {
             for topic in options.wanted.names() {
                 watches.push(TopicWatch::open(&cluster, topic).await?);
             }
+            options.named_partitions = watches.iter().map(|topic| topic.view().partitions() as usize).sum();
             watches.extend(options.matched.iter().flat_map(|set| set.topics()));
             let dlq = DlqProducers::open(&cluster, &options.group, &options.wanted, &dead_letter).await?;
 
@@ -604,7 +606,7 @@ async fn match_topics(
 ) -> Result<(), ClientError> {
     options.wanted = TopicSelection::parse(&options.topics)?;
     options.topics.retain(|text| !text.starts_with('!'));
-    // The cluster may not know yet that this topic is for dead letters.
+    // The cluster may not have excluded this topic, and the member must not read its own dead letters.
     if let DeadLetterPolicy::Topic(name) = dead_letter {
         options.wanted.exclude(name);
     }

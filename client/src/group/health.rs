@@ -4,6 +4,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use busbar_proto::limits::GROUP_PARTITIONS_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -40,6 +41,8 @@ pub enum HealthStatus {
     /// Records wait, and none was delivered or settled for the
     /// [rebalance timeout](crate::GroupBuilder::rebalance_timeout), which is at least a worker's handler timeout.
     Stalled,
+    /// The member's topics have more partitions than a group may read, so topics that match its patterns are left out.
+    OverLimit,
 }
 
 impl HealthStatus {
@@ -56,6 +59,7 @@ impl HealthStatus {
             Self::Paused => "paused",
             Self::Failing => "failing",
             Self::Stalled => "stalled",
+            Self::OverLimit => "over_limit",
         }
     }
 }
@@ -132,7 +136,7 @@ pub(super) fn check(handle: &GroupHandle) -> Health {
         *handle.member.vitals.waiting.lock() = None;
         return problem;
     }
-    stalled(handle).unwrap_or_else(|| Health::new(HealthStatus::Healthy, ""))
+    stalled(handle).or_else(|| over_limit(handle)).unwrap_or_else(|| Health::new(HealthStatus::Healthy, ""))
 }
 
 fn disconnected(handle: &GroupHandle) -> Option<Health> {
@@ -250,6 +254,22 @@ fn stalled(handle: &GroupHandle) -> Option<Health> {
     let limit = member.options.revoke_timeouts.renewed.max(member.options.policy.lease);
     let cause = format!("records wait, and none was delivered or settled for {} s", waited.as_secs());
     (waited > limit).then(|| Health::new(HealthStatus::Stalled, cause))
+}
+
+fn over_limit(handle: &GroupHandle) -> Option<Health> {
+    let options = &handle.member.options;
+    let topics = options.matched.as_ref()?.topics();
+    let matched: usize = topics.iter().map(|topic| topic.view().partitions() as usize).sum();
+    let named = handle.worker.as_ref().map_or(options.named_partitions, |worker| worker.named_partitions());
+
+    let partitions = named + matched;
+    (partitions > GROUP_PARTITIONS_MAX).then(|| {
+        let cause = format!(
+            "the topics have {partitions} partitions and a group reads at most {GROUP_PARTITIONS_MAX}, so new topics \
+             are left out: narrow the patterns"
+        );
+        Health::new(HealthStatus::OverLimit, cause)
+    })
 }
 
 /// A sum that grows whenever a record moves on.

@@ -3,11 +3,14 @@
 //! A start such as "latest" applies only to the topics that match when the queue begins. Their partitions are opened
 //! first. All later requests set `from_first_record`, so a topic that starts to match loses no record.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use busbar_proto::{Reason, TopicId, TopicSelection};
+use busbar_proto::{Reason, TopicId, TopicSelection, ops};
 
-use super::Queue;
+use super::{DEAD_LETTER_SETTING, Queue, partitions_to_open};
 use crate::{
     cluster::{
         staleness::Staleness,
@@ -19,25 +22,84 @@ use crate::{
 /// The selections whose topics one handle watches.
 const SETS_MAX: usize = 8;
 
+/// A queue's start, as a pull or [`Queue::start`] fixes it.
+pub(super) struct Beginning {
+    /// The matched topics to open with that start.
+    pub(super) topics: Vec<Arc<TopicWatch>>,
+    /// The heartbeat that has created the queue, if it was new.
+    heartbeat: Option<ops::WorkerHeartbeatRequest>,
+}
+
 impl Queue {
-    /// The matched topics to which the queue's start applies: all of them, until the queue has an offset in one. A queue
-    /// that exists and has no offset left has begun too, because a deleted topic takes its offsets with it.
+    /// The matched topics to which the queue's start may be applied; `None` if the queue is new, which means all.
     ///
     /// Workers often begin together. So the start still applies to a topic that the first worker is opening, which that
-    /// worker's heartbeat lists. A later topic is listed only once it is open.
-    pub(crate) async fn starting_topics(&self, set: &TopicSet) -> Result<Vec<Arc<TopicWatch>>, ClientError> {
-        let mut topics = set.topics();
+    /// worker's heartbeat lists. A later topic is listed only once it is open, and then no start changes its offsets.
+    pub(crate) async fn starting_topics(&self, set: &TopicSet) -> Result<Option<Vec<Arc<TopicWatch>>>, ClientError> {
         let described = match Staleness::allow(self.describe()).await {
-            Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(topics),
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(None),
             described => described?,
         };
 
-        let mut begun: BTreeSet<&str> = described.partitions.iter().map(|it| it.topic.as_str()).collect();
-        if begun.is_empty() || topics.iter().any(|topic| begun.contains(&*topic.name)) {
-            begun.extend(described.workers.iter().flat_map(|worker| &worker.topics).map(String::as_str));
-            topics.retain(|topic| begun.contains(&*topic.name));
+        let listed: BTreeSet<&str> = described.workers.iter().flat_map(|it| &it.topics).map(String::as_str).collect();
+        let mut open_partitions: BTreeMap<&str, usize> = BTreeMap::new();
+        for partition in &described.partitions {
+            *open_partitions.entry(partition.topic.as_str()).or_default() += 1;
         }
-        Ok(topics)
+
+        let mut topics = set.topics();
+        topics.retain(|topic| {
+            let is_open = open_partitions.get(&*topic.name).is_some_and(|count| *count >= partitions_to_open(topic));
+            is_open || listed.contains(&*topic.name)
+        });
+        Ok(Some(topics))
+    }
+
+    /// Joins a new queue as its first worker would. That creates the queue even if nothing matches yet, and tells the
+    /// callers that begin at the same time to which topics the start applies.
+    pub(super) async fn begin(&self, set: &TopicSet) -> Result<Beginning, ClientError> {
+        if let Some(topics) = self.starting_topics(set).await? {
+            return Ok(Beginning { topics, heartbeat: None });
+        }
+
+        let topics = set.topics();
+        let mut heartbeat = ops::WorkerHeartbeatRequest::default();
+        heartbeat.group = self.name().to_owned();
+        heartbeat.worker = format!("{:016x}", self.cluster.env.random());
+        heartbeat.has_patterns = true;
+        heartbeat.matched_topics = topics.iter().map(|topic| topic.name.to_string()).collect();
+        self.call("begin the queue", heartbeat.clone()).await?;
+        Ok(Beginning { topics, heartbeat: Some(heartbeat) })
+    }
+
+    /// Leaves the queue once the topics are open. After a failure the caller stays listed until its session timeout, so
+    /// that a retry has the same start.
+    pub(super) async fn finish_beginning(&self, beginning: Beginning) {
+        let Some(mut heartbeat) = beginning.heartbeat else { return };
+        heartbeat.leave = true;
+        if let Err(error) = self.call("leave the queue", heartbeat).await {
+            tracing::debug!(queue = self.name(), %error, "the queue lists a worker until its session timeout");
+        }
+    }
+
+    /// `set`, or a set without the queue's own dead-letter topic. The cluster excludes that only if it had no records.
+    pub(crate) async fn without_dead_letters(
+        &self,
+        selection: &TopicSelection,
+        set: Arc<TopicSet>,
+    ) -> Result<Arc<TopicSet>, ClientError> {
+        let chosen = match Staleness::allow(self.setting(DEAD_LETTER_SETTING)).await {
+            // A worker needs no right to read the settings.
+            Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
+            setting => setting?,
+        };
+        let Some(chosen) = chosen.filter(|name| set.topics().iter().any(|topic| *topic.name == **name)) else {
+            return Ok(set);
+        };
+
+        let mut selection = selection.clone();
+        selection.exclude(&chosen);
+        Ok(TopicSet::open(&self.cluster, &selection).await?.unwrap_or(set))
     }
 
     /// The set of a selection whose start is fixed.

@@ -153,8 +153,12 @@ impl Queue {
         for topic in selection.names() {
             watches.push(self.watch(topic).await?);
         }
+
         if let Some(set) = TopicSet::open(&self.cluster, &selection).await? {
-            watches.extend(self.starting_topics(&set).await?);
+            let set = self.without_dead_letters(&selection, set).await?;
+            let beginning = self.begin(&set).await?;
+            self.open_with_retries(&beginning.topics, &request).await?;
+            self.finish_beginning(beginning).await;
         }
         self.open_with_retries(&watches, &request).await
     }

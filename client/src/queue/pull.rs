@@ -104,9 +104,11 @@ pub(super) fn pull<'a>(
             topics.push(queue.watch(name).await?);
         }
 
+        // The matches come first, because a named topic's offsets would make the queue look as if it had begun.
+        let matched = open_matches(queue, selection, &request, options.start).await?;
         if !topics.iter().all(|topic| queue.is_opened(topic)) {
             // A pull may reach only one leader, and the queue would not count the records of the others.
-            if options.start.needs_leader() || !has_single_leader(&topics) || selection.has_patterns() {
+            if options.start.needs_leader() || !has_single_leader(&topics) || matched.is_some() {
                 open(queue, &topics, &request, options.start).await?;
             }
 
@@ -114,7 +116,6 @@ pub(super) fn pull<'a>(
             queue.note_opened(&topics);
         }
 
-        let matched = open_matches(queue, selection, &request, options.start).await?;
         request.from_first_record = matched.is_some();
 
         let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
@@ -152,7 +153,11 @@ async fn open_matches(
     }
 
     let Some(set) = TopicSet::open(&queue.cluster, &selection).await? else { return Ok(None) };
-    open(queue, &queue.starting_topics(&set).await?, request, start).await?;
+    let set = queue.without_dead_letters(&selection, set).await?;
+
+    let beginning = queue.begin(&set).await?;
+    open(queue, &beginning.topics, request, start).await?;
+    queue.finish_beginning(beginning).await;
     queue.keep_set(selection, set.clone());
     Ok(Some(set))
 }

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Client, GroupConsumer, MultiConsumer, Permission, PullOptions, Reason, Record, StartAt, TopicOptions,
+    Client, DeadLetterPolicy, GroupConsumer, HealthStatus, MultiConsumer, Permission, PullOptions, Reason, Record,
+    StartAt, TopicOptions,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -119,6 +120,101 @@ async fn a_pattern_follows_the_rights_of_its_user() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publisher_excludes_only_an_empty_topic_and_an_operator_can_undo_that() -> anyhow::Result<()> {
+    const CONFIG: &str = "busbar.match.patterns";
+    let cluster = ProcessCluster::start_secure(1, ONE_SHARD).await?;
+    let admin = cluster.client().await?;
+    create_with(&admin, "jobs", 1, "job").await?;
+    create_with(&admin, "orders.eu", 1, "eu").await?;
+    for topic in ["orders.answers", "orders.failed"] {
+        admin.admin().create_topic(topic, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    }
+    let rights =
+        [Permission::Subscribe("jobs".into()), Permission::Publish("orders.*".into()), Permission::Group("g".into())];
+    let token = create_user(&admin, "shop", &rights).await?;
+    let shop = cluster.certificates()?.token(&token).connect(&cluster.servers()).await?;
+    let choose = async |topic: &str| {
+        let builder = shop.group("g").topics(["jobs"]).dead_letter(DeadLetterPolicy::Topic(topic.to_owned()));
+        builder.build().await?.close().await?;
+        anyhow::Ok(())
+    };
+
+    choose("orders.eu").await?;
+    choose("orders.failed").await?;
+    assert_eq!(admin.matching_topics(["orders.*"]).await?, ["orders.answers", "orders.eu"]);
+
+    // Under ACLs it is the responder that excludes a reply topic.
+    admin.admin().create_topic("prices", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    let requester = admin.requester("prices").reply_topic("orders.answers").build().await?;
+    let respond = async {
+        let request = admin.consumer("prices").from(StartAt::Earliest).build().await?.next().await?;
+        let replier = shop.replier().reply_topics(["orders.answers".parse()?]);
+        replier.reply(&request.context("closed")?, "12").await?.await?;
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        responded = respond => responded?,
+        Err(error) = requester.request("price", LIMIT) => return Err(error.into()),
+    }
+    assert_eq!(admin.matching_topics(["orders.*"]).await?, ["orders.eu"]);
+
+    let configs = admin.admin().topic_configs();
+    let described = configs.describe("orders.failed").await?;
+    ensure!(described.iter().any(|it| it.name == CONFIG && it.value == "false"), "{described:?}");
+
+    let set = |value: &str| [(CONFIG.to_owned(), Some(value.to_owned()))].into();
+    configs.alter("orders.failed", set("true")).await?;
+    configs.alter("orders.eu", set("false")).await?;
+    choose("orders.failed").await?;
+    assert_eq!(admin.matching_topics(["orders.*"]).await?, ["orders.failed"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_beyond_the_limit_on_partitions_is_left_out_and_shows_in_the_health() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, ONE_SHARD).await?;
+    let client = cluster.client().await?;
+    create_with(&client, "orders.eu", 1, "before the start").await?;
+    let builder = |group| client.group(group).topics(["orders.*"]).from(StartAt::Latest);
+    let mut members = [builder("billing").build().await?, builder("billing-jobs").queue().build().await?];
+    let handles = members.each_ref().map(GroupConsumer::handle);
+    let all_become = async |status: HealthStatus| {
+        eventually(LIMIT, status.as_str(), || async {
+            for handle in &handles {
+                let health = handle.health();
+                ensure!(health.status == status, "{health}");
+            }
+            Ok(())
+        })
+        .await
+    };
+    let mut all_get = async |topic: &str| {
+        for member in &mut members {
+            let record = within(LIMIT, topic, async { member.next().await?.context("closed") }).await?;
+            ensure!(record.topic() == topic, "{} got {}", member.group(), record.topic());
+            record.ack()?;
+        }
+        anyhow::Ok(())
+    };
+    all_become(HealthStatus::Healthy).await?;
+
+    let large = TopicOptions { partitions: 10_000, replicas: 1, ..TopicOptions::default() };
+    client.admin().create_topic("orders.large", large).await?;
+    all_become(HealthStatus::OverLimit).await?;
+    let refused = builder("billing").build().await.err().context("a new member was accepted")?;
+    ensure!(refused.reason() == Some(Reason::LimitReached), "{refused}");
+    publish(&client, "orders.eu", "eu").await?;
+    all_get("orders.eu").await?;
+
+    // A topic that came meanwhile is read from its first record, at the latest when there is room.
+    create_with(&client, "orders.us", 1, "us").await?;
+    client.admin().delete_topic("orders.large").await?;
+    all_get("orders.us").await?;
+    all_become(HealthStatus::Healthy).await?;
     cluster.finish().await
 }
 

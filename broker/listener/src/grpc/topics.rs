@@ -10,10 +10,11 @@ use busbar_proto::{
     ops::{
         AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, AnnounceDiscardRequest,
         AnnounceDiscardResponse, CreateConfiguredTopicRequest, CreateTopicRequest, CreateTopicWithDefaultsRequest,
-        DescribeTopicConfigsRequest, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
-        GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
-        ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse, TopicConfigList,
-        TrimTopicRequest, TrimTopicResponse, WatchTopicsRequest, WatchTopicsResponse,
+        DescribeTopicConfigsRequest, ExcludeFromPatternsRequest, ExcludeFromPatternsResponse,
+        GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest, GetRemoteStatusResponse,
+        GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
+        ListTopicAncestorsRequest, ListTopicAncestorsResponse, TopicConfigList, TrimTopicRequest, TrimTopicResponse,
+        WatchTopicsRequest, WatchTopicsResponse,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -144,6 +145,18 @@ impl Topics for TopicsService {
         let mut response = AddCompanionTopicResponse::default();
         response.without_backup =
             self.broker.relations.add_companion(&context, topic.as_str(), companion.as_str()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn exclude_from_patterns(
+        &self,
+        request: Request<ExcludeFromPatternsRequest>,
+    ) -> Result<Response<ExcludeFromPatternsResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topic = validate::topic_name(&request.topic)?;
+
+        let mut response = ExcludeFromPatternsResponse::default();
+        response.has_records = self.broker.relations.exclude_from_patterns(&context, topic.as_str()).await?;
         Ok(Response::new(response))
     }
 

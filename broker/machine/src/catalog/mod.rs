@@ -102,8 +102,9 @@ pub use restores::{
 pub use room::SweepCommand;
 pub use topics::{
     ALL_REPLICAS, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Durability, GROUPS_TOPIC, Growth,
-    MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig,
-    TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
+    MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration,
+    RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list,
+    shorten_replica_lists,
 };
 pub use users::{EARLIER_TOKENS_MAX, USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};

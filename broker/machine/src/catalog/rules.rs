@@ -130,6 +130,9 @@ impl Catalog {
         if self.feature_level < FeatureLevel::V12 && level >= FeatureLevel::V12 {
             self.deleted_topics.distrust_uploads();
         }
+        if self.feature_level < FeatureLevel::V13 && level >= FeatureLevel::V13 {
+            self.topics.exclude_companions_from_patterns();
+        }
 
         self.feature_level = level;
         Ok(Changed(Outcome::FeatureLevelRaised { level }))

@@ -322,6 +322,26 @@ fn only_an_automatic_companion_follows_its_owner_and_a_deletion_ends_the_relatio
 }
 
 #[test]
+fn level_13_excludes_the_companions_from_patterns_with_stable_bytes() {
+    let failed = start(|wanted| {
+        wanted.name = "failed".to_owned();
+        wanted.id = OTHER;
+        wanted.config = TopicConfig::default();
+    });
+    let companion = "failed".parse().unwrap();
+    let add = RelationCommand::AddCompanion { topic: TOPIC, companion, upload: CompanionUpload::Manual };
+    let mut catalog = cluster_at_level(FeatureLevel::V12);
+    apply_all(&mut catalog, [start(|_| {}), failed, Command::Relation(add)]);
+    assert_eq!(catalog.topics().by_id(OTHER).unwrap().matches_patterns(), None);
+
+    let raise = Command::RaiseFeatureLevel { level: FeatureLevel::V13, nodes: catalog.nodes().ids().collect() };
+    apply_all(&mut catalog, [raise]);
+    assert_eq!(catalog.topics().by_id(OTHER).unwrap().matches_patterns(), Some(false));
+    assert_eq!(catalog.topics().by_id(TOPIC).unwrap().matches_patterns(), None);
+    assert_stores(&catalog.encode(), r#""properties":{"busbar.match.patterns":"false"}"#);
+}
+
+#[test]
 fn only_a_stopped_cluster_is_taken_over_and_no_late_command_undoes_that() {
     let mut catalog = cluster();
     let stop = |take_overs| BucketCommand::Stop { evidence: "s3://b/c".to_owned(), take_overs };

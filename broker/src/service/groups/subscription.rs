@@ -59,7 +59,7 @@ impl Subscription {
             }
 
             let machine = shard.read();
-            let started = machine.group(&self.join.group).map(|group| self.started_at_join(catalog, group));
+            let started = machine.group(&self.join.group).map(|group| self.started_at_join(group));
             self.command(catalog, &machine, self.join.member, None, started.unwrap_or_default()).map(Some)
         })
     }
@@ -152,19 +152,9 @@ impl Subscription {
     }
 
     /// The topics that have appeared while the group had no member, or while this member had no stream. A group that
-    /// has not begun has none: its members choose where it starts.
-    ///
-    /// A group that exists and has no topic left has begun too, because a deleted topic takes its offsets with it.
-    fn started_at_join(&self, catalog: &Catalog, group: &Group) -> BTreeSet<TopicId> {
+    /// exists has begun, even without an offset in a matched topic: its patterns may have matched nothing so far.
+    fn started_at_join(&self, group: &Group) -> BTreeSet<TopicId> {
         let known: BTreeSet<TopicId> = group.topics().collect();
-        let has_topics = catalog.topics().iter().any(|topic| known.contains(&topic.id));
-        let mut committed = group.partitions().iter().filter(|(_, position)| position.committed.is_some());
-        let has_begun = self.join.member.is_some()
-            || !has_topics
-            || committed.any(|(key, _)| self.matched.contains_key(&key.topic));
-        if !has_begun {
-            return BTreeSet::new();
-        }
 
         // A topic that is assigned and has no offset yet is left to its holder, which is looking up where to start.
         self.matched.keys().filter(|id| !known.contains(id)).copied().collect()

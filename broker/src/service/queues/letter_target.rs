@@ -17,7 +17,12 @@ use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
     cluster::LocalNode,
     queue::settings::{DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
-    service::{authorization::Authorizer, derived_topics, relations::Links},
+    service::{
+        authorization::Authorizer,
+        derived_topics,
+        pattern_exclusion::{Exclusion, exclude_if_empty},
+        relations::Links,
+    },
 };
 
 /// A dead-letter topic that exists, and may be used.
@@ -142,6 +147,7 @@ pub(super) async fn prepare(
     };
 
     back_up(&leader.shared, source, &target.name, chooser).await?;
+    exclude_from_patterns(&leader.shared, &target.name).await?;
     Ok(target)
 }
 
@@ -166,7 +172,8 @@ async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Records the chosen topic as a companion in the background, because that topic may hold earlier dead letters.
+/// Records the chosen topic as a companion in the background, because that topic may hold earlier dead letters. Also
+/// excludes the topic from patterns, so that the first dead letter need not wait for that.
 pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSettings) {
     let Some(chosen) = &settings.dead_letters else { return };
     let (target, Some(chooser)) = choose(leader, chosen) else { return };
@@ -178,7 +185,29 @@ pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSetti
         if let Err(refusal) = back_up(&shared, source.as_str(), &target, Some(&chooser)).await {
             tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
         }
+        if let Err(refusal) = exclude_from_patterns(&shared, &target).await {
+            tracing::debug!(%refusal, "{target} is not excluded from patterns yet");
+        }
     });
+}
+
+/// Fails if the dead letters should wait, because the first of them ends the chance to exclude `target`.
+async fn exclude_from_patterns(shared: &Shared, target: &str) -> Result<(), Refusal> {
+    let cause = match exclude_if_empty(&shared.node, target).await {
+        Ok(Exclusion::Made | Exclusion::Needless) => return Ok(()),
+        Ok(Exclusion::HasRecords) => "it had records before it was chosen".to_owned(),
+        Err(refusal) if refusal.reason == Reason::NoLeader => return Err(refusal),
+        Err(refusal) => refusal.message,
+    };
+
+    if shared.local_letters_log.note(shared.node.clock.now()).is_some() {
+        tracing::warn!(
+            cause,
+            "patterns match the dead-letter topic {target}: run `busbar topic config {target} --set \
+             busbar.match.patterns=false`, or set it to true"
+        );
+    }
+    Ok(())
 }
 
 /// Records `target` as a companion of `source`, with the rights of `chooser`. A *companion* is backed up and restored

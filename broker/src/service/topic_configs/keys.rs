@@ -1,6 +1,6 @@
 //! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
 
-use busbar_machine::catalog::{Durability, TopicConfig, UPLOAD_WITHIN_MS_MIN};
+use busbar_machine::catalog::{Durability, MATCH_PATTERNS, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 
 use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
 
@@ -85,7 +85,7 @@ pub fn items(list: &str) -> impl Iterator<Item = &str> {
 /// What Busbar does with a config.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// The config sets a field of the topic's [`TopicConfig`].
+    /// The config has an effect. All but [`MATCH_PATTERNS`] set a field of the topic's [`TopicConfig`].
     Applied,
     /// Accepted if a majority of the replicas satisfies it.
     Quorum,
@@ -164,6 +164,7 @@ macro_rules! keys {
 
 keys! {
     KEEP_LAST_RECORD, "", Boolean, "false", Applied, "whether compaction keeps a partition's last tombstone";
+    MATCH_PATTERNS, "", Boolean, "true", Applied, "whether a reader's pattern, such as orders.*, can match the topic";
     RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
     UPLOAD_WITHIN_MS, "", Long(UPLOAD_WITHIN_MS_MIN as i64), "", Applied,
         "with remote storage, the time within which a record is in the bucket";

@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{
-    ALL_REPLICAS, Cleanup, Durability, FeatureLevel, Properties, TimeConfig, Topic, TopicConfig, is_replica_list,
-    shorten_replica_lists,
+    ALL_REPLICAS, Cleanup, Durability, FeatureLevel, MATCH_PATTERNS, Properties, TimeConfig, Topic, TopicConfig,
+    is_replica_list, shorten_replica_lists,
 };
 use busbar_proto::{Reason, Refusal, limits};
 
@@ -199,6 +199,13 @@ impl<'a> TopicConfigs<'a> {
     /// The settings that the configs amount to, if the changes are allowed.
     pub fn checked_settings(&self) -> Result<TopicConfig, Refusal> {
         let settings = self.settings()?;
+        // Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
+        if self.overrides.contains_key(MATCH_PATTERNS)
+            && !self.unchanged.contains_key(MATCH_PATTERNS)
+            && self.level >= FeatureLevel::V3
+        {
+            self.level.require(FeatureLevel::V13)?;
+        }
         remote::check((self.node, self.level), (&self.unchanged, &self.overrides), &settings)?;
         Ok(settings)
     }

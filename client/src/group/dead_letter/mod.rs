@@ -99,6 +99,7 @@ impl DlqProducers {
             && wanted.names().len() == 0
         {
             let producer = build_producer(cluster, name).await?;
+            companion_topic::exclude_from_patterns(cluster, name).await;
             dlq.producers.lock().insert(ANY_SOURCE.to_owned(), producer);
         }
         Ok(dlq)
@@ -132,20 +133,13 @@ impl DlqProducers {
         }
 
         let producer = if let Some(shared) = self.chosen_producer() {
-            self.announce(cluster, source).await;
+            companion_topic::register(cluster, source, &name).await;
             shared
         } else {
             open_producer(cluster, source, &name, &self.policy).await?
         };
         self.producers.lock().insert(source.to_owned(), producer);
         Ok(())
-    }
-
-    /// Tells the cluster that a chosen dead-letter topic has the dead letters of `source`.
-    pub(super) async fn announce(&self, cluster: &Arc<Cluster>, source: &str) {
-        if let DeadLetterPolicy::Topic(name) = &self.policy {
-            companion_topic::register(cluster, source, name).await;
-        }
     }
 
     /// A producer for the chosen dead-letter topic, which all sources can share.

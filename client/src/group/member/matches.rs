@@ -15,7 +15,6 @@ pub(in crate::group) fn follow(member: &Arc<Member>) {
 
 async fn run(member: Arc<Member>, set: Arc<TopicSet>) {
     let mut changes = set.subscribe();
-    let mut announced: BTreeSet<Arc<str>> = BTreeSet::new();
     loop {
         abandon_former_topics(&member).await;
 
@@ -23,16 +22,6 @@ async fn run(member: Arc<Member>, set: Arc<TopicSet>) {
         let is_read = |topic: &str| names.contains(topic) || member.options.topics.iter().any(|it| it == topic);
         member.controls.retain(is_read);
         member.dlq.retain(is_read);
-
-        // Other readers' patterns leave a chosen dead-letter topic out only while it is some topic's companion. With
-        // one source, they would read it between the deletion of that source and the next announcement.
-        let sources: BTreeSet<Arc<str>> = names.first().into_iter().chain(names.last()).cloned().collect();
-        for source in &sources {
-            if !announced.contains(source) {
-                member.dlq.announce(&member.cluster, source).await;
-            }
-        }
-        announced = sources;
 
         if changes.changed().await.is_err() {
             return;

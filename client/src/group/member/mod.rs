@@ -82,6 +82,8 @@ pub(super) struct Options {
     pub(super) wanted: TopicSelection,
     /// Only if the member has patterns.
     pub(super) matched: Option<Arc<TopicSet>>,
+    /// The partitions that the named topics had when a group's member started.
+    pub(super) named_partitions: usize,
     pub(super) member_name: String,
     pub(super) version: Option<String>,
     pub(super) session_timeout: Option<Duration>,

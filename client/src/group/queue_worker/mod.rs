@@ -17,12 +17,13 @@ pub(super) mod session;
 mod state;
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use busbar_delivery::{breaker::Admission, state::WAIT_MAX};
-use busbar_proto::Offset;
+use busbar_proto::{Offset, limits::GROUP_PARTITIONS_MAX};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -83,10 +84,34 @@ impl QueueWorker {
     /// The named and the matched topics, and their replay topics.
     fn all_topics(&self) -> Vec<Arc<TopicWatch>> {
         let mut topics = self.topics.lock().clone();
-        topics.extend(self.member.options.matched.iter().flat_map(|set| set.topics()));
+        topics.extend(self.fitting_matches());
         let replays = self.queue.replays().of(&topics);
         topics.extend(replays);
         topics
+    }
+
+    pub(super) fn named_partitions(&self) -> usize {
+        self.topics.lock().iter().map(|topic| topic.view().partitions() as usize).sum()
+    }
+
+    /// The matched topics that the worker has, and the new ones for which the queue has room. A request for more
+    /// partitions would be refused as a whole, so one new topic would stop all workers.
+    fn fitting_matches(&self) -> Vec<Arc<TopicWatch>> {
+        let Some(set) = &self.member.options.matched else { return Vec::new() };
+        let listed: BTreeSet<_> = self.listed.lock().iter().map(|topic| topic.view().id).collect();
+        let (mut fitting, new): (Vec<_>, Vec<_>) =
+            set.topics().into_iter().partition(|topic| listed.contains(&topic.view().id));
+
+        let matched: usize = fitting.iter().map(|topic| topic.view().partitions() as usize).sum();
+        let mut total = self.named_partitions() + matched;
+        for topic in new {
+            let partitions = topic.view().partitions() as usize;
+            if total + partitions <= GROUP_PARTITIONS_MAX {
+                total += partitions;
+                fitting.push(topic);
+            }
+        }
+        fitting
     }
 
     fn is_closing(&self) -> bool {

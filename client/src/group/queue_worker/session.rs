@@ -50,6 +50,9 @@ pub(in crate::group) async fn join(
         settings => settings?,
     };
     options::adopt(&mut options, &settings);
+    if let Some(set) = options.matched.take() {
+        options.matched = Some(queue.without_dead_letters(&options.wanted, set).await?);
+    }
 
     let wants_dead_letters = *dead_letter != DeadLetterPolicy::Off;
     // An empty topic name turns the queue's dead letters off.
@@ -71,7 +74,7 @@ pub(in crate::group) async fn join(
     let has_moving_start = is_moving_start(setting(&settings, START_SETTING), member.options.from);
     if let Some(set) = &member.options.matched {
         worker.queue.keep_set(member.options.wanted.clone(), set.clone());
-        let starting = if has_moving_start { worker.queue.starting_topics(set).await? } else { set.topics() };
+        let starting = worker.queue.starting_topics(set).await?.unwrap_or_else(|| set.topics());
         *worker.listed.lock() = starting;
     }
 
@@ -200,7 +203,7 @@ impl QueueWorker {
         loop {
             self.listed.lock().retain(|topic| !topic.view().gone);
             let listed: BTreeSet<_> = self.listed.lock().iter().map(|topic| topic.view().id).collect();
-            let mut added = set.topics();
+            let mut added = self.fitting_matches();
             added.retain(|topic| !listed.contains(&topic.view().id));
 
             if let Err(error) = self.queue.open_partitions(&added, &request, FIRST_TIMEOUT).await {

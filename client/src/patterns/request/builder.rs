@@ -14,9 +14,11 @@ use super::{
 use crate::{
     admin::TopicOptions,
     cluster::{Cluster, connect},
+    companion_topic,
     consumer::{ConsumerBuilder, StartAt},
     error::ClientError,
     group::{DeadLetterPolicy, GroupBuilder},
+    patterns::access,
     producer::{Producer, ProducerBuilder},
     runtime::task::Kind,
 };
@@ -107,6 +109,10 @@ impl RequesterBuilder {
             let (reply_topic, partitions) = match reply_topic {
                 Some(name) => {
                     let partitions = reply_topic::partitions(&cluster, &name).await?;
+                    // Under ACLs a requester needs no right to publish replies, so this is left to the responder.
+                    if access::profile(&cluster).await.is_ok_and(|profile| !profile.enforced) {
+                        companion_topic::exclude_from_patterns(&cluster, &name).await;
+                    }
                     (name, partitions)
                 }
                 None => {

@@ -25,8 +25,9 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
+    companion_topic,
     consumer::ConsumedRecord,
-    error::{DeliveryError, SendError},
+    error::{ClientError, DeliveryError, SendError},
     group::SettleError,
     producer::{Delivery, Producer, ProducerBuilder},
     record::Record,
@@ -324,9 +325,7 @@ impl Replier {
             slot
         };
 
-        // `addressed` keeps the cluster's policies from diverting a reply to a topic that the requester does not read.
-        let build = || ProducerBuilder::new(self.core.cluster.clone(), topic.as_str().to_owned()).addressed().build();
-        match slot.get_or_try_init(build).await {
+        match slot.get_or_try_init(|| open_producer(&self.core.cluster, topic.as_str())).await {
             // A `close` during the build has missed this producer, and would not wait for its replies.
             Ok(_) if self.core.producers.lock().closed => Err(ReplyError::Closed),
             Ok(producer) => Ok((slot.clone(), producer.clone())),
@@ -336,6 +335,13 @@ impl Replier {
             }
         }
     }
+}
+
+async fn open_producer(cluster: &Arc<Cluster>, topic: &str) -> Result<Producer, ClientError> {
+    // `addressed` keeps the cluster's policies from diverting a reply to a topic that the requester does not read.
+    let producer = ProducerBuilder::new(cluster.clone(), topic.to_owned()).addressed().build().await?;
+    companion_topic::exclude_from_patterns(cluster, topic).await;
+    Ok(producer)
 }
 
 #[cfg(test)]

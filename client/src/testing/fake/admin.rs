@@ -50,10 +50,9 @@ impl State {
             self.rebalance(&group);
         }
         for queue in self.queues.values_mut() {
-            queue.has_lost_offsets |= queue.partitions.keys().any(|(topic, _)| topic == name);
+            queue.has_begun |= queue.partitions.keys().any(|(topic, _)| topic == name);
             queue.partitions.retain(|(topic, _), _| topic != name);
         }
-        self.companions.retain(|(owner, companion)| owner != name && companion != name);
         self.follow_patterns();
         Ok(())
     }

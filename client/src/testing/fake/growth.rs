@@ -4,9 +4,10 @@ use busbar_proto::{
     Reason, Refusal, TopicSelection,
     ops::{
         AddCompanionTopicRequest, AddCompanionTopicResponse, AnnounceDiscardRequest, AnnounceDiscardResponse,
-        GetPartitionCountsRequest, GetPartitionCountsResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
-        ListTopicAncestorsRequest, ListTopicAncestorsResponse, PartitionSet, TrimTopicRequest, TrimTopicResponse,
-        TrimmedPartition, WatchTopicsRequest, WatchTopicsResponse, topics_server::Topics,
+        ExcludeFromPatternsRequest, ExcludeFromPatternsResponse, GetPartitionCountsRequest, GetPartitionCountsResponse,
+        ListPartitionSetsRequest, ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse,
+        PartitionSet, TrimTopicRequest, TrimTopicResponse, TrimmedPartition, WatchTopicsRequest, WatchTopicsResponse,
+        topics_server::Topics,
     },
     v1,
 };
@@ -62,16 +63,21 @@ impl Topics for Service {
         Ok(Response::new(AnnounceDiscardResponse::default()))
     }
 
+    /// The fake has no backups.
     async fn add_companion_topic(
         &self,
-        request: Request<AddCompanionTopicRequest>,
+        _: Request<AddCompanionTopicRequest>,
     ) -> Result<Response<AddCompanionTopicResponse>, Status> {
-        let request = request.into_inner();
-        self.shared.edit(|state| {
-            state.companions.insert((request.topic, request.companion));
-            state.follow_patterns();
-        });
         Ok(Response::new(AddCompanionTopicResponse::default()))
+    }
+
+    async fn exclude_from_patterns(
+        &self,
+        request: Request<ExcludeFromPatternsRequest>,
+    ) -> Result<Response<ExcludeFromPatternsResponse>, Status> {
+        let mut response = ExcludeFromPatternsResponse::default();
+        response.has_records = !self.shared.edit(|state| state.exclude_if_empty(&request.get_ref().topic));
+        Ok(Response::new(response))
     }
 
     async fn watch_topics(

@@ -9,13 +9,22 @@ use tonic::Status;
 use super::{Shared, State};
 
 impl State {
-    /// The matched topics, without those that were chosen for dead letters or journals.
+    /// The matched topics, without those that are excluded from patterns.
     fn matching_topics(&self, selection: &TopicSelection) -> Vec<String> {
-        let is_chosen = |name: &str| {
-            self.companions.iter().any(|(_, companion)| companion == name)
-                || self.queues.values().any(|queue| queue.has_chosen(name))
-        };
-        self.topics.keys().filter(|name| selection.matches(name) && !is_chosen(name)).cloned().collect()
+        let matched = self.topics.iter().filter(|(name, topic)| topic.matches_patterns && selection.matches(name));
+        matched.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Excludes a topic from patterns, unless it has had a record. Returns false if patterns go on matching it.
+    pub(super) fn exclude_if_empty(&mut self, name: &str) -> bool {
+        let Some(topic) = self.topics.get_mut(name).filter(|topic| topic.matches_patterns) else { return true };
+        if topic.partitions.iter().any(|partition| partition.log.end() > 0) {
+            return false;
+        }
+
+        topic.matches_patterns = false;
+        self.follow_patterns();
+        true
     }
 
     /// The named and the matched topics of a member, and their replay topics. Once the group has begun, a topic that is
@@ -25,11 +34,7 @@ impl State {
         let counts: Vec<usize> = matched.iter().map(|topic| self.topics[topic].partitions.len()).collect();
 
         let group = self.group(name);
-        // A deleted topic takes its offsets with it, so a group that has had members may have none left.
-        let has_no_topic_left = group.generation > 0 && group.committed.is_empty() && group.targets.is_empty();
-        let has_begun = is_running
-            || has_no_topic_left
-            || group.committed.keys().any(|(topic, _)| matched.binary_search(topic).is_ok());
+        let has_begun = is_running || group.generation > 0 || !group.committed.is_empty();
         let known: BTreeSet<String> = group.targets.keys().map(|(topic, _)| topic.clone()).collect();
         for (topic, count) in matched.iter().zip(counts).filter(|(topic, _)| has_begun && !known.contains(*topic)) {
             for partition in 0..count as u32 {

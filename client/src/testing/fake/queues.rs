@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use busbar_delivery::{breaker::RecordId, outage::Detector, window::Clock};
 use busbar_proto::{
-    NodeId, PartitionId, Reason, Refusal,
+    NodeId, PartitionId, Reason, Refusal, TopicSelection,
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
     replay_topic::ReplayTopic,
@@ -35,8 +35,8 @@ pub(super) struct Queue {
     settings: QueueSettings,
     pub(super) workers: BTreeMap<String, Worker>,
     pub(super) partitions: BTreeMap<TopicPartition, Leases>,
-    /// A deleted topic took offsets with it. The queue still exists, even if it has no others.
-    pub(super) has_lost_offsets: bool,
+    /// The queue exists even without offsets: a deleted topic took them with it, or its patterns have matched nothing.
+    pub(super) has_begun: bool,
     /// The outage detector of each topic.
     outages: BTreeMap<String, Detector>,
     /// For lease ids and backoffs.
@@ -55,7 +55,7 @@ impl Default for Queue {
             settings: QueueSettings::default(),
             workers: BTreeMap::new(),
             partitions: BTreeMap::new(),
-            has_lost_offsets: false,
+            has_begun: false,
             outages: BTreeMap::new(),
             entropy,
         }
@@ -66,12 +66,6 @@ impl Queue {
     /// Whether the queue has a worker or a partition, and not only settings.
     pub(super) fn is_used(&self) -> bool {
         !self.workers.is_empty() || !self.partitions.is_empty()
-    }
-
-    /// Whether the settings name this topic for the dead letters of the queue, or of a topic that it reads.
-    pub(super) fn has_chosen(&self, name: &str) -> bool {
-        let mut sources = self.partitions.keys().map(|(topic, _)| topic.as_str()).chain([""]);
-        sources.any(|it| self.settings.dead_letter_topic(it).as_deref() == Some(name))
     }
 
     /// The topic's jobs whose results may still show an outage.
@@ -137,6 +131,9 @@ impl State {
         };
 
         let key = (self.name_of(&wire.topic_id).cloned().unwrap_or_default(), wire.partition);
+        if let Some(name) = settings.dead_letter_topic(&key.0).filter(|name| TopicSelection::can_match(name)) {
+            self.exclude_if_empty(&name);
+        }
         self.start_queue(&request.group, key.clone(), start);
         Ok(key)
     }
@@ -176,6 +173,7 @@ impl State {
         let target_name = self.queue(group).settings.dead_letter_topic(source_topic);
         if let Some(name) = &target_name {
             self.ensure_dead_letter_topic(source_topic, name)?;
+            self.exclude_if_empty(name);
         }
 
         let Some(leases) = self.queues.get_mut(group).and_then(|queue| queue.partitions.get_mut(key)) else {
@@ -297,7 +295,9 @@ impl State {
     fn heartbeat(&mut self, request: ops::WorkerHeartbeatRequest) -> Result<(), Refusal> {
         self.refuse_group(&request.group)?;
         let listed_until = Instant::now() + self.spanning_heartbeats(SESSION_TIMEOUT);
-        let workers = &mut self.queue(&request.group).workers;
+        let queue = self.queue(&request.group);
+        queue.has_begun |= request.has_patterns;
+        let workers = &mut queue.workers;
         if request.leave {
             workers.remove(&request.worker);
             return Ok(());
@@ -312,7 +312,7 @@ impl State {
     }
 
     fn describe_queue(&mut self, name: &str) -> Result<ops::DescribeQueueResponse, Refusal> {
-        let queue = self.queues.get(name).filter(|queue| queue.is_used() || queue.has_lost_offsets);
+        let queue = self.queues.get(name).filter(|queue| queue.is_used() || queue.has_begun);
         let queue = queue.ok_or_else(|| Refusal::new(Reason::UnknownGroup, format!("there is no queue {name:?}")))?;
         let mut response = ops::DescribeQueueResponse::default();
         response.workers = queue.workers.values().map(|worker| worker.described.clone()).collect();
@@ -429,7 +429,6 @@ impl Queues for Service {
 
             let rules = queue.settings.rules();
             queue.partitions.values_mut().for_each(|leases| leases.rules = rules);
-            state.follow_patterns();
             Ok(Response::new(ops::SetQueueSettingsResponse::default()))
         })
     }

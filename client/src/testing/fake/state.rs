@@ -1,7 +1,7 @@
 //! What all nodes share: topics, producers, groups, queues and transactions, and the faults that are scripted.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
@@ -28,6 +28,8 @@ pub(crate) struct Topic {
     pub(crate) earlier_counts: Vec<u32>,
     /// While set, every publish to the topic meets this fault.
     pub(crate) publish_fault: Option<PublishFault>,
+    /// False once the topic is excluded from patterns.
+    pub(super) matches_patterns: bool,
 }
 
 impl Topic {
@@ -82,8 +84,6 @@ pub(crate) struct State {
     pub(crate) topics: BTreeMap<String, Topic>,
     /// The earlier ids of every topic. The fake restores nothing, so only a test sets them.
     pub(crate) ancestors: Vec<busbar_proto::ops::TopicAncestor>,
-    /// Each recorded dead-letter topic or journal, after the topic that it belongs to.
-    pub(super) companions: BTreeSet<(String, String)>,
     /// Numbers the topics, so that no id is used twice.
     topics_created: u128,
     pub(super) next_producer: i64,
@@ -177,6 +177,7 @@ impl State {
             config,
             partitions: (0..partitions).map(|_| Partition { leader: 1, epoch: 1, ..Partition::default() }).collect(),
             earlier_counts: Vec::new(),
+            matches_patterns: true,
             publish_fault: None,
         };
 

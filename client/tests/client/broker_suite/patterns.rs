@@ -7,6 +7,15 @@ use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, PullOptions, Settle,
 
 use super::{dead_letters, next, text, topic_with, until};
 
+const NO_VALUES: [&str; 0] = [];
+
+fn latest(wait: Duration) -> PullOptions {
+    let mut options = PullOptions::default();
+    options.start = StartAt::Latest;
+    options.wait = wait;
+    options
+}
+
 async fn publish(client: &Client, topic: &str, value: &'static str) -> anyhow::Result<()> {
     client.producer(topic).build().await?.send_and_wait(value).await?;
     Ok(())
@@ -77,22 +86,13 @@ pub(super) async fn a_queue_follows_its_pattern(client: &Client, name: &str) -> 
 
 pub(super) async fn a_pull_follows_its_pattern(client: &Client, name: &str) -> anyhow::Result<()> {
     let pattern = format!("{name}.*");
-    let options = |wait| {
-        let mut options = PullOptions::default();
-        options.start = StartAt::Latest;
-        options.wait = wait;
-        options
-    };
-    let pulled = client.queue(name).pull(&[&pattern], options(Duration::ZERO)).await?;
-    ensure!(pulled.is_empty(), "records without a topic: {pulled:?}");
-
     topic_with(client, &format!("{name}.old"), ["before the start"]).await?;
     let queue = client.queue(name);
-    let pulled = queue.pull(&[&pattern], options(Duration::ZERO)).await?;
+    let pulled = queue.pull(&[&pattern], latest(Duration::ZERO)).await?;
     ensure!(pulled.is_empty(), "records from before the start: {pulled:?}");
 
     topics_come_and_go(client, name, async || {
-        let leased = queue.pull(&[&pattern], options(Duration::from_secs(100))).await?.pop().context("no record")?;
+        let leased = queue.pull(&[&pattern], latest(Duration::from_secs(100))).await?.pop().context("no record")?;
         queue.settle(vec![(leased.receipt, Settle::Ack)]).await.remove(0)?;
         Ok(text(&leased.record))
     })
@@ -116,11 +116,20 @@ pub(super) async fn a_reader_follows_its_pattern(client: &Client, name: &str) ->
 
 pub(super) async fn a_pattern_leaves_out_dead_letters_and_replies(client: &Client, name: &str) -> anyhow::Result<()> {
     let topic = |suffix: &str| format!("{name}.{suffix}");
-    for suffix in ["a", "a.dlq", "a.dlq.replays", "a.replies", "failed", "failed-jobs", "test"] {
+    for suffix in ["a", "a.dlq", "a.dlq.replays", "a.replies", "test"] {
         topic_with(client, &topic(suffix), ["value"]).await?;
     }
+    for suffix in ["answers", "failed", "failed-jobs"] {
+        topic_with(client, &topic(suffix), NO_VALUES).await?;
+    }
+    client.requester(topic("a")).reply_topic(topic("answers")).build().await?;
+
     let setting = ("errors.deadletterqueue.topic.name".into(), Some(topic("failed-jobs")));
     client.queue(topic("queue")).configure(vec![setting]).await?;
+    let mut worker = client.group(topic("queue")).topics([topic("a")]).queue().build().await?;
+    next(&mut worker).await?.reject("malformed")?;
+    worker.close().await?;
+    client.consumer(topic("failed-jobs")).build().await?.next().await?.context("closed")?;
 
     let wanted = [topic("*"), format!("!{}", topic("test"))];
     let chosen = DeadLetterPolicy::Topic(topic("failed"));
@@ -129,12 +138,42 @@ pub(super) async fn a_pattern_leaves_out_dead_letters_and_replies(client: &Clien
     ensure!(member.assignment() == [(topic("a"), 0)], "{:?}", member.assignment());
     record.reject("malformed")?;
     until(async || Ok(member.stats().dead_lettered == 1)).await?;
+    member.close().await?;
 
-    // Other readers leave the chosen topic out too, unless they name it.
+    // Other readers leave the chosen topics out too, unless they name them.
     let reader = client.multi_consumer(&wanted).build().await?;
     ensure!(reader.topics().into_iter().eq([topic("a")]), "{:?}", reader.topics());
     let reader = client.multi_consumer([topic("a*"), topic("a"), topic("a.dlq")]).build().await?;
     ensure!(reader.topics().into_iter().eq([topic("a"), topic("a.dlq")]), "{:?}", reader.topics());
+
+    client.admin().delete_topic(&topic("a")).await?;
+    let matched = client.matching_topics(&wanted).await?;
+    ensure!(matched.is_empty(), "without their source: {matched:?}");
+    Ok(())
+}
+
+pub(super) async fn a_topic_with_records_is_not_hidden_by_a_choice(client: &Client, name: &str) -> anyhow::Result<()> {
+    let source = format!("{name}.a");
+    let busy = format!("{name}.busy");
+    topic_with(client, &source, ["job"]).await?;
+    topic_with(client, &busy, ["ordinary"]).await?;
+    let pattern = [format!("{name}.*")];
+
+    client.group(name).topics([&source]).dead_letter(DeadLetterPolicy::Topic(busy.clone())).build().await?;
+    client.requester(source.clone()).reply_topic(busy.clone()).build().await?;
+
+    // The queue itself leaves out the topic of its dead letters.
+    let queue = client.queue(format!("{name}-queue"));
+    queue.configure(vec![("errors.deadletterqueue.topic.name".into(), Some(busy.clone()))]).await?;
+    let mut worker = client.group(queue.name()).topics(&pattern).queue().build().await?;
+    next(&mut worker).await?.reject("malformed")?;
+    worker.close().await?;
+    queue.pull(&[&pattern[0]], latest(Duration::ZERO)).await?;
+    let read: Vec<String> = queue.describe().await?.partitions.into_iter().map(|it| it.topic).collect();
+    ensure!(read == [source.clone()], "{read:?}");
+
+    let matched = client.matching_topics(&pattern).await?;
+    ensure!(matched.iter().eq([&source, &busy]), "{matched:?}");
     Ok(())
 }
 
@@ -169,5 +208,45 @@ pub(super) async fn a_topic_that_came_during_a_restart_is_read_whole(
         let mut member = builder.build().await?;
         ensure!(text(&*next(&mut member).await?) == "only");
     }
+    Ok(())
+}
+
+/// Each reader begins before its pattern's first match, with and without a named topic, and returns after that match.
+pub(super) async fn the_start_applies_only_when_a_group_begins(client: &Client, name: &str) -> anyhow::Result<()> {
+    let named = format!("{name}-named");
+    let pattern = format!("{name}.*");
+    topic_with(client, &named, ["before the start"]).await?;
+
+    let mut builders = Vec::new();
+    let mut pulls = Vec::new();
+    for topics in [vec![pattern.as_str()], vec![pattern.as_str(), named.as_str()]] {
+        let group = |kind: &str| format!("{name}-{kind}-{}", topics.len());
+        for builder in [client.group(group("group")), client.group(group("queue")).queue()] {
+            let builder = builder.topics(topics.clone()).from(StartAt::Latest);
+            builder.clone().build().await?.close().await?;
+            builders.push(builder);
+        }
+
+        let queue = group("pull");
+        let pulled = client.queue(queue.clone()).pull(&topics, latest(Duration::ZERO)).await?;
+        ensure!(pulled.is_empty(), "records from before the start: {pulled:?}");
+        pulls.push((queue, topics));
+    }
+
+    topic_with(client, &format!("{name}.new"), ["first"]).await?;
+    for builder in builders {
+        let mut member = builder.build().await?;
+        ensure!(text(&*next(&mut member).await?) == "first");
+    }
+    for (queue, topics) in pulls {
+        let queue = client.queue(queue);
+        let leased = queue.pull(&topics, latest(Duration::from_secs(100))).await?.pop().context("no record")?;
+        ensure!(text(&leased.record) == "first");
+        ensure!(queue.describe().await?.workers.is_empty(), "a pull is listed as a worker");
+    }
+
+    // A new queue that names a topic too still starts at the end of what matches now.
+    let pulled = client.queue(name).pull(&[&pattern, &named], latest(Duration::ZERO)).await?;
+    ensure!(pulled.is_empty(), "records from before the start: {pulled:?}");
     Ok(())
 }

@@ -175,6 +175,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
         "Topics/AddCompanionTopic", "publish v, subscribe t",
             AddCompanionTopicRequest { topic: "t".into(), companion: "v".into() };
+        "Topics/ExcludeFromPatterns", "publish v", ExcludeFromPatternsRequest { topic: "v".into() };
         "Topics/AnnounceDiscard", "subscribe t, publish t.replays", AnnounceDiscardRequest { topic: "t".into() };
         "Topics/ListTopicAncestors", "publish t", ListTopicAncestorsRequest { topic_id: id() };
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };

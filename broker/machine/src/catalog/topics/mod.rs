@@ -20,7 +20,7 @@ pub use self::{
     changes::{Changes, ConfigChange},
     companions::{CompanionUpload, Companions},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
-    properties::{ALL_REPLICAS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
+    properties::{ALL_REPLICAS, MATCH_PATTERNS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{RemoteConfig, UPLOAD_WITHIN_MS_MIN},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},

@@ -1,5 +1,5 @@
 //! A topic's properties: the configs that Kafka clients have set, as text. What Busbar acts on is also in the
-//! topic's [`TopicConfig`], which wins.
+//! topic's [`TopicConfig`], which wins. Only [`MATCH_PATTERNS`] has no setting there.
 //!
 //! Invariant: properties are bounded for each topic and in total, because the catalog's snapshot travels in one message.
 
@@ -23,6 +23,9 @@ const PUNCTUATION_BYTES: usize = 6;
 /// Stands for a list of throttled replicas that is too long to store. The move rate applies to all of them anyway.
 pub const ALL_REPLICAS: &str = "*";
 
+/// The property that keeps a topic out of all readers' patterns if it is `false`. From feature level 13.
+pub const MATCH_PATTERNS: &str = "busbar.match.patterns";
+
 /// Values by name.
 pub type Properties = BTreeMap<String, String>;
 
@@ -45,6 +48,18 @@ pub struct Reconfiguration {
 }
 
 impl Topic {
+    /// Whether patterns may match the topic; `None` until that is chosen, which means yes.
+    pub fn matches_patterns(&self) -> Option<bool> {
+        self.properties.get(MATCH_PATTERNS).map(|value| value != "false")
+    }
+
+    /// The topic's properties, changed so that no pattern matches the topic.
+    pub fn properties_without_patterns(&self) -> Properties {
+        let mut properties = self.properties.clone();
+        properties.insert(MATCH_PATTERNS.to_owned(), false.to_string());
+        properties
+    }
+
     /// Whether one topic may have so many bytes of properties.
     pub fn has_room_for(properties: &Properties, level: FeatureLevel) -> bool {
         let size = bytes(properties);
@@ -83,6 +98,18 @@ pub fn shorten_replica_lists(properties: &mut Properties) {
 impl Topics {
     pub(in crate::catalog) fn property_usage(&self) -> Usage {
         Usage { table: "topic_config_bytes", used: self.property_bytes, limit: TOTAL_BYTES_MAX }
+    }
+
+    /// Runs once, when the cluster reaches feature level 13. No pattern is in use yet, so no reader loses a topic.
+    pub(in crate::catalog) fn exclude_companions_from_patterns(&mut self) {
+        for topic in self.by_id.values_mut().filter(|topic| self.companions.contains(&topic.name)) {
+            let properties = topic.properties_without_patterns();
+            if Topic::has_room_for(&properties, FeatureLevel::V13) {
+                topic.properties = properties;
+                topic.changes.record_unnumbered();
+            }
+        }
+        self.recount();
     }
 }
 
