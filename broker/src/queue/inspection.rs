@@ -28,7 +28,7 @@ pub(crate) fn inspect(partition: &QueuePartition, offset: Offset, clock: &Clock)
     let mut inspection = if is_done {
         inspect_done(source.delayed, source.removed, offset)
     } else if let Some(job) = source.jobs.get(offset) {
-        of_job(partition, job, clock)
+        of_job(partition, offset, job, clock)
     } else {
         of_unread(partition)
     };
@@ -85,7 +85,7 @@ fn of_unread(partition: &QueuePartition) -> RecordInspection {
     inspection
 }
 
-fn of_job(partition: &QueuePartition, job: &Job, clock: &Clock) -> RecordInspection {
+fn of_job(partition: &QueuePartition, offset: Offset, job: &Job, clock: &Clock) -> RecordInspection {
     let (stage, until) = match &job.phase {
         Phase::NotDue { due_ms } => (RecordStage::NotDue, Some(clock.at_shared_ms(*due_ms))),
         Phase::Due { .. } if job.is_behind_key => (RecordStage::BehindKey, None),
@@ -109,6 +109,8 @@ fn of_job(partition: &QueuePartition, job: &Job, clock: &Clock) -> RecordInspect
         }
         RecordStage::Backoff if matches!(job.phase, Phase::Backoff { cause: Pause::Unavailable, .. }) => {
             inspection.set_obstacle(Obstacle::Dependency);
+            let expected = partition.backlog.jobs.unavailable.expected_wait(offset, clock.now);
+            inspection.wait_ms = expected.unwrap_or(wait).as_millis() as u64;
         }
         RecordStage::Queued if job.is_suspect => inspection.set_obstacle(Obstacle::Isolation),
         RecordStage::Queued if job.is_tried && !partition.gate.has_budget(clock.now) => {

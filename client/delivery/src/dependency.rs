@@ -126,6 +126,17 @@ impl Unavailable {
         self.wake_all_at(now).into_iter().chain([self.probe_at(now)]).min()
     }
 
+    /// How long a record is expected to wait: until its backoff ends, or it is woken, or it is the probe.
+    pub fn expected_wait(&self, offset: Offset, now: Instant) -> Option<Duration> {
+        let until = self.records.get(&offset)?.until;
+        let ahead = self.waiting.range(..(until, offset)).count();
+        let probes = PROBE_INTERVAL.saturating_mul(ahead.try_into().unwrap_or(u32::MAX));
+        let as_probe = self.probe_at(now).saturating_duration_since(now).saturating_add(probes);
+
+        let end = self.wake_all_at(now).map_or(until, |at| at.min(until));
+        Some(end.saturating_duration_since(now).min(as_probe))
+    }
+
     fn probe_at(&self, now: Instant) -> Instant {
         self.probed_at.map_or(now, |at| at + PROBE_INTERVAL)
     }
@@ -200,6 +211,17 @@ mod tests {
         assert_eq!(unavailable.take_due(now), [Offset::new(1)]);
         unavailable.forget(Offset::new(1));
         assert_eq!(unavailable.take_due(now), [Offset::new(2)]);
+    }
+
+    #[test]
+    fn the_expected_wait_ends_with_a_probe_or_a_recovery() {
+        let now = Instant::now();
+        let mut unavailable = with_records(3, now);
+        let waits = [0, 2].map(|offset| unavailable.expected_wait(Offset::new(offset), now));
+        assert_eq!(waits, [Some(PROBE_INTERVAL), Some(3 * PROBE_INTERVAL)]);
+
+        unavailable.succeeded(Offset::new(0));
+        assert_eq!(unavailable.expected_wait(Offset::new(2), now), Some(Duration::ZERO));
     }
 
     #[test]

@@ -637,6 +637,12 @@ impl<R> Window<R> {
             _ => (Obstacle::Unspecified, None),
         };
 
+        if obstacle == Obstacle::Dependency
+            && let Some(wait) = self.unavailable.expected_wait(offset, clock.now)
+        {
+            inspection.wait_ms = wait.as_millis() as u64;
+        }
+
         inspection.set_obstacle(obstacle);
         inspection.blocking_offset = blocking.filter(|blocking| *blocking != offset).map(Offset::get);
         inspection
