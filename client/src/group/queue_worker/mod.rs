@@ -321,10 +321,11 @@ impl Lease {
         }
 
         let settle = Settle::from(settlement);
-        let (may_apply, is_first, holds_nothing) = worker.with_state(|state| {
+        let (may_apply, is_skipped, is_first, holds_nothing) = worker.with_state(|state| {
             let is_first = state.unsent.is_empty();
+            let is_skipped = state.is_skipped(self.id);
             let may_apply = state.settle(self.id, settle, now);
-            (may_apply, is_first, state.holds_nothing())
+            (may_apply, is_skipped, is_first, state.holds_nothing())
         });
 
         if is_first || holds_nothing {
@@ -339,9 +340,11 @@ impl Lease {
         if may_apply {
             return Ok(());
         }
-        worker.member.count_expired(1);
+        if !is_skipped {
+            worker.member.count_expired(1);
+        }
         worker.member.counters.stale.add(1);
-        Err(self.expired(record))
+        Err(self.ended(record, is_skipped))
     }
 
     pub(super) fn extend(&self, record: &ConsumedRecord, by: Duration) -> Result<(), SettleError> {
@@ -349,7 +352,7 @@ impl Lease {
         let now = self.worker.now();
         let is_running = self.worker.state.lock().extend(self.id, now + by.min(WAIT_MAX), now);
         self.worker.wake_driver.notify_one();
-        if is_running { Ok(()) } else { Err(self.expired(record)) }
+        if is_running { Ok(()) } else { Err(self.ended(record, self.worker.with_state(|it| it.is_skipped(self.id)))) }
     }
 
     pub(super) fn set_unstarted(&self, is_unstarted: bool) {
@@ -380,11 +383,15 @@ impl Lease {
         }
     }
 
-    fn expired(&self, record: &ConsumedRecord) -> SettleError {
+    fn ended(&self, record: &ConsumedRecord, is_skipped: bool) -> SettleError {
         let topic = record.topic().to_owned();
         let partition = record.partition();
         let offset = record.offset();
-        SettleError::Expired { topic, partition, offset, delivery: self.deliveries }
+        if is_skipped {
+            SettleError::Skipped { topic, partition, offset }
+        } else {
+            SettleError::Expired { topic, partition, offset, delivery: self.deliveries }
+        }
     }
 }
 

@@ -54,6 +54,7 @@ struct Held {
     /// When the response to the extension in flight is overdue.
     response_due: Option<Instant>,
     is_lost: bool,
+    is_skipped: bool,
 }
 
 /// A settlement that is not confirmed.
@@ -229,6 +230,7 @@ impl State {
             renew_at,
             response_due: None,
             is_lost: false,
+            is_skipped: false,
         };
         self.held.insert(self.last_number, held);
         Some((self.last_number, leased))
@@ -378,8 +380,16 @@ impl State {
                 held.renew_at = Some(now + held.until.saturating_duration_since(now) / 3);
             }
             None if now < held.until => held.renew_at = Some(now + AHEAD_TIMEOUT),
-            _ => held.is_lost = true,
+            _ => {
+                held.is_lost = true;
+                // While the lease runs, only an operator can have finished the record.
+                held.is_skipped = result == Some(Settled::AlreadyDone) && now < held.until;
+            }
         }
+    }
+
+    pub(super) fn is_skipped(&self, id: u64) -> bool {
+        self.held.get(&id).is_some_and(|held| held.is_skipped)
     }
 
     /// Records the result of a settlement, or why it has none.
@@ -543,6 +553,27 @@ mod tests {
 
         state.take(now).unwrap();
         assert_eq!(state.extended_until(), Some(now + LEASE));
+    }
+
+    #[test]
+    fn a_record_that_is_done_while_its_lease_runs_was_skipped() {
+        for (result, after, is_skipped) in [
+            (Settled::AlreadyDone, LEASE / 2, true),
+            (Settled::AlreadyDone, LEASE, false),
+            (Settled::NotHeld, LEASE / 2, false),
+        ] {
+            let mut state = State::default();
+            let now = Instant::now();
+            state.arrive(vec![leased(0, false)], now);
+            let (id, _) = state.take(now).unwrap();
+            state.extend(id, now + 2 * LEASE, now);
+            let renewal = state.renewals(now + LEASE / 2).0.remove(0);
+
+            state.renewed(&renewal, Some(result), now + after);
+
+            assert!(!state.extend(id, now + 2 * LEASE, now + after));
+            assert_eq!(state.is_skipped(id), is_skipped, "{result:?} after {after:?}");
+        }
     }
 
     #[test]
