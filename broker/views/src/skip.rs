@@ -1,7 +1,7 @@
 //! The result of skipping one record in a consumer group or a queue.
 
-use busbar_client::{Admin, ClientError};
-use busbar_proto::ops::SkipRecordRequest;
+use busbar_client::{Admin, ClientError, DeliveryState, GroupProgress};
+use busbar_proto::{ops::SkipRecordRequest, replay_topic::ReplayTopic};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -39,11 +39,48 @@ pub struct SkippedRecord {
 }
 
 impl SkippedRecord {
-    /// Skips a record, or only plans the skip.
+    /// Skips a record, or only plans the skip. If the record is finished and its replay is not, this skips the replay,
+    /// which handlers know by its original's position.
     ///
     /// # Errors
     /// The errors of [`Admin::skip_record`].
     pub async fn run(admin: &Admin, group: &str, options: SkipOptions) -> Result<Self, ClientError> {
+        let force = options.force;
+        let mut original = Self::run_at(admin, group, options).await?;
+        if original.skipped {
+            return Ok(original);
+        }
+        let Some(topic) = original.lagging_replay_topic(admin).await else { return Ok(original) };
+
+        let Self { partition, dry_run, .. } = original;
+        if let Some(offset) = original.unfinished_replay(admin).await {
+            return Self::run_at(admin, group, SkipOptions { topic, partition, offset, force, dry_run }).await;
+        }
+        original.warnings.push(format!(
+            "replays wait for the group, but none was found for this record; to skip one, find its offset with \
+             `busbar sub {topic} -o json`, and run `busbar group skip {group} {topic}/{partition}/OFFSET`"
+        ));
+        Ok(original)
+    }
+
+    /// The group's replay topic, if replays wait in the twin of the record's partition.
+    async fn lagging_replay_topic(&self, admin: &Admin) -> Option<String> {
+        let partitions = admin.describe_group(self.group.as_str()).await.ok()?.partitions;
+        let twin = partitions.into_iter().find(|state| {
+            let origin = ReplayTopic::origin_for(&state.topic, &self.group);
+            origin == Some(self.topic.as_str()) && state.partition == self.partition
+        })?;
+        (GroupProgress::of(&twin).lag != Some(0)).then_some(twin.topic)
+    }
+
+    /// The offset of the record's replay, unless that is finished or can't be found.
+    async fn unfinished_replay(&self, admin: &Admin) -> Option<u64> {
+        let query = admin.why(self.topic.as_str(), self.partition, self.offset).group(self.group.as_str());
+        let delivery = query.run().await.ok()?.groups.pop()?;
+        delivery.replay_offset.filter(|_| delivery.state != DeliveryState::Done)
+    }
+
+    async fn run_at(admin: &Admin, group: &str, options: SkipOptions) -> Result<Self, ClientError> {
         let SkipOptions { topic, partition, offset, force, dry_run } = options;
         let mut request = SkipRecordRequest::default();
         request.group = group.to_owned();

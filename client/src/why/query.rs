@@ -416,7 +416,7 @@ impl RecordQuery {
             "its dead letter {letter} was replayed to the group as {topic}/{}/{offset}: {}",
             self.partition, replay.detail
         );
-        *delivery = GroupDelivery { detail, dead_letter: Some(letter), ..replay };
+        *delivery = GroupDelivery { detail, dead_letter: Some(letter), replay_offset: Some(offset), ..replay };
         Ok(())
     }
 

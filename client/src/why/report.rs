@@ -101,6 +101,8 @@ pub struct GroupDelivery {
     /// The record's newest dead letter from this group. If that was replayed to the group, the other fields describe
     /// the replay.
     pub dead_letter: Option<DeadLetterLocation>,
+    /// The offset of that replay in the group's replay topic, whose partition has the record's number.
+    pub replay_offset: Option<u64>,
     /// What could not be found out, as sentences.
     pub unknown: Vec<String>,
 }

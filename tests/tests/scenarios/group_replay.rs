@@ -213,7 +213,11 @@ async fn skips_trims_and_the_deletion_of_the_group_reach_its_replays() -> anyhow
     let skipped = next(&mut member).await?;
     let trimmed = next(&mut member).await?;
     assert_eq!((skipped.offset(), skipped.stored_at()), (1, (REPLAYS, 0, 0)));
-    run(&format!("group skip billing {REPLAYS}/0/0")).await?;
+    member.commit().await?;
+    let finished = run("group skip billing orders/0/0").await?;
+    ensure!(finished.stderr.contains(&format!("`busbar group skip billing {REPLAYS}/0/OFFSET`")), "{finished:?}");
+    let by_original = run("group skip billing orders/0/1").await?;
+    assert_eq!(by_original.stdout, format!("skipped {REPLAYS}/0/0 in group billing\n"));
     assert!(matches!(skipped.ack(), Err(SettleError::Skipped { .. })));
 
     run(&format!("topic trim {REPLAYS} --partition 0 --before 2")).await?;
