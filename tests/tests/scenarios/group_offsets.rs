@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{GroupConsumer, PullOptions, Received, Settle, SettleError, StartAt};
+use busbar_client::{DeliveryState, GroupConsumer, PullOptions, Received, Settle, SettleError, StartAt};
 use busbar_tests::{
     cli::{Busbar, CommandOutput},
     process::ProcessCluster,
@@ -126,6 +126,37 @@ async fn a_restart_by_a_skip_or_a_reset_is_no_crash() -> anyhow::Result<()> {
         sub.signal(signal)?;
     }
     sub.wait().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_resets_use_up_no_delivery_and_make_no_dead_letter() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    run(&busbar, "topic create one --replicas 1 --partitions 1").await?;
+    run(&busbar, "pub one a").await?;
+    run(&busbar, "group set q --lease 10m --max-deliveries 1").await?;
+    let client = cluster.client().await?;
+    let member = client.group("g").topics(["one"]).lease(10 * LIMIT).max_deliveries(1).build().await?;
+    let worker = client.group("q").topics(["one"]).queue().build().await?;
+
+    for (group, mut consumer) in [("g", member), ("q", worker)] {
+        let mut held = next(&mut consumer).await?;
+        // More often than the crashes after which a record is tried alone.
+        for _ in 0..4 {
+            run(&busbar, &format!("group reset {group} --to 0 --force")).await?;
+            let again = next(&mut consumer).await?;
+            assert_eq!(again.attempt(), 1, "{group}");
+            // The failure of the earlier delivery would make a dead letter, if it counted.
+            drop(std::mem::replace(&mut held, again));
+        }
+        held.ack()?;
+        consumer.commit().await?;
+
+        assert_eq!(consumer.stats().tried, 0, "{group}");
+        let delivery = client.admin().why("one", 0, 0).group(group).run().await?.groups.remove(0);
+        assert_eq!((delivery.state, delivery.dead_letter), (DeliveryState::Done, None), "{group}");
+        consumer.close().await?;
+    }
     cluster.finish().await
 }
 
