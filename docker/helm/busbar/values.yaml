@@ -60,6 +60,7 @@ kafka:
 
 security:
   # open, permissive or enforced. The last two need TLS.
+  # With them, also set `config.security.strict_replay_journals: true`, which needs an image of 0.6.0 or later.
   mode: open
   admins: [admin]
 
