@@ -1,9 +1,10 @@
-// The replay of a dead letter to the group that failed.
+// What follows a handler's failure: a replay to the group that failed, or a wait for a dependency.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { click, rows, shows, useConsole } from "./support/browser.js";
+import { eventually } from "./support/cluster.js";
 
 const { cluster, open } = useConsole({ nodes: 1 });
 
@@ -27,4 +28,19 @@ test("a dead letter is replayed to its group, with a corrected value", async () 
     (await cluster.read("prices.for-group.pricing.replay")).map(({ value }) => value),
     ["7.25"],
   );
+
+  await open("groups/pricing");
+  await click(page, "Delete");
+  await click(page, "Delete group");
+  await shows(page, "Deleted the group pricing and 1 waiting replay");
+});
+
+test("a group says that its dependency is unavailable", async () => {
+  await cluster.createTopic("bills", "--replicas", "1");
+  await cluster.publish("bills", [{ value: "unpaid" }]);
+  cluster.spawn(["sub", "bills", "--group", "billing", "--unavailable-exit-code", "75", "--exec", "exit 75"]);
+  await eventually(() => cluster.run(["group", "describe", "billing"]));
+  const page = await open("groups/billing");
+  await shows(page, "A dependency is unavailable for 1 record");
+  await shows(page, "A handler says:");
 });

@@ -110,7 +110,7 @@ export const pauseGroup = (name) => request("POST", ["groups", name, "pause"]);
 /** @type {typeof pauseGroup} */
 export const resumeGroup = (name) => request("POST", ["groups", name, "resume"]);
 
-/** @type {(name: string) => Promise<unknown>} */
+/** @type {(name: string) => Promise<{ deleted_replays?: import("../lib/json.js").Int }>} */
 export const deleteGroup = (name) => request("DELETE", ["groups", name]);
 
 /** @type {(signal: AbortSignal) => Promise<Api.DeadLetterTopic[]>} */

@@ -226,6 +226,7 @@ export interface Group {
   canary: { state: "active" | "rolled_back"; policy: string; summary: string } | null;
   queue: Queue | null;
   pause?: { policy: string; since_ms: number; warning: string | null } | null;
+  unavailable?: { records: Int; reason: string | null } | null;
 }
 
 export interface QueueCounts {

@@ -99,13 +99,13 @@ function confirmReset({ group, members, partitions }, { offsets, skipped, warnin
 /** @param {Group} group */
 export function openDeleteGroup({ group, members }) {
   const body = () => [
-    h("p", "This deletes the group's offsets, and can't be undone. The records stay in their topics."),
+    h("p", "This deletes the group's offsets and waiting replays, and can't be undone. Other records stay."),
     members.length > 0 &&
       notice("warning", `It has ${plural(members.length, "member")}. Only a group without members can be deleted.`),
   ];
   const run = async () => {
-    await api.deleteGroup(group);
-    toast(`Deleted the group ${visible(group)}.`);
+    const { deleted_replays: replays } = await api.deleteGroup(group);
+    toast(`Deleted the group ${visible(group)}${replays ? ` and ${plural(replays, "waiting replay")}` : ""}.`);
     navigate(["groups"]);
   };
   openDialog({ title: `Delete ${visible(group)}?`, body, submit: { label: "Delete group", run, isDestructive: true } });

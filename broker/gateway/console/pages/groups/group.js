@@ -145,8 +145,14 @@ function clientView({ kafka, version }) {
 }
 
 /** @param {Group} group */
-function warnings({ canary, removed_records: removed }) {
+function warnings({ canary, removed_records: removed, unavailable }) {
   return [
+    unavailable &&
+      notice(
+        "warning",
+        `A dependency is unavailable for ${plural(unavailable.records, "record")}, which uses up no delivery.`,
+        unavailable.reason && ` A handler says: ${visible(unavailable.reason)}`,
+      ),
     removed ? notice("bad", `Retention has removed ${plural(removed, "record")} before this group read them.`) : null,
     canary &&
       notice(
