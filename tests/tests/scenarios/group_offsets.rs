@@ -100,6 +100,39 @@ async fn skips_pauses_and_trims_leave_a_running_handler_alone() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_worker_gives_back_a_trimmed_job_that_it_has_not_started() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    run(&busbar, "topic create one --replicas 1 --partitions 1").await?;
+    run(&busbar, "group set q --lease 10m").await?;
+    let client = cluster.client().await?;
+    let mut worker = client.group("q").topics(["one"]).queue().build().await?;
+    let status = async || anyhow::Ok(client.queue("q").describe().await?.partitions.remove(0));
+
+    // The worker leases the job for a call that has given up.
+    ensure!(tokio::time::timeout(Duration::from_millis(10), worker.next()).await.is_err());
+    run(&busbar, "pub one trimmed").await?;
+    eventually(LIMIT, "the lease", || async {
+        ensure!(status().await?.backlog.is_some_and(|backlog| backlog.leased == 1));
+        Ok(())
+    })
+    .await?;
+
+    run(&busbar, "topic trim one --before end").await?;
+    eventually(LIMIT, "the job is dropped", || async {
+        ensure!(status().await?.dropped == 1);
+        Ok(())
+    })
+    .await?;
+
+    run(&busbar, "pub one kept").await?;
+    let job = next(&mut worker).await?;
+    assert_eq!(job.value(), "kept");
+    job.ack()?;
+    worker.close().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restart_by_a_skip_or_a_reset_is_no_crash() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let command = "echo got $BUSBAR_OFFSET >&2; exec sleep 600";
