@@ -9,7 +9,7 @@ use busbar_proto::PartitionId;
 use futures::future::BoxFuture;
 
 use super::{
-    Consumer, Core, Item, LastRecords, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection,
+    Consumer, Core, Item, LastRecords, OnLoss, ReadFrom, StartAt, Streams, growth::AllPartitions, selection::Selection,
     subscription::Subscription,
 };
 use crate::{
@@ -144,7 +144,7 @@ impl ConsumerBuilder {
                 topic.has_partition(&builder.cluster, highest).await;
             }
 
-            let consumer = builder.subscribe(topic)?;
+            let consumer = builder.subscribe(topic, None)?;
             consumer.wait_for_ends().await?;
             Ok(consumer)
         })
@@ -156,8 +156,12 @@ impl ConsumerBuilder {
         Ok(self)
     }
 
-    /// Starts to read `topic`. The builder must be [complete](Self::complete).
-    pub(super) fn subscribe(self, topic: Arc<TopicWatch>) -> Result<Consumer, ClientError> {
+    /// Starts to read `topic`. The builder must be [complete](Self::complete). Without `streams`, the consumer has its own.
+    pub(super) fn subscribe(
+        self,
+        topic: Arc<TopicWatch>,
+        streams: Option<Arc<Streams>>,
+    ) -> Result<Consumer, ClientError> {
         let Self { cluster, from, on_loss, partitions, starts, credit_bytes, selection, .. } = self;
         let (count, credit_bytes_min) = {
             let view = topic.view();
@@ -183,7 +187,8 @@ impl ConsumerBuilder {
         });
 
         let tasks = cluster.tasks.child();
-        let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
+        let streams = streams.unwrap_or_else(|| Streams::new(cluster.clone(), tasks.clone()));
+        let core = Core::new(cluster, topic, tasks, streams, Arc::default(), selection, subscriptions);
         spawn_tasks(&core, all_partitions);
 
         Ok(Consumer {

@@ -12,17 +12,10 @@
 //! Invariants: locks are taken in the order registry, subscription, then streams or inbox, and never two subscriptions
 //! at once. A batch enters the inbox under the lock that accepted it, so a later stream cannot overtake an earlier one.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
-    NodeId, Offset, PartitionId, Reason, Refusal, limits,
+    NodeId, Offset, PartitionId, Reason, Refusal,
     v1::{self, subscribe_response::Event},
 };
 use bytes::Bytes;
@@ -43,7 +36,7 @@ use crate::{
         routing::Sources,
         selection::Selection,
         start::StartAt,
-        subscribe_stream::SubscribeStream,
+        subscribe_stream::Streams,
         subscription::{self, MessageError, Subscription},
     },
     error::ConsumeError,
@@ -52,10 +45,6 @@ use crate::{
         timer::Timer,
     },
 };
-
-/// The capacity of a stream's request queue: an open, a close and some credits for each partition that the topic may
-/// get while the stream is open. Unused capacity costs no memory.
-const REQUESTS_MAX: usize = 4 * limits::PARTITIONS_PER_TOPIC_MAX as usize;
 
 #[derive(Debug)]
 pub(crate) struct Core {
@@ -67,27 +56,19 @@ pub(crate) struct Core {
     pub(crate) changed: Notify,
     pub(crate) selection: Selection,
     pub(super) reservations: Reservations,
-    registry: RwLock<Subscriptions>,
+    registry: RwLock<PartitionMap<Arc<Mutex<Subscription>>>>,
     pub(super) sources: Sources,
-    streams: Mutex<HashMap<NodeId, Arc<SubscribeStream>>>,
-    next_stream: AtomicU64,
+    streams: Arc<Streams>,
     pub(super) timer: Timer,
 }
 
-/// The current subscriptions, and the opening counters of removed ones.
-#[derive(Debug)]
-struct Subscriptions {
-    subscriptions: PartitionMap<Arc<Mutex<Subscription>>>,
-    /// The last opening of each removed subscription. Bounded by the topic's partition count.
-    openings: BTreeMap<PartitionId, u32>,
-}
-
 impl Core {
-    /// Reads a topic's partitions into `inbox`, which other topics may share.
+    /// Reads a topic's partitions from `streams` into `inbox`. Other topics may share both.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
         tasks: Tasks,
+        streams: Arc<Streams>,
         inbox: Arc<Inbox>,
         selection: Selection,
         subscriptions: impl IntoIterator<Item = Subscription>,
@@ -99,11 +80,10 @@ impl Core {
             inbox,
             changed: Notify::new(),
             selection,
-            registry: RwLock::new(Subscriptions { subscriptions, openings: BTreeMap::new() }),
+            registry: RwLock::new(subscriptions),
             reservations: Reservations::default(),
             sources: Sources::default(),
-            streams: Mutex::default(),
-            next_stream: AtomicU64::new(0),
+            streams,
             timer: Timer::new(cluster.env.now()),
             cluster,
             topic,
@@ -127,19 +107,16 @@ impl Core {
     /// Starts reading another partition under this assignment epoch.
     pub(crate) fn add(&self, subscription: Subscription, assignment_epoch: AssignmentEpoch) {
         let partition = subscription.partition();
-        let mut registry = self.registry.write();
-        let opening = registry.openings.remove(&partition).unwrap_or(0);
-        let subscription = Arc::new(Mutex::new(subscription.with_assignment(assignment_epoch, opening)));
-        let previous = registry.subscriptions.insert(partition, subscription);
+        let subscription = Arc::new(Mutex::new(subscription.with_assignment(assignment_epoch)));
+        let previous = self.registry.write().insert(partition, subscription);
         assert!(previous.is_none(), "a partition is read once");
-        drop(registry);
         self.timer.wake_now();
     }
 
     /// Stops reading a partition if it still has this assignment epoch. Its batches stay in the inbox.
     pub(crate) fn remove(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) {
         let mut registry = self.registry.write();
-        let Some(subscription) = registry.subscriptions.get(partition).cloned() else { return };
+        let Some(subscription) = registry.get(partition).cloned() else { return };
         let mut subscription = subscription.lock();
         if subscription.assignment_epoch() != assignment_epoch {
             return;
@@ -151,8 +128,19 @@ impl Core {
 
         subscription.close();
         self.sources.remove(partition);
-        registry.subscriptions.remove(partition);
-        registry.openings.insert(partition, subscription.opening());
+        registry.remove(partition);
+    }
+
+    /// Stops the tasks and closes all subscriptions, because the streams may go on for other topics.
+    pub(crate) fn stop(&self) {
+        self.tasks.stop();
+        for subscription in self.all() {
+            let mut subscription = subscription.lock();
+            if let Some(stream) = subscription.stream_id() {
+                self.close(stream, subscription.id());
+            }
+            subscription.close();
+        }
     }
 
     /// Drops a partition's batches in the inbox, and reads it again from `offset` after `delay`.
@@ -175,11 +163,11 @@ impl Core {
     }
 
     fn all(&self) -> Vec<Arc<Mutex<Subscription>>> {
-        self.registry.read().subscriptions.values().cloned().collect()
+        self.registry.read().values().cloned().collect()
     }
 
     pub(crate) fn one(&self, partition: PartitionId) -> Option<Arc<Mutex<Subscription>>> {
-        self.registry.read().subscriptions.get(partition).cloned()
+        self.registry.read().get(partition).cloned()
     }
 
     /// Opens the subscription if it is due, moves it to a new leader, and abandons an overdue open.
@@ -216,11 +204,10 @@ impl Core {
         if subscription.is_due()
             && let Some(route) = route
         {
-            let stream = self.stream_to(route.leader);
-            let opening = subscription.subscribe(stream.id, now);
+            let stream = self.streams.with_room(route.leader);
+            let opening = subscription.subscribe(stream.id, stream.next_id(), now);
             subscription.may_read_follower = any_replica;
-            let topic_id = Bytes::copy_from_slice(self.topic.view().id.as_bytes());
-            let is_queued = stream.subscribe(topic_id, opening, &self.selection, any_replica);
+            let is_queued = stream.subscribe(self, subscription.partition(), opening, any_replica);
             if !is_queued {
                 subscription.lost(stream.id, now, self.cluster.env.random());
             }
@@ -255,31 +242,21 @@ impl Core {
         self.inbox.put([Item::Error(subscription.partition(), subscription.assignment_epoch(), error)]);
     }
 
-    fn stream_to(self: &Arc<Self>, node: NodeId) -> Arc<SubscribeStream> {
-        let mut streams = self.streams.lock();
-        if let Some(stream) = streams.get(&node).filter(|stream| stream.is_open()) {
-            return stream.clone();
-        }
-        let id = StreamId { node, number: self.next_stream.fetch_add(1, Ordering::Relaxed) };
-        let stream = SubscribeStream::open(self, id, REQUESTS_MAX);
-        streams.insert(node, stream.clone());
-        stream
-    }
-
-    fn existing(&self, stream: StreamId) -> Option<Arc<SubscribeStream>> {
-        self.streams.lock().get(&stream.node).filter(|existing| existing.id == stream).cloned()
-    }
-
     fn close(&self, stream: StreamId, id: SubscriptionId) {
-        if let Some(stream) = self.existing(stream) {
+        if let Some(stream) = self.streams.get(stream) {
             stream.close(id);
         }
     }
 
     /// Handles a message from a node.
-    pub(crate) fn handle_response(self: &Arc<Self>, stream: StreamId, event: v1::SubscribeResponse) {
-        let id = SubscriptionId::from_wire(event.subscription);
-        let Some(subscription) = self.one(id.partition()) else { return };
+    pub(super) fn handle_response(
+        self: &Arc<Self>,
+        stream: StreamId,
+        partition: PartitionId,
+        event: v1::SubscribeResponse,
+    ) {
+        let id = SubscriptionId::new(event.subscription);
+        let Some(subscription) = self.one(partition) else { return };
         let Some(event) = event.event else { return };
 
         // Verifying the checksums of a large message takes a while, so do it outside the lock.
@@ -484,34 +461,22 @@ impl Core {
         self.maintain(&mut subscription, self.cluster.env.now());
     }
 
-    /// Ends every subscription on a stream that the node has denied.
-    pub(crate) fn stream_denied(self: &Arc<Self>, stream: StreamId, refusal: &Refusal) {
-        for subscription in self.all() {
-            let mut subscription = subscription.lock();
-            if subscription.stream_id() == Some(stream) {
-                self.ended(&mut subscription, stream.node, refusal.clone());
-            }
+    /// Handles the end of a stream that carried a partition. `denial` is set if the node has denied the stream.
+    pub(super) fn stream_lost(self: &Arc<Self>, stream: StreamId, partition: PartitionId, denial: Option<&Refusal>) {
+        let Some(subscription) = self.one(partition) else { return };
+        let mut subscription = subscription.lock();
+        if subscription.stream_id() != Some(stream) {
+            return;
         }
-    }
-
-    /// Handles a closed stream, which ends every subscription on it.
-    pub(crate) fn stream_lost(self: &Arc<Self>, stream: StreamId) {
-        {
-            let mut streams = self.streams.lock();
-            if streams.get(&stream.node).is_some_and(|existing| existing.id == stream) {
-                streams.remove(&stream.node);
-            }
+        if let Some(denial) = denial {
+            return self.ended(&mut subscription, stream.node, denial.clone());
         }
 
         let now = self.cluster.env.now();
-        for subscription in self.all() {
-            let mut subscription = subscription.lock();
-            if subscription.lost(stream, now, self.cluster.env.random()) {
-                self.source_failed(subscription.partition(), stream.node, &"the connection was lost");
-                self.topic.request_refresh();
-                self.maintain(&mut subscription, now);
-            }
-        }
+        subscription.lost(stream, now, self.cluster.env.random());
+        self.source_failed(partition, stream.node, &"the connection was lost");
+        self.topic.request_refresh();
+        self.maintain(&mut subscription, now);
     }
 
     /// Releases the credit of a batch that the application has read.
@@ -539,7 +504,7 @@ impl Core {
 
     fn grant(&self, subscription: &mut Subscription, credit: Option<u64>) {
         let (Some(credit), Some(stream)) = (credit, subscription.stream_id()) else { return };
-        let sent = self.existing(stream).is_some_and(|stream| stream.grant(subscription.id(), credit));
+        let sent = self.streams.get(stream).is_some_and(|stream| stream.grant(subscription.id(), credit));
         if !sent {
             // The queue is full or the stream is closing. The credit is granted after the next batch, or on reopening.
             subscription.revoke_credit(credit);
@@ -551,7 +516,7 @@ impl Core {
         let mut metadata = self.topic.subscribe();
         let mut racks = self.rack().map(rack::Rack::subscribe);
         loop {
-            if self.topic.view().gone && self.registry.read().subscriptions.is_empty() {
+            if self.topic.view().gone && self.registry.read().is_empty() {
                 return;
             }
 

@@ -116,25 +116,25 @@ pub(super) fn counts(core: &Core, response: &SubscribeResponse) -> bool {
 
 /// Passes a message with a large batch on if the budget has room. Otherwise drops the message, and halts its
 /// subscription until room is reserved. The caller then closes the stream.
-pub(super) fn receive(core: &Arc<Core>, stream: StreamId, mut response: SubscribeResponse) {
-    let id = SubscriptionId::from_wire(response.subscription);
+pub(super) fn receive(core: &Arc<Core>, stream: StreamId, partition: PartitionId, mut response: SubscribeResponse) {
+    let id = SubscriptionId::new(response.subscription);
     let (Some(budget), Some(Event::Batches(found))) = (&core.selection.budget, &mut response.event) else { return };
     let bytes = found.batches.len().min(budget.bytes as usize);
-    let reserved = core.reservations.take(id.partition()).filter(|permit| permit.num_permits() >= bytes);
+    let reserved = core.reservations.take(partition).filter(|permit| permit.num_permits() >= bytes);
     let permit = reserved.or_else(|| budget.room.clone().try_acquire_many_owned(bytes as u32).ok());
 
     if let Some(permit) = permit {
         let batch = std::mem::take(&mut found.batches);
         found.batches = Bytes::from_owner(Charged { batch, _permit: permit, _holder: Arc::downgrade(&budget.holder) });
-        core.handle_response(stream, response);
-    } else if halt(core, stream, id) {
-        core.tasks.spawn(Kind::FetchRoom, reserve(core.clone(), budget.room.clone(), id.partition(), bytes as u32));
+        core.handle_response(stream, partition, response);
+    } else if halt(core, stream, partition, id) {
+        core.tasks.spawn(Kind::FetchRoom, reserve(core.clone(), budget.room.clone(), partition, bytes as u32));
     }
 }
 
 /// Halts a subscription. Returns false if the subscription was closed before the message arrived.
-fn halt(core: &Core, stream: StreamId, id: SubscriptionId) -> bool {
-    let Some(shared) = core.one(id.partition()) else { return false };
+fn halt(core: &Core, stream: StreamId, partition: PartitionId, id: SubscriptionId) -> bool {
+    let Some(shared) = core.one(partition) else { return false };
     let mut subscription = shared.lock();
     subscription.id() == id && subscription.stream_id() == Some(stream) && subscription.halt()
 }

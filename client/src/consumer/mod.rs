@@ -11,7 +11,7 @@
 // | `partition_map` | finding a subscription by its partition (pure) |
 // | `routing` | which node a partition is read from |
 // | `growth` | adding the partitions of a growing topic |
-// | `subscribe_stream` | one Subscribe stream |
+// | `subscribe_stream` | a reader's Subscribe streams |
 // | `inbox` | batches received and not read yet |
 // | `selection` | the filter and the choice of replica (pure) |
 // | `filter_check` | the warning about a filter's header that no record has |
@@ -64,6 +64,7 @@ pub(crate) use self::{
     core::Core,
     inbox::{Inbox, Item},
     log_start::LogStart,
+    subscribe_stream::Streams,
 };
 pub use crate::record::ConsumedRecord;
 pub(crate) use crate::record::FetchedBatch;

@@ -17,13 +17,14 @@ use futures::{
 };
 use tokio::sync::watch;
 
-use super::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt};
+use super::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt, Streams};
 use crate::{
     cluster::{
         Cluster, connect,
         watch::{Matches, TopicSet, TopicWatch},
     },
     error::{ClientError, ConsumeError},
+    runtime::task::Tasks,
 };
 
 /// How many records one topic returns before the next topic has its turn.
@@ -116,29 +117,33 @@ impl MultiConsumerBuilder {
             let matched = set.map(|set| (set.subscribe(), set));
             watches.extend(matched.iter().flat_map(|(_, set)| set.topics()));
 
-            let share = credit_bytes / watches.len().max(1);
-            let mut consumers = Vec::new();
-            for topic in watches {
-                let mut builder = each.clone().credit_bytes(share);
-                for (&partition, &from) in starts.get(&*topic.name).into_iter().flatten() {
-                    builder = builder.from_in(partition, from);
-                }
-                consumers.push(builder.subscribe(topic)?);
-            }
-            for consumer in &consumers {
-                consumer.wait_for_ends().await?;
-            }
-
-            Ok(MultiConsumer {
-                later: each.from(StartAt::Earliest),
+            // Created first, so that an error below stops the streams.
+            let tasks = cluster.tasks.child();
+            let mut reader = MultiConsumer {
+                later: each.clone().from(StartAt::Earliest),
                 matched,
-                consumers,
+                streams: Streams::new(cluster, tasks.clone()),
+                tasks,
+                consumers: Vec::new(),
                 credit_bytes,
                 current: 0,
                 quota: RECORDS_PER_TURN,
                 skipped_in_former: 0,
                 is_closed: false,
-            })
+            };
+
+            let share = credit_bytes / watches.len().max(1);
+            for topic in watches {
+                let mut builder = each.clone().credit_bytes(share);
+                for (&partition, &from) in starts.get(&*topic.name).into_iter().flatten() {
+                    builder = builder.from_in(partition, from);
+                }
+                reader.consumers.push(builder.subscribe(topic, Some(reader.streams.clone()))?);
+            }
+            for consumer in &reader.consumers {
+                consumer.wait_for_ends().await?;
+            }
+            Ok(reader)
         })
     }
 }
@@ -162,6 +167,9 @@ pub struct MultiConsumer {
     /// The options for a topic that starts to match.
     later: ConsumerBuilder,
     matched: Option<(watch::Receiver<Matches>, Arc<TopicSet>)>,
+    streams: Arc<Streams>,
+    /// The tasks of the streams.
+    tasks: Tasks,
     consumers: Vec<Consumer>,
     credit_bytes: usize,
     /// The index of the consumer whose turn it is, and how many more records it may return.
@@ -170,6 +178,12 @@ pub struct MultiConsumer {
     /// The skipped records of the topics that have gone.
     skipped_in_former: u64,
     is_closed: bool,
+}
+
+impl Drop for MultiConsumer {
+    fn drop(&mut self) {
+        self.tasks.stop();
+    }
 }
 
 impl MultiConsumer {
@@ -266,6 +280,8 @@ impl MultiConsumer {
     pub async fn close(&mut self) {
         self.is_closed = true;
         self.matched = None;
+        self.tasks.stop();
+        self.tasks.ended().await;
         for consumer in &mut self.consumers {
             consumer.close().await;
         }
@@ -282,6 +298,7 @@ impl MultiConsumer {
         let mut added = set.topics();
         for former in self.consumers.extract_if(.., |consumer| consumer.core.topic.view().has_left_set()) {
             tracing::info!(topic = former.topic(), "the topic no longer matches");
+            former.core.stop();
             self.skipped_in_former += former.skipped();
         }
         let known: BTreeSet<_> = self.consumers.iter().map(|consumer| consumer.core.topic.view().id).collect();
@@ -293,7 +310,8 @@ impl MultiConsumer {
             core.resize((share / view.partitions() as usize).max(view.credit_bytes_min()) as u64);
         }
         // Only a choice of partitions can fail, and `later` has none.
-        let subscribe = |topic| self.later.clone().credit_bytes(share).subscribe(topic).ok();
+        let subscribe =
+            |topic| self.later.clone().credit_bytes(share).subscribe(topic, Some(self.streams.clone())).ok();
         self.consumers.extend(added.into_iter().filter_map(subscribe));
     }
 }

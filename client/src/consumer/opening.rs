@@ -1,36 +1,24 @@
 //! The ids of one opening of a subscription: its assignment epoch, its stream and its id on the wire. They distinguish
 //! the current opening's messages from stale ones.
 
-use busbar_proto::{NodeId, PartitionId, limits};
+use busbar_proto::NodeId;
 
 use super::start::StartAt;
 pub(crate) use crate::record::AssignmentEpoch;
 
-/// Identifies one opening of one subscription on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Identifies one opening of one subscription on its stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SubscriptionId(u32);
 
 impl SubscriptionId {
-    const PARTITION_BITS: u32 = 14;
-
-    pub(crate) fn new(partition: PartitionId, opening: u32) -> Self {
-        Self(opening << Self::PARTITION_BITS | partition.get())
-    }
-
-    pub(crate) const fn from_wire(raw: u32) -> Self {
+    pub(crate) const fn new(raw: u32) -> Self {
         Self(raw)
     }
 
     pub(crate) const fn get(self) -> u32 {
         self.0
     }
-
-    pub(crate) const fn partition(self) -> PartitionId {
-        PartitionId::new(self.0 & ((1 << Self::PARTITION_BITS) - 1))
-    }
 }
-
-const _: () = assert!(limits::PARTITIONS_PER_TOPIC_MAX <= 1 << SubscriptionId::PARTITION_BITS);
 
 /// Identifies one stream to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,63 +1,155 @@
-//! One Subscribe stream to one node, which carries all partitions that the consumer reads from that node. A broken
-//! stream is never reused: the consumer opens another.
+//! A reader's Subscribe streams. One stream to a node carries the partitions of all topics that the reader reads there,
+//! because a node limits its streams, and each stream keeps the memory of its largest message. A broken stream is never
+//! reused: the reader opens another.
+//!
+//! Invariant: a subscription is either refused by a stream, or told when that stream ends.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
+};
 
 use busbar_proto::{
-    Refusal, headers,
+    NodeId, PartitionId, Refusal, headers,
     v1::{
         SubscribeRequest,
         subscribe_request::{Action, Close, Open, open::From},
+        subscribe_response::Event,
     },
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, metadata::MetadataValue};
 
 use crate::{
-    cluster::pool,
+    cluster::{Cluster, pool},
     consumer::{
         core::Core,
         fetch_budget,
         opening::{Opening, StreamId, SubscriptionId},
-        selection::Selection,
         start::StartAt,
     },
     error::TransportError,
-    runtime::task::Kind,
+    runtime::task::{Kind, Tasks},
 };
 
-/// The consumer's end of a stream.
+/// The subscriptions on one stream. A node allows 10,000 by default.
+const SUBSCRIPTIONS_MAX: usize = 4096;
+/// The capacity of a stream's request queue: an open, a close and some credits for each subscription. Unused capacity
+/// costs no memory.
+const REQUESTS_MAX: usize = 10 * SUBSCRIPTIONS_MAX;
+
+/// The streams of one reader.
 #[derive(Debug)]
-pub(crate) struct SubscribeStream {
-    pub(crate) id: StreamId,
+pub(crate) struct Streams {
+    cluster: Arc<Cluster>,
+    tasks: Tasks,
+    open: Mutex<Vec<Arc<SubscribeStream>>>,
+    next_number: AtomicU64,
+}
+
+impl Streams {
+    /// The streams run until `tasks` stop.
+    pub(crate) fn new(cluster: Arc<Cluster>, tasks: Tasks) -> Arc<Self> {
+        Arc::new(Self { cluster, tasks, open: Mutex::default(), next_number: AtomicU64::new(0) })
+    }
+
+    /// A stream to `node` with room for a subscription. It may still be connecting; requests can be queued at once.
+    pub(super) fn with_room(self: &Arc<Self>, node: NodeId) -> Arc<SubscribeStream> {
+        let mut open = self.open.lock();
+        if let Some(stream) = open.iter().find(|stream| stream.id.node == node && stream.has_room()) {
+            return stream.clone();
+        }
+
+        let id = StreamId { node, number: self.next_number.fetch_add(1, Ordering::Relaxed) };
+        let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+        let targets = Mutex::new(Some(BTreeMap::new()));
+        let stream = Arc::new(SubscribeStream { id, requests, next_id: AtomicU32::new(0), targets });
+        open.push(stream.clone());
+        self.tasks.spawn(Kind::SubscribeStream, self.clone().run(stream.clone(), queue));
+        stream
+    }
+
+    pub(super) fn get(&self, id: StreamId) -> Option<Arc<SubscribeStream>> {
+        self.open.lock().iter().find(|stream| stream.id == id).cloned()
+    }
+
+    /// Runs a stream until it closes, which ends every subscription on it.
+    async fn run(self: Arc<Self>, stream: Arc<SubscribeStream>, queue: mpsc::Receiver<SubscribeRequest>) {
+        let Ending { cause, denial } = stream.receive(&self.cluster, queue).await;
+        tracing::debug!(node = %stream.id.node, cause, "subscribe stream ended");
+        self.open.lock().retain(|other| other.id != stream.id);
+
+        let targets = stream.targets.lock().take().unwrap_or_default();
+        for (core, partition) in targets.values().filter_map(Target::upgrade) {
+            core.stream_lost(stream.id, partition, denial.as_ref());
+        }
+    }
+}
+
+/// Where the messages of one subscription go.
+#[derive(Debug)]
+struct Target {
+    core: Weak<Core>,
+    partition: PartitionId,
+}
+
+impl Target {
+    fn upgrade(&self) -> Option<(Arc<Core>, PartitionId)> {
+        Some((self.core.upgrade()?, self.partition))
+    }
+}
+
+/// Why a stream has ended.
+struct Ending {
+    cause: String,
+    /// The subscriptions must learn of a denial, or they would reopen for ever.
+    denial: Option<Refusal>,
+}
+
+impl Ending {
+    fn new(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), denial: None }
+    }
+
+    fn of(status: &Status) -> Self {
+        let denial = Refusal::from_status(status).filter(Refusal::denies_access);
+        Self { cause: TransportError::of(status).to_string(), denial }
+    }
+}
+
+/// The reader's end of a stream.
+#[derive(Debug)]
+pub(super) struct SubscribeStream {
+    pub(super) id: StreamId,
     requests: mpsc::Sender<SubscribeRequest>,
+    next_id: AtomicU32,
+    /// The open subscriptions; `None` once the stream has ended.
+    targets: Mutex<Option<BTreeMap<SubscriptionId, Target>>>,
 }
 
 impl SubscribeStream {
-    /// Starts connecting; requests may be queued at once.
-    pub(crate) fn open(core: &Arc<Core>, id: StreamId, capacity: usize) -> Arc<Self> {
-        let (requests, queue) = mpsc::channel(capacity);
-        let core = core.clone();
-        core.tasks.clone().spawn(Kind::SubscribeStream, async move {
-            let cause = run(&core, id, queue).await;
-            tracing::debug!(node = %id.node, cause, "subscribe stream ended");
-            core.stream_lost(id);
-        });
-        Arc::new(Self { id, requests })
+    fn has_room(&self) -> bool {
+        let targets = self.targets.lock();
+        !self.requests.is_closed() && targets.as_ref().is_some_and(|targets| targets.len() < SUBSCRIPTIONS_MAX)
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        !self.requests.is_closed()
+    /// An id for an opening. Ids wrap, so [`Self::subscribe`] refuses one that is still in use.
+    pub(super) fn next_id(&self) -> SubscriptionId {
+        SubscriptionId::new(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Opens a subscription. Returns `false` if the stream is broken or its queue is full.
-    pub(crate) fn subscribe(
+    /// Opens a subscription of `core`. Returns `false` if the stream is broken or its queue is full.
+    pub(super) fn subscribe(
         &self,
-        topic_id: Bytes,
+        core: &Arc<Core>,
+        partition: PartitionId,
         opening: Opening,
-        selection: &Selection,
         any_replica: bool,
     ) -> bool {
         let Opening { id, from, credit } = opening;
@@ -68,65 +160,85 @@ impl SubscribeStream {
             StartAt::Time(time) => From::AtTimeMs(time),
         };
 
-        let partition = id.partition().get();
-        let filter = selection.filter.as_ref().map(|filter| filter.as_str().to_owned()).unwrap_or_default();
-        let open = Open { topic_id, partition, from: Some(from), credit, any_replica, filter };
-        self.put(id, Action::Open(open))
+        let topic_id = Bytes::copy_from_slice(core.topic.view().id.as_bytes());
+        let filter = core.selection.filter.as_ref().map(|filter| filter.as_str().to_owned()).unwrap_or_default();
+        let open = Open { topic_id, partition: partition.get(), from: Some(from), credit, any_replica, filter };
+
+        // Locked until the target is known, because the response may come at once.
+        let mut locked = self.targets.lock();
+        let Some(targets) = locked.as_mut() else { return false };
+        let is_queued = !targets.contains_key(&id) && self.put(id, Action::Open(open));
+        if is_queued {
+            targets.insert(id, Target { core: Arc::downgrade(core), partition });
+        }
+        is_queued
     }
 
     /// Grants more bytes; `false` when the request queue is full or the stream is broken.
-    pub(crate) fn grant(&self, id: SubscriptionId, credit: u64) -> bool {
+    pub(super) fn grant(&self, id: SubscriptionId, credit: u64) -> bool {
         self.put(id, Action::Credit(credit))
     }
 
     /// Closes a subscription. If the request is lost, the subscription's messages are ignored by their stale id.
-    pub(crate) fn close(&self, id: SubscriptionId) {
+    pub(super) fn close(&self, id: SubscriptionId) {
         self.put(id, Action::Close(Close {}));
+        self.forget(id);
+    }
+
+    fn forget(&self, id: SubscriptionId) {
+        if let Some(targets) = self.targets.lock().as_mut() {
+            targets.remove(&id);
+        }
+    }
+
+    fn target(&self, id: SubscriptionId) -> Option<(Arc<Core>, PartitionId)> {
+        self.targets.lock().as_ref()?.get(&id)?.upgrade()
     }
 
     fn put(&self, id: SubscriptionId, action: Action) -> bool {
         self.requests.try_send(SubscribeRequest { subscription: id.get(), action: Some(action) }).is_ok()
     }
-}
 
-/// Runs the stream until it closes, and returns the cause.
-async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequest>) -> String {
-    let Some(address) = core.cluster.address_of(id.node) else { return "the node's address is unknown".to_owned() };
-    let (channel, _permit) = match core.cluster.pool.stream(&address) {
-        Ok(stream) => stream,
-        Err(error) => return error.to_string(),
-    };
+    /// Connects, and passes each message to its subscription until the stream closes.
+    async fn receive(&self, cluster: &Cluster, queue: mpsc::Receiver<SubscribeRequest>) -> Ending {
+        let node = self.id.node;
+        let Some(address) = cluster.address_of(node) else { return Ending::new("the node's address is unknown") };
+        let (channel, _permit) = match cluster.pool.stream(&address) {
+            Ok(stream) => stream,
+            Err(error) => return Ending::new(error.to_string()),
+        };
 
-    let mut request = Request::new(ReceiverStream::new(queue));
-    // Tell the broker that this client reads batches with gaps from compaction, and batches above 8 MiB.
-    request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
-    request.metadata_mut().insert(headers::LARGE_BATCHES, MetadataValue::from_static("true"));
-    request.metadata_mut().insert(headers::LOG_STARTS, MetadataValue::from_static("true"));
-    let mut events = match pool::broker(channel.only(id.node)).subscribe(request).await {
-        Ok(events) => events.into_inner(),
-        Err(status) => return failed(core, id, &status),
-    };
+        let mut request = Request::new(ReceiverStream::new(queue));
+        // Tell the broker that this client reads batches with gaps from compaction, and batches above 8 MiB.
+        request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
+        request.metadata_mut().insert(headers::LARGE_BATCHES, MetadataValue::from_static("true"));
+        request.metadata_mut().insert(headers::LOG_STARTS, MetadataValue::from_static("true"));
+        let mut responses = match pool::broker(channel.only(node)).subscribe(request).await {
+            Ok(responses) => responses.into_inner(),
+            Err(status) => return Ending::of(&status),
+        };
 
-    loop {
-        match events.message().await {
+        loop {
+            let response = match responses.message().await {
+                Ok(Some(response)) => response,
+                Ok(None) => return Ending::new("the node closed it"),
+                Err(status) => return Ending::of(&status),
+            };
+
+            let id = SubscriptionId::new(response.subscription);
+            let Some((core, partition)) = self.target(id) else { continue };
+            if matches!(response.event, Some(Event::Ended(_))) {
+                self.forget(id);
+            }
+
             // A very large batch counts against a memory budget, if the consumer has one. Ending the stream loses
             // nothing, because each subscription reopens at its position.
-            Ok(Some(event)) if fetch_budget::counts(core, &event) => {
-                fetch_budget::receive(core, id, event);
+            if fetch_budget::counts(&core, &response) {
+                fetch_budget::receive(&core, self.id, partition, response);
                 // The decoder keeps the memory of its largest message for as long as the stream lasts.
-                return "it has received a large batch".to_owned();
+                return Ending::new("it has received a large batch");
             }
-            Ok(Some(event)) => core.handle_response(id, event),
-            Ok(None) => return "the node closed it".to_owned(),
-            Err(status) => return failed(core, id, &status),
+            core.handle_response(self.id, partition, response);
         }
     }
-}
-
-/// Passes a denial on to the subscriptions, which would otherwise reopen for ever. Returns the cause.
-fn failed(core: &Arc<Core>, id: StreamId, status: &Status) -> String {
-    if let Some(refusal) = Refusal::from_status(status).filter(Refusal::denies_access) {
-        core.stream_denied(id, &refusal);
-    }
-    TransportError::of(status).to_string()
 }

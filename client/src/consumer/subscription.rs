@@ -88,8 +88,8 @@ pub(crate) struct Subscription {
     /// The next position to fetch; an offset once it is known.
     next: StartAt,
     phase: Phase,
-    /// Counts openings; a part of the id, so that a stale stream's messages are recognised.
-    opening: u32,
+    /// The id of the last opening, by which the messages of earlier ones are recognised.
+    id: SubscriptionId,
     /// The node last chosen to read from: the leader, unless any replica may be read.
     leader: Option<NodeId>,
     /// Bytes that the broker may still send; negative when its last batch was larger than what was left.
@@ -126,7 +126,7 @@ impl Subscription {
             window,
             next: from,
             phase: Phase::Idle,
-            opening: 0,
+            id: SubscriptionId::default(),
             leader: None,
             granted: 0,
             held: 0,
@@ -157,17 +157,12 @@ impl Subscription {
         matches!(self.phase, Phase::Open { .. })
     }
 
-    /// Sets the assignment epoch, and continues the previous assignment's opening counter so that no id is reused.
-    pub(crate) fn with_assignment(self, assignment_epoch: AssignmentEpoch, opening: u32) -> Self {
-        Self { assignment_epoch, opening, ..self }
+    pub(crate) fn with_assignment(self, assignment_epoch: AssignmentEpoch) -> Self {
+        Self { assignment_epoch, ..self }
     }
 
     pub(crate) fn assignment_epoch(&self) -> AssignmentEpoch {
         self.assignment_epoch
-    }
-
-    pub(crate) fn opening(&self) -> u32 {
-        self.opening
     }
 
     /// Sets the credit window. Bytes already granted may still arrive.
@@ -176,7 +171,7 @@ impl Subscription {
     }
 
     pub(crate) fn id(&self) -> SubscriptionId {
-        SubscriptionId::new(self.partition, self.opening)
+        self.id
     }
 
     pub(crate) fn partition(&self) -> PartitionId {
@@ -271,14 +266,13 @@ impl Subscription {
     }
 
     /// Opens the subscription on a stream. Requires [`Self::is_due`].
-    pub(crate) fn subscribe(&mut self, stream: StreamId, now: Instant) -> Opening {
+    pub(crate) fn subscribe(&mut self, stream: StreamId, id: SubscriptionId, now: Instant) -> Opening {
         assert!(self.is_due(), "a subscription is opened once");
-        // Wraps within the id's bits above the partition. A stream that old has long been closed.
-        self.opening = self.opening.wrapping_add(1);
+        self.id = id;
         let credit = if self.has_room() { self.window - self.held } else { 0 };
         self.granted = credit as i64;
         self.phase = Phase::Opening { stream, since: now };
-        Opening { id: self.id(), from: self.next, credit }
+        Opening { id, from: self.next, credit }
     }
 
     /// Handles the response to an open, which names the first offset that will arrive.

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::*;
 
 const PARTITION: PartitionId = PartitionId::new(3);
+const ID: SubscriptionId = SubscriptionId::new(0);
 const WINDOW: u64 = 1000;
 
 fn stream(number: u64) -> StreamId {
@@ -28,7 +29,7 @@ fn batch(base: u64, records: u32) -> (BatchHeader, Bytes) {
 
 fn open_at(offset: u64, now: Instant) -> Subscription {
     let mut subscription = Subscription::new(PARTITION, StartAt::Offset(offset), OnLoss::Earliest, WINDOW);
-    subscription.subscribe(stream(1), now);
+    subscription.subscribe(stream(1), ID, now);
     subscription.opened(Offset::new(offset), Offset::new(100));
     subscription
 }
@@ -41,15 +42,13 @@ fn put(subscription: &mut Subscription, batches: Vec<(BatchHeader, Bytes)>) -> R
 }
 
 #[test]
-fn ids_name_partition_and_opening() {
+fn only_the_current_stream_can_be_lost() {
     let mut subscription = Subscription::new(PARTITION, StartAt::Earliest, OnLoss::Earliest, WINDOW);
     let now = Instant::now();
-    let first = subscription.subscribe(stream(1), now).id;
+    subscription.subscribe(stream(1), ID, now);
     assert!(subscription.lost(stream(1), now, 0));
     subscription.tick(now);
-    let second = subscription.subscribe(stream(2), now).id;
-    assert_ne!(first, second);
-    assert_eq!(SubscriptionId::from_wire(second.get()).partition(), PARTITION);
+    subscription.subscribe(stream(2), ID, now);
     assert!(!subscription.lost(stream(1), now, 0), "it has left the first stream");
 }
 
@@ -88,7 +87,7 @@ fn old_records_are_dropped_and_gaps_are_detected() {
 #[test]
 fn a_start_that_moved_is_counted() {
     let mut subscription = Subscription::new(PARTITION, StartAt::Offset(10), OnLoss::Earliest, WINDOW);
-    subscription.subscribe(stream(1), Instant::now());
+    subscription.subscribe(stream(1), ID, Instant::now());
     subscription.opened(Offset::new(25), Offset::new(30));
     assert_eq!((subscription.next(), subscription.skipped()), (StartAt::Offset(25), 15));
 }
@@ -97,11 +96,11 @@ fn a_start_that_moved_is_counted() {
 fn the_latest_is_an_offset_from_the_first_opening_on() {
     let now = Instant::now();
     let mut subscription = Subscription::new(PARTITION, StartAt::Latest, OnLoss::Earliest, WINDOW);
-    assert_eq!(subscription.subscribe(stream(1), now).from, StartAt::Latest);
+    assert_eq!(subscription.subscribe(stream(1), ID, now).from, StartAt::Latest);
     subscription.opened(Offset::new(70), Offset::new(70));
     subscription.lost(stream(1), now, 0);
     subscription.tick(now);
-    assert_eq!(subscription.subscribe(stream(2), now).from, StartAt::Offset(70));
+    assert_eq!(subscription.subscribe(stream(2), ID, now).from, StartAt::Offset(70));
 }
 
 #[test]
@@ -114,7 +113,7 @@ fn a_repeated_error_is_reported_and_halts_the_subscription() {
         now += Duration::from_secs(5);
         subscription.tick(now);
         if subscription.is_due() {
-            subscription.subscribe(stream(number), now);
+            subscription.subscribe(stream(number), ID, now);
         }
     }
     assert_eq!(reported, 1);
@@ -132,7 +131,7 @@ fn retryable_refusals_are_never_reported() {
         assert_eq!(subscription.ended(refusal, now, u64::MAX), None);
         now += Duration::from_secs(1);
         subscription.tick(now);
-        subscription.subscribe(stream(number), now);
+        subscription.subscribe(stream(number), ID, now);
     }
     let refusal = Refusal::new(Reason::LimitReached, "too many subscriptions");
     assert_eq!(subscription.ended(refusal.clone(), now, 0), Some(refusal));
@@ -144,7 +143,7 @@ fn a_new_leader_ends_the_backoff() {
     let route = |leader| Route { leader: NodeId::new(leader), epoch: leader, hinted: false };
     let mut subscription = open_at(0, now);
     assert_eq!(subscription.follow(route(1)), Some(stream(1)), "the first route moves it");
-    subscription.subscribe(stream(2), now);
+    subscription.subscribe(stream(2), ID, now);
     assert_eq!(subscription.follow(route(1)), None, "no change");
     subscription.lost(stream(2), now, u64::MAX);
     assert!(!subscription.is_due());
@@ -161,7 +160,7 @@ proptest! {
     fn credit_is_bounded_and_never_stalls(steps in prop::collection::vec((any::<bool>(), 1_u32..60), 1..300)) {
         let now = Instant::now();
         let mut subscription = Subscription::new(PARTITION, StartAt::Offset(0), OnLoss::Earliest, WINDOW);
-        let mut credit = subscription.subscribe(stream(1), now).credit as i64;
+        let mut credit = subscription.subscribe(stream(1), ID, now).credit as i64;
         subscription.opened(Offset::ZERO, Offset::ZERO);
         let mut end = 0;
         let mut unread = VecDeque::new();

@@ -39,7 +39,7 @@ async fn abandon_former_topics(member: &Member) {
         let has_left = core.topic.view().has_left_set();
         if has_left {
             tracing::info!(group = member.options.group, topic = %core.topic.name, "the topic no longer matches");
-            core.tasks.stop();
+            core.stop();
             former.insert(*id);
         }
         !has_left

@@ -67,7 +67,7 @@ use crate::{
         address::Address,
         watch::{TopicSet, TopicWatch},
     },
-    consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
+    consumer::{Core, Inbox, StartAt, Streams, opening::AssignmentEpoch, selection::Selection},
     resilience::budget::RetryBudget,
     runtime::task::{Kind, Tasks},
 };
@@ -112,6 +112,7 @@ pub(super) struct Options {
 pub(crate) struct Member {
     pub(super) cluster: Arc<Cluster>,
     pub(super) tasks: Tasks,
+    streams: Arc<Streams>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) options: Options,
     pub(super) instance: Bytes,
@@ -173,8 +174,10 @@ impl Member {
         code.outage = options.outage;
         let controls = Controls::new(code, events, &options.topics);
 
+        let tasks = cluster.tasks.child();
         Arc::new(Self {
-            tasks: cluster.tasks.child(),
+            streams: Streams::new(cluster.clone(), tasks.clone()),
+            tasks,
             cluster,
             inbox: Arc::default(),
             activity: (options.version.is_some() && !options.is_queue).then(Mutex::default),

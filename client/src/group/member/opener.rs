@@ -216,8 +216,9 @@ impl PartitionOpener {
         };
 
         let inbox = self.member.inbox.clone();
-        let core =
-            Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
+        let streams = self.member.streams.clone();
+        let selection = self.member.options.selection.clone();
+        let core = Core::new(self.member.cluster.clone(), topic, tasks, streams, inbox, selection, []);
         core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
         cores.insert(assigned.claim.topic, core.clone());
         Ok(core)
