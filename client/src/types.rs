@@ -13,8 +13,8 @@ pub use crate::{
         TlsError, TlsErrorKind,
     },
     consumer::{
-        Backlog, ConsumedRecord, Consumer, ConsumerBuilder, LastRecords, MultiConsumer, MultiConsumerBuilder, OnLoss,
-        ReadFrom, StartAt,
+        Backlog, ConsumedRecord, Consumer, ConsumerBuilder, LastRecords, MultiBacklog, MultiConsumer,
+        MultiConsumerBuilder, OnLoss, ReadFrom, StartAt,
     },
     error::{
         ClientError, ConsumeError, DeliveryError, EnvironmentError, LookupError, PublishError, SendError, TableError,

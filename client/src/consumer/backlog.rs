@@ -47,6 +47,14 @@ impl Ends {
         self.offsets.is_empty()
     }
 
+    /// Whether a reader that has just returned `record` is known to have caught up.
+    pub(super) fn are_reached_with(&mut self, record: &ConsumedRecord) -> bool {
+        if self.offsets.get(&record.partition()).is_some_and(|&end| record.offset() + 1 >= end) {
+            self.offsets.remove(&record.partition());
+        }
+        self.offsets.is_empty()
+    }
+
     /// Logs, once, which partition keeps the reader waiting.
     pub(crate) fn warn_of_stall(&mut self, topic: &str) {
         let is_first = !std::mem::replace(&mut self.has_warned, true);
@@ -95,9 +103,7 @@ impl<'a> Backlog<'a> {
             let Some(record) = next? else { break };
 
             self.unchecked += 1;
-            if self.ends.offsets.get(&record.partition()).is_some_and(|&end| record.offset() + 1 >= end) {
-                self.ends.offsets.remove(&record.partition());
-            }
+            self.ends.are_reached_with(&record);
             return Ok(Some(record));
         }
         Ok(None)

@@ -35,6 +35,7 @@ use crate::{
         partition_map::PartitionMap,
         routing::Sources,
         selection::Selection,
+        shared_credit,
         start::StartAt,
         subscribe_stream::Streams,
         subscription::{self, MessageError, Subscription},
@@ -70,11 +71,14 @@ impl Core {
         tasks: Tasks,
         streams: Arc<Streams>,
         inbox: Arc<Inbox>,
-        selection: Selection,
+        mut selection: Selection,
         subscriptions: impl IntoIterator<Item = Subscription>,
     ) -> Arc<Self> {
+        // A reader names few topics, and each of those keeps its own credit.
+        selection.shared_credit.take_if(|_| !topic.view().is_matched);
+        let subscriptions = subscriptions.into_iter().map(|it| it.sharing(selection.shared_credit.as_ref()));
         let by_partition = |subscription: Subscription| (subscription.partition(), Arc::new(Mutex::new(subscription)));
-        let subscriptions = PartitionMap::new(subscriptions.into_iter().map(by_partition).collect());
+        let subscriptions = PartitionMap::new(subscriptions.map(by_partition).collect());
         let core = Arc::new(Self {
             tasks,
             inbox,
@@ -107,6 +111,7 @@ impl Core {
     /// Starts reading another partition under this assignment epoch.
     pub(crate) fn add(&self, subscription: Subscription, assignment_epoch: AssignmentEpoch) {
         let partition = subscription.partition();
+        let subscription = subscription.sharing(self.selection.shared_credit.as_ref());
         let subscription = Arc::new(Mutex::new(subscription.with_assignment(assignment_epoch)));
         let previous = self.registry.write().insert(partition, subscription);
         assert!(previous.is_none(), "a partition is read once");
@@ -213,6 +218,7 @@ impl Core {
             }
         }
 
+        subscription.free_spare_room();
         self.timer.set(subscription.wake_at());
     }
 
@@ -270,6 +276,11 @@ impl Core {
             return; // The subscription was closed before this message arrived.
         }
 
+        if bytes > 0 && !subscription.admit(bytes) {
+            self.close(stream, id);
+            return self.maintain(&mut subscription, self.cluster.env.now());
+        }
+
         match event {
             // The broker repeats the event when the log start moves.
             Event::Opened(opened) if subscription.is_open() => {
@@ -298,6 +309,7 @@ impl Core {
             Event::Passed(passed) => self.pass(&mut subscription, stream, passed),
             Event::Ended(error) => self.ended(&mut subscription, stream.node, Refusal::from_wire(error)),
         }
+        subscription.free_spare_room();
     }
 
     /// Handles the log start that a subscription's node has reported.
@@ -480,7 +492,7 @@ impl Core {
     }
 
     /// Releases the credit of a batch that the application has read.
-    pub(crate) fn consumed(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch, bytes: usize) {
+    pub(crate) fn consumed(self: &Arc<Self>, partition: PartitionId, assignment_epoch: AssignmentEpoch, bytes: usize) {
         let Some(subscription) = self.one(partition) else { return };
         let mut subscription = subscription.lock();
         if subscription.assignment_epoch() != assignment_epoch {
@@ -502,13 +514,29 @@ impl Core {
         }
     }
 
-    fn grant(&self, subscription: &mut Subscription, credit: Option<u64>) {
-        let (Some(credit), Some(stream)) = (credit, subscription.stream_id()) else { return };
-        let sent = self.streams.get(stream).is_some_and(|stream| stream.grant(subscription.id(), credit));
-        if !sent {
-            // The queue is full or the stream is closing. The credit is granted after the next batch, or on reopening.
-            subscription.revoke_credit(credit);
+    /// Stops or resumes the credit of a partition that shares it. Credit that it has already stays until it reopens.
+    pub(crate) fn set_parked(self: &Arc<Self>, partition: PartitionId, is_parked: bool) {
+        let Some(subscription) = self.one(partition) else { return };
+        let mut subscription = subscription.lock();
+        if let Some(share) = &mut subscription.share {
+            share.is_parked = is_parked;
         }
+
+        let credit = subscription.refill();
+        self.grant(&mut subscription, credit);
+    }
+
+    pub(super) fn grant(self: &Arc<Self>, subscription: &mut Subscription, credit: Option<u64>) {
+        if let (Some(credit), Some(stream)) = (credit, subscription.stream_id()) {
+            let has_room = shared_credit::reserve(self, subscription);
+            let sent = has_room && self.streams.get(stream).is_some_and(|it| it.grant(subscription.id(), credit));
+            if !sent {
+                // If the queue is full or the stream is closing, the credit is granted after the next batch, or on
+                // reopening.
+                subscription.revoke_credit(credit);
+            }
+        }
+        subscription.free_spare_room();
     }
 
     /// The maintenance task. It sweeps on timers and on metadata changes.

@@ -4,7 +4,8 @@
 // | module | job |
 // |---|---|
 // | `builder`, `start` | options; where to start in a partition |
-// | `multi` | a reader of several topics, with a consumer for each |
+// | `multi`, `multi_backlog` | a reader of several topics, with a consumer for each; whether it has caught up |
+// | `shared_credit` | the limit on the fetched bytes of all matched topics |
 // | `subscription` | one partition: position, credit, retries (pure) |
 // | `opening` | the ids of openings and streams |
 // | `core` | all subscriptions and streams; maintenance |
@@ -29,10 +30,12 @@ mod inbox;
 mod log_start;
 pub(crate) mod lookup;
 mod multi;
+mod multi_backlog;
 pub(crate) mod opening;
 mod partition_map;
 mod routing;
 pub(crate) mod selection;
+mod shared_credit;
 mod start;
 mod subscribe_stream;
 pub(crate) mod subscription;
@@ -56,6 +59,7 @@ pub use self::{
     builder::ConsumerBuilder,
     lookup::LastRecords,
     multi::{MultiConsumer, MultiConsumerBuilder},
+    multi_backlog::MultiBacklog,
     selection::ReadFrom,
     start::{OnLoss, StartAt},
 };
@@ -64,6 +68,7 @@ pub(crate) use self::{
     core::Core,
     inbox::{Inbox, Item},
     log_start::LogStart,
+    shared_credit::SharedCredit,
     subscribe_stream::Streams,
 };
 pub use crate::record::ConsumedRecord;

@@ -3,13 +3,13 @@
 //! It has no task of its own: a call for a record first adds and drops the consumers of topics that have come or gone.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll},
 };
 
-use busbar_proto::TopicSelection;
+use busbar_proto::{PartitionId, TopicId, TopicSelection};
 use futures::{
     StreamExt as _,
     future::BoxFuture,
@@ -17,7 +17,10 @@ use futures::{
 };
 use tokio::sync::watch;
 
-use super::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt, Streams};
+use super::{
+    ConsumedRecord, Consumer, ConsumerBuilder, MultiBacklog, OnLoss, ReadFrom, SharedCredit, StartAt, Streams,
+    subscription::Subscription,
+};
 use crate::{
     cluster::{
         Cluster, connect,
@@ -29,6 +32,8 @@ use crate::{
 
 /// How many records one topic returns before the next topic has its turn.
 const RECORDS_PER_TURN: u32 = 64;
+/// How many topics that no longer match are remembered. A reader can't tell a deleted topic from one that may return.
+const FORMER_TOPICS_MAX: usize = 10_000;
 
 /// Options of a [`MultiConsumer`]; `build` creates it.
 #[derive(Clone, Debug)]
@@ -61,8 +66,9 @@ impl MultiConsumerBuilder {
         self
     }
 
-    /// The limit on bytes received and not read yet, over all topics. A partition of a matched topic gets at least
-    /// 64 KiB, and each may exceed its share by one batch. Default 8 MiB.
+    /// The limit on bytes received and not read yet, over all topics. The topics that patterns match hold at most twice
+    /// as much together, however many they are. A named topic has its share, as in [`ConsumerBuilder::credit_bytes`].
+    /// Default 8 MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.credit_bytes = credit_bytes;
         self
@@ -106,7 +112,8 @@ impl MultiConsumerBuilder {
                 });
             }
             let wanted = TopicSelection::parse(&topics)?;
-            let each = each.complete()?;
+            let mut each = each.complete()?;
+            each.selection.shared_credit = Some(SharedCredit::new(credit_bytes));
 
             let mut watches = Vec::new();
             for name in wanted.names() {
@@ -125,6 +132,7 @@ impl MultiConsumerBuilder {
                 streams: Streams::new(cluster, tasks.clone()),
                 tasks,
                 consumers: Vec::new(),
+                former: VecDeque::new(),
                 credit_bytes,
                 current: 0,
                 quota: RECORDS_PER_TURN,
@@ -152,7 +160,7 @@ impl MultiConsumerBuilder {
 ///
 /// A pattern, such as `orders.*`, stands for the matching topics that the user may read, and `!orders.test` leaves one
 /// out. Dead-letter topics, journals and reply topics never match. A topic that starts to match is read from its first
-/// record, and one that is deleted is no error.
+/// record, and one that is deleted is no error. One that matches again, as when a right returns, goes on where it was.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -171,6 +179,8 @@ pub struct MultiConsumer {
     /// The tasks of the streams.
     tasks: Tasks,
     consumers: Vec<Consumer>,
+    /// The topics that no longer match, the oldest first.
+    former: VecDeque<FormerTopic>,
     credit_bytes: usize,
     /// The index of the consumer whose turn it is, and how many more records it may return.
     current: usize,
@@ -178,6 +188,27 @@ pub struct MultiConsumer {
     /// The skipped records of the topics that have gone.
     skipped_in_former: u64,
     is_closed: bool,
+}
+
+/// Where to go on in a topic if it matches again.
+#[derive(Debug)]
+struct FormerTopic {
+    id: TopicId,
+    starts: BTreeMap<u32, StartAt>,
+    since_ms: BTreeMap<PartitionId, i64>,
+}
+
+impl FormerTopic {
+    /// The consumer must be stopped.
+    fn of(consumer: &Consumer) -> Self {
+        // A partition that has never opened has no position, and keeps its start.
+        let starts = consumer.core.read(Subscription::next).into_iter();
+        let mut starts: BTreeMap<u32, StartAt> = starts.map(|(partition, start)| (partition.get(), start)).collect();
+        starts.extend(consumer.positions().into_iter().map(|(partition, offset)| (partition, StartAt::Offset(offset))));
+
+        let id = consumer.core.topic.view().id;
+        Self { id, starts, since_ms: consumer.since_ms.clone() }
+    }
 }
 
 impl Drop for MultiConsumer {
@@ -271,6 +302,27 @@ impl MultiConsumer {
         current().map(Consumer::known_lag).sum()
     }
 
+    /// As [`Consumer::backlog`], for the named topics and those that match now. A topic that stops matching meanwhile
+    /// counts as caught up.
+    ///
+    /// # Errors
+    /// As [`Consumer::backlog`].
+    pub async fn backlog(&mut self) -> Result<MultiBacklog<'_>, ClientError> {
+        if self.is_closed {
+            return Err(ClientError::Closed);
+        }
+
+        if let Some((_, set)) = &self.matched {
+            set.catch_up(&self.later.cluster).await?;
+        }
+        self.follow_matches();
+        MultiBacklog::find(self).await
+    }
+
+    pub(super) fn consumers(&self) -> &[Consumer] {
+        &self.consumers
+    }
+
     /// Records that retention removed before they could be read, over all topics.
     pub fn skipped(&self) -> u64 {
         self.skipped_in_former + self.consumers.iter().map(Consumer::skipped).sum::<u64>()
@@ -300,6 +352,7 @@ impl MultiConsumer {
             tracing::info!(topic = former.topic(), "the topic no longer matches");
             former.core.stop();
             self.skipped_in_former += former.skipped();
+            self.former.push_back(FormerTopic::of(&former));
         }
         let known: BTreeSet<_> = self.consumers.iter().map(|consumer| consumer.core.topic.view().id).collect();
         added.retain(|topic| !known.contains(&topic.view().id));
@@ -309,10 +362,31 @@ impl MultiConsumer {
             let view = core.topic.view().clone();
             core.resize((share / view.partitions() as usize).max(view.credit_bytes_min()) as u64);
         }
-        // Only a choice of partitions can fail, and `later` has none.
-        let subscribe =
-            |topic| self.later.clone().credit_bytes(share).subscribe(topic, Some(self.streams.clone())).ok();
-        self.consumers.extend(added.into_iter().filter_map(subscribe));
+        for topic in added {
+            let consumer = self.start_matched(topic, share);
+            self.consumers.extend(consumer);
+        }
+
+        let excess = self.former.len().saturating_sub(FORMER_TOPICS_MAX);
+        self.former.drain(..excess);
+    }
+
+    /// Reads a topic that has started to match: where it was left, or else from its first record.
+    fn start_matched(&mut self, topic: Arc<TopicWatch>, credit_bytes: usize) -> Option<Consumer> {
+        let id = topic.view().id;
+        let partitions = topic.view().partitions();
+        let index = self.former.iter().position(|former| former.id == id);
+        let former = index.and_then(|index| self.former.remove(index));
+
+        let mut builder = self.later.clone().credit_bytes(credit_bytes);
+        for (&partition, &from) in former.iter().flat_map(|former| former.starts.range(..partitions)) {
+            builder = builder.from_in(partition, from);
+        }
+
+        // Only a start in a partition that the topic lacks can fail.
+        let mut consumer = builder.subscribe(topic, Some(self.streams.clone())).ok()?;
+        consumer.since_ms.extend(former.into_iter().flat_map(|former| former.since_ms));
+        Some(consumer)
     }
 }
 

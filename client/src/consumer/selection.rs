@@ -10,7 +10,7 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::{fetch_budget::FetchBudget, filter_check::FilterCheck};
+use super::{fetch_budget::FetchBudget, filter_check::FilterCheck, shared_credit::SharedCredit};
 
 /// If a record has more headers than this, they are read once for all of a filter's tests, instead of once for each.
 const SEARCHED_HEADERS_MAX: usize = 64;
@@ -48,6 +48,8 @@ pub(crate) struct Selection {
     /// Whether a replica in the client's rack comes before `read_from`.
     pub(crate) prefers_rack: bool,
     pub(crate) budget: Option<FetchBudget>,
+    /// Set by a reader of several topics. Only its matched topics count against it.
+    pub(crate) shared_credit: Option<SharedCredit>,
 }
 
 impl Selection {

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use super::{
     log_start::LogStart,
     opening::{AssignmentEpoch, Opening, StreamId, SubscriptionId},
+    shared_credit::{Share, SharedCredit},
     start::{OnLoss, StartAt},
 };
 use crate::{cluster::topic::Route, record::FetchedBatch, resilience::RETRY_BACKOFF};
@@ -115,6 +116,8 @@ pub(crate) struct Subscription {
     log_start: Option<LogStart>,
     /// The current opening allows a follower to serve it.
     pub(super) may_read_follower: bool,
+    /// Set for a partition of a matched topic.
+    pub(super) share: Option<Share>,
 }
 
 impl Subscription {
@@ -141,12 +144,18 @@ impl Subscription {
             lagged: false,
             log_start: None,
             may_read_follower: false,
+            share: None,
         }
     }
 
     /// Makes the subscription keep `log_start` current.
     pub(crate) fn following(self, log_start: LogStart) -> Self {
         Self { log_start: Some(log_start), ..self }
+    }
+
+    /// Makes the subscription count against `credit`, if there is one.
+    pub(super) fn sharing(self, credit: Option<&SharedCredit>) -> Self {
+        Self { share: credit.cloned().map(Share::new), ..self }
     }
 
     pub(super) fn log_start(&self) -> Option<&LogStart> {
@@ -269,7 +278,8 @@ impl Subscription {
     pub(crate) fn subscribe(&mut self, stream: StreamId, id: SubscriptionId, now: Instant) -> Opening {
         assert!(self.is_due(), "a subscription is opened once");
         self.id = id;
-        let credit = if self.has_room() { self.window - self.held } else { 0 };
+        let has_credit = self.has_room() && self.share.as_ref().is_none_or(Share::may_open_with_credit);
+        let credit = if has_credit { self.window - self.held } else { 0 };
         self.granted = credit as i64;
         self.phase = Phase::Opening { stream, since: now };
         Opening { id, from: self.next, credit }
@@ -402,13 +412,65 @@ impl Subscription {
     /// Releases `bytes` that the application has read. Returns credit that is worth sending.
     pub(crate) fn consumed(&mut self, bytes: u64) -> Option<u64> {
         self.held = self.held.saturating_sub(bytes);
+        // Freed before the refill takes room again, so that the partitions that wait for room come first.
+        self.free_spare_room();
+        let is_behind = self.is_behind();
+        if let Some(share) = &mut self.share {
+            share.adapt_window(is_behind);
+        }
         self.refill()
+    }
+
+    /// Whether fetched bytes wait for the application.
+    pub(crate) fn holds_bytes(&self) -> bool {
+        self.held > 0
+    }
+
+    /// Whether the broker has records to send now.
+    fn is_behind(&self) -> bool {
+        let StartAt::Offset(next) = self.next else { return false };
+        self.readable_end().is_some_and(|end| next < end.get())
+    }
+
+    /// Takes shared room for a message. Without room, returns false and becomes due again; the caller closes its stream.
+    pub(super) fn admit(&mut self, bytes: u64) -> bool {
+        let is_admitted = self.share.as_mut().is_none_or(|share| share.admit(self.held, bytes));
+        if !is_admitted {
+            self.phase = Phase::Idle;
+        }
+        is_admitted
+    }
+
+    /// The shared room for the bytes that are held, and for those that are about to arrive.
+    pub(super) fn room_needed(&self) -> u64 {
+        let Some(share) = &self.share else { return 0 };
+        // A bucket's outage must not hold up other partitions. But a batch that was dropped keeps its room through a
+        // slow download, or it could be dropped for ever.
+        let is_stalled = self.stalled_at == Some(self.next) && !share.has_dropped;
+        if self.granted <= 0 || is_stalled || !self.is_behind() {
+            return self.held;
+        }
+        // No room is kept for a burst, which a rate limit could make last for long.
+        self.held + self.granted.unsigned_abs().min(self.window) + share.message_bytes
+    }
+
+    /// The shared room that one grant needs at most.
+    pub(super) fn turn_bytes(&self) -> u64 {
+        self.window + self.share.as_ref().map_or(0, |share| share.message_bytes)
+    }
+
+    pub(super) fn free_spare_room(&mut self) {
+        let needed = self.room_needed();
+        if let Some(share) = &mut self.share {
+            share.shrink_to(needed);
+        }
     }
 
     /// Credit that is worth sending: at least half a window.
     pub(crate) fn refill(&mut self) -> Option<u64> {
-        let free = (self.window as i64).saturating_sub_unsigned(self.held).saturating_sub(self.granted);
-        let free = u64::try_from(free).ok().filter(|&free| free >= self.window.div_ceil(2))?;
+        let window = self.share.as_ref().map_or(0, |share| share.burst_bytes).max(self.window);
+        let free = (window as i64).saturating_sub_unsigned(self.held).saturating_sub(self.granted);
+        let free = u64::try_from(free).ok().filter(|&free| free >= window.div_ceil(2))?;
         if !matches!(self.phase, Phase::Open { .. }) {
             return None;
         }

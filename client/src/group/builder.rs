@@ -391,7 +391,7 @@ impl GroupBuilder {
 
     /// Limits the bytes that have been received and are not done, over all partitions. Each partition gets an equal
     /// share, but at least its topic's maximum batch size. Records that wait for redelivery may use as much again.
-    /// Default 8 MiB.
+    /// The topics that patterns match hold at most twice this limit together, however many they are. Default 8 MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.options.credit_bytes = credit_bytes;
         self

@@ -39,7 +39,7 @@ pub(crate) enum Kind {
     Table,
     /// Fetches the bounds of a partition.
     Bounds,
-    /// Reserves memory for a large batch.
+    /// Reserves memory for a large batch, or for a matched topic's next batches.
     FetchRoom,
     /// A group member's stream to its coordinator.
     GroupSession,

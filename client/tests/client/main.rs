@@ -58,6 +58,7 @@ mod requests;
 mod resilience;
 mod responders;
 mod send_slots;
+mod shared_credit;
 mod shares;
 mod slow_link;
 mod starting;

@@ -74,6 +74,55 @@ async fn the_lag_of_several_topics_is_unknown_until_each_has_responded() {
     until("the lag is known again", || reader.known_lag() == Some(1)).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_matches_again_goes_on_where_it_was() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.edit(0, |partition| partition.log.append_plain(3));
+    let mut reader = client.multi_consumer(["t*"]).build().await.unwrap();
+    assert_eq!(soon("a record", reader.next()).await.unwrap().unwrap().offset(), 0);
+
+    // To a reader, that is what a lost right looks like.
+    let hidden = cluster.edit_all(|state| state.topics.remove("t")).unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(reader.try_next().unwrap().is_none());
+    assert!(reader.topics().is_empty());
+
+    cluster.edit_all(|state| state.topics.insert("t".into(), hidden));
+    for offset in [1, 2] {
+        assert_eq!(soon("a record", reader.next()).await.unwrap().unwrap().offset(), offset);
+    }
+
+    cluster.edit_all(|state| state.topics.remove("t"));
+    cluster.create("t", 1);
+    cluster.edit(0, |partition| partition.log.append_plain(1));
+    assert_eq!(soon("the new topic's record", reader.next()).await.unwrap().unwrap().offset(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_several_topics_has_a_new_topic_and_outlasts_a_deleted_one() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.fill(1, 1, 2);
+    let mut reader = client.multi_consumer(["t", "u.*"]).build().await.unwrap();
+    for topic in ["u.new", "u.empty", "u.deleted"] {
+        cluster.create(topic, 1);
+    }
+    cluster.edit_all(|state| state.topics.get_mut("u.new").unwrap().partitions[0].log.append_plain(3));
+    cluster.edit_all(|state| state.topics.get_mut("u.deleted").unwrap().partitions[0].log.append_plain(3));
+
+    let mut backlog = reader.backlog().await.unwrap();
+    cluster.edit_all(|state| state.topics.remove("u.deleted"));
+    let mut topics = Vec::new();
+    while let Some(record) = soon("the backlog", backlog.next()).await.unwrap() {
+        topics.push(record.topic().to_owned());
+    }
+    topics.retain(|topic| topic != "u.deleted");
+    topics.sort();
+    assert_eq!(topics, ["t", "t", "u.new", "u.new", "u.new"]);
+
+    reader.close().await;
+    assert!(reader.backlog().await.is_err());
+}
+
 fn incompressible(bytes: usize) -> Vec<u8> {
     let numbers =
         std::iter::successors(Some(1_u64), |it| Some(it.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));

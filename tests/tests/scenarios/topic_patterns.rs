@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Client, DeadLetterPolicy, GroupConsumer, HealthStatus, MultiConsumer, Permission, PullOptions, Reason, Record,
+    Client, DeadLetterPolicy, GroupConsumer, HealthStatus, Job, MultiConsumer, Permission, PullOptions, Reason, Record,
     StartAt, TopicOptions,
 };
 use busbar_tests::{
@@ -120,6 +120,58 @@ async fn a_pattern_follows_the_rights_of_its_user() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
+
+    // A plain reader goes on where it was when a right returns.
+    admin.admin().acls().allow("billing", [subscribe("orders.us")]).await?;
+    let mut backlog = readers.plain.backlog().await?;
+    let mut values = BTreeSet::new();
+    while let Some(record) = within(LIMIT, "the backlog", async { Ok(backlog.next().await?) }).await? {
+        values.insert(String::from_utf8_lossy(record.value()).into_owned());
+    }
+    ensure!(values.iter().eq(["bad", "us 3"]), "{values:?}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a soak"]
+async fn soak_workers_on_a_thousand_topics_get_every_record() -> anyhow::Result<()> {
+    const TOPICS: usize = 1_000;
+    const RECORDS: u64 = 3;
+    let cluster = ProcessCluster::start_with(1, ONE_SHARD).await?;
+    let client = cluster.client().await?;
+    let mut wanted = BTreeSet::new();
+    for number in 0..TOPICS {
+        let topic = format!("t.{number}");
+        create_with(&client, &topic, 1, "first").await?;
+        let producer = client.producer(topic.as_str()).build().await?;
+        for _ in 1..RECORDS {
+            producer.send_and_wait(Record::new(vec![0_u8; 20_000])).await?;
+        }
+        wanted.extend((0..RECORDS).map(|offset| (topic.clone(), offset)));
+    }
+
+    for builder in [client.group("members"), client.group("jobs").queue()] {
+        let worker = builder.topics(["t.*"]).credit_bytes(1 << 20).worker().build().await?;
+        let (sender, mut handled) = tokio::sync::mpsc::unbounded_channel();
+        let handler = move |job: Job| {
+            let sent = sender.send((job.topic().to_owned(), job.offset()));
+            std::future::ready(sent.context("the test has ended"))
+        };
+
+        let mut missing = wanted.clone();
+        let all_handled = async {
+            while !missing.is_empty()
+                && let Some(record) = handled.recv().await
+            {
+                missing.remove(&record);
+            }
+        };
+        within(5 * LIMIT, "every record", async { Ok(worker.run_fallible(handler, all_handled).await?) }).await?;
+        ensure!(missing.is_empty(), "{} records are missing", missing.len());
+    }
+
+    let topics = client.admin().list_topics().await?;
+    ensure!(topics.len() == TOPICS, "{} topics, so some are for dead letters", topics.len());
     cluster.finish().await
 }
 

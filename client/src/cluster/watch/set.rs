@@ -86,9 +86,7 @@ impl TopicSet {
             policies: PolicyStore::start(cluster),
         });
 
-        let call = Call { what: "match the topics", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-        let first = cluster.call(call, |channel| state.first_response(channel).map(if_implemented)).await?;
-        state.update(cluster, first.ok_or_else(too_old)?);
+        state.catch_up(cluster).await?;
         policies::wait_loaded(cluster).await?;
 
         let stop = CancellationToken::new();
@@ -99,6 +97,14 @@ impl TopicSet {
             tokio::select! { () = stopped.cancelled() => {}, () = stream.run() => {}, () = refresh => {} }
         });
         Ok(Some(Arc::new(Self { state, _running: stop.drop_guard() })))
+    }
+
+    /// Returns once the set has each topic that was created before the call.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub(crate) async fn catch_up(&self, cluster: &Arc<Cluster>) -> Result<(), ClientError> {
+        self.state.catch_up(cluster).await
     }
 
     /// The topics that match now.
@@ -132,6 +138,13 @@ fn too_old() -> Refusal {
 }
 
 impl SetState {
+    async fn catch_up(&self, cluster: &Arc<Cluster>) -> Result<(), ClientError> {
+        let call = Call { what: "match the topics", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+        let first = cluster.call(call, |channel| self.first_response(channel).map(if_implemented)).await?;
+        self.update(cluster, first.ok_or_else(too_old)?);
+        Ok(())
+    }
+
     fn first_response(&self, channel: Channel) -> BoxFuture<'static, Result<Response<WatchTopicsResponse>, Status>> {
         let opening = self.open(channel);
         Box::pin(async move {

@@ -67,7 +67,7 @@ use crate::{
         address::Address,
         watch::{TopicSet, TopicWatch},
     },
-    consumer::{Core, Inbox, StartAt, Streams, opening::AssignmentEpoch, selection::Selection},
+    consumer::{Core, Inbox, SharedCredit, StartAt, Streams, opening::AssignmentEpoch, selection::Selection},
     resilience::budget::RetryBudget,
     runtime::task::{Kind, Tasks},
 };
@@ -163,7 +163,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    pub(super) fn new(cluster: Arc<Cluster>, options: Options, dlq: DlqProducers) -> Arc<Self> {
+    pub(super) fn new(cluster: Arc<Cluster>, mut options: Options, dlq: DlqProducers) -> Arc<Self> {
+        options.selection.shared_credit = Some(SharedCredit::new(options.credit_bytes));
         let instance = [cluster.env.random(), cluster.env.random()].map(u64::to_be_bytes).concat();
         let counters = Arc::<Counters>::default();
         let events = EventLog::new(options.group.clone(), counters.clone(), options.on_event.clone());

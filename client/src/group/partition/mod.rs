@@ -354,10 +354,12 @@ impl AssignedPartition {
 
         let expired = reader.tick(clock);
         if !active || self.doubts_stored_offset(&reader.window) {
-            return (Next::Nothing(reader.wake_at(clock)), reader.take_events(expired));
+            let nothing = Next::Nothing(reader.wake_at(clock));
+            return (reader.park_if_stuck(self, nothing, clock), reader.take_events(expired));
         }
 
         let next = reader.next(self, turn, clock);
+        let next = reader.park_if_stuck(self, next, clock);
         if let (Some(tracker), Next::Record(delivery_id, ..)) = (self.tracker(), &next) {
             tracker.delivered(*delivery_id);
         }

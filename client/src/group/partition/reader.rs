@@ -30,7 +30,7 @@ use super::{
     AssignedPartition, Next, PartitionEvents, dedup::Dedup, keyless_warning::KeylessWarning, solo::SoloAccess, twin,
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
+    consumer::{ConsumedRecord, Core, FetchedBatch, SharedCredit, UNDECODABLE_RETRY, opening::AssignmentEpoch},
     decompression::BatchOpener,
     error::ConsumeError,
     group::{
@@ -51,6 +51,9 @@ const SEEK_BYTES: usize = 1 << 20;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Deferred rescans are logged from this many in a row on, each time the count has doubled.
 const DEFERRALS_LOGGED_MIN: u32 = 4;
+/// How long a partition that delivers nothing keeps shared room for which others wait. What it drops is fetched again,
+/// so the wait for an ordinary handler must be shorter.
+const PARK_AFTER: Duration = Duration::from_millis(500);
 
 /// A record in the window, with the credit of the batch that it keeps in memory.
 #[derive(Debug)]
@@ -158,6 +161,10 @@ pub(super) struct PartitionReader {
     read_up_to: Offset,
     /// Bytes of the batches that were dropped since the last one that was wanted.
     unwanted_bytes: usize,
+    /// Since when the partition has held shared room for which others wait, and has delivered nothing.
+    stuck_since: Option<Instant>,
+    /// The subscription gets no credit until the window wants to read.
+    is_parked: bool,
     /// How many rescans were deferred since one last got a batch.
     deferrals: u32,
     /// Where a batch that cannot be decoded has stopped the partition.
@@ -194,6 +201,8 @@ impl PartitionReader {
             opener: BatchOpener::default(),
             cursor: None,
             unwanted_bytes: 0,
+            stuck_since: None,
+            is_parked: false,
             deferrals: 0,
             undecodable_at: None,
             filtered: 0,
@@ -375,6 +384,41 @@ impl PartitionReader {
         }
     }
 
+    /// Frees the shared room of a partition that has been unable to deliver for a while, as in a pause or behind a slow
+    /// handler. A few such partitions would otherwise stop all matched topics. Returns `next`, with the time to check.
+    pub(super) fn park_if_stuck(&mut self, owned: &AssignedPartition, next: Next, clock: &Clock) -> Next {
+        let partition = owned.claim.partition;
+        let wake_at = match next {
+            Next::Nothing(wake_at) => wake_at,
+            Next::ProbeDue => None,
+            Next::Record(..) | Next::Error(_) | Next::Removed(_) => {
+                self.stuck_since = None;
+                return next;
+            }
+        };
+
+        let is_contended = self.core.selection.shared_credit.as_ref().is_some_and(SharedCredit::is_contended);
+        if !is_contended || !self.core.one(partition).is_some_and(|subscription| subscription.lock().holds_bytes()) {
+            self.stuck_since = None;
+            return next;
+        }
+
+        let park_at = *self.stuck_since.get_or_insert(clock.now) + PARK_AFTER;
+        if clock.now < park_at {
+            let wake_at = wake_at.map_or(park_at, |at| at.min(park_at));
+            return if matches!(next, Next::ProbeDue) { next } else { Next::Nothing(Some(wake_at)) };
+        }
+
+        self.stuck_since = None;
+        if self.cursor.is_some() || !self.batches.is_empty() {
+            self.is_parked = true;
+            self.core.set_parked(partition, true);
+            self.seek(owned, self.read_up_to, Duration::ZERO);
+        }
+        self.window.replace_all(BufferedRecord::detach);
+        next
+    }
+
     /// Reads until the window has a new record to choose, if a new record should go before the redeliveries. Returns an
     /// error or a notice of removed records, which the application must get first.
     fn read_ahead(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Option<Next> {
@@ -477,6 +521,7 @@ impl PartitionReader {
             if records.is_none() {
                 // The batch waits for memory, or another thread is still decompressing it.
                 self.batches.push_front(fetched);
+                self.stuck_since = None;
                 return Some(Next::Nothing(Some(clock.now + self.opener.retry_after())));
             }
         }
@@ -486,6 +531,10 @@ impl PartitionReader {
 
     /// Decides how to reach `position` once all fetched batches are read. Returns `None` if the position has changed.
     fn wait_for_batch(&mut self, owned: &AssignedPartition, position: Offset, clock: &Clock) -> Option<Next> {
+        if std::mem::take(&mut self.is_parked) {
+            self.core.set_parked(owned.claim.partition, false);
+        }
+
         let distance = position.distance_from(self.read_up_to);
         if distance == 0 && !self.window.is_rescanning() {
             return Some(self.nothing(clock));
