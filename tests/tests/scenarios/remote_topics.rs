@@ -110,7 +110,8 @@ async fn wait_for_lookups(cluster: &ProcessCluster) -> anyhow::Result<()> {
         eventually(LIMIT, "the oldest record ages", || async {
             let before = Scrape::of(&addresses).await?.sum(age);
             let after = Scrape::of(&addresses).await?.sum(age);
-            ensure!(0.0 < before && before < after, "{age} went from {before} to {after}");
+            ensure!(before > 0.0, "{age} is {before}");
+            ensure!(after > before, "{age} stays at {before}");
             Ok(())
         })
         .await?;
