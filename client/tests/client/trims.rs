@@ -87,7 +87,7 @@ async fn a_batch_leaves_out_the_records_that_are_trimmed_during_its_wait() {
     for is_queue in [false, true] {
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.fill(0, 1, 3);
-        let builder = member(&client).revoke_timeout(10 * SECOND);
+        let builder = client.group("g").topics(["t"]).revoke_timeout(10 * SECOND);
         let mut consumer =
             if is_queue { builder.queue().build().await.expect("a worker") } else { joined(builder).await };
         let trim_and_publish = async {
@@ -106,7 +106,7 @@ async fn a_batch_leaves_out_the_records_that_are_trimmed_during_its_wait() {
 #[tokio::test(start_paused = true)]
 async fn a_queue_drops_and_counts_a_trimmed_job_in_the_buffer_of_a_worker() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    let mut worker = member(&client).queue().build().await.expect("a worker");
+    let mut worker = client.group("g").topics(["t"]).queue().build().await.expect("a worker");
     // The worker leases the job for a call that has given up.
     tokio::time::timeout(SECOND, worker.next()).await.expect_err("the topic is empty");
     cluster.fill(0, 1, 1);
