@@ -543,14 +543,22 @@ impl GroupLog {
     /// The segments, oldest first. Entries still in the journal are not included. The first call reads from disk. The
     /// list stops at the first unreadable segment.
     pub fn oldest_segments(&self) -> Vec<SegmentInfo> {
-        directory::infos(&self.core, &self.group)
+        directory::infos(&self.core, &self.group, |_| false)
     }
 
     /// Like [`GroupLog::oldest_segments`], but reads on the blocking pool. Cancel safe.
     pub async fn segments(&self) -> Vec<SegmentInfo> {
+        self.segments_until(|_| false).await
+    }
+
+    /// Like [`GroupLog::segments`], but ends with the first segment for which `is_enough` returns true. Cancel safe.
+    pub async fn segments_until(
+        &self,
+        is_enough: impl FnMut(&SegmentInfo) -> bool + Send + 'static,
+    ) -> Vec<SegmentInfo> {
         let core = Arc::clone(&self.core);
         let group = Arc::clone(&self.group);
-        self.run_blocking(move || Ok(directory::infos(&core, &group))).await.unwrap_or_default()
+        self.run_blocking(move || Ok(directory::infos(&core, &group, is_enough))).await.unwrap_or_default()
     }
 
     /// Rewrites the sealed segment that starts at `first_index`. Each entry keeps its index, term, kind, mark and time,

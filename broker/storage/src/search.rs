@@ -94,7 +94,8 @@ pub(crate) fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: 
         _ => Ok(()),
     };
 
-    for (at, segment) in view.segments.iter().enumerate() {
+    let passed = view.segments.count_before_time(core, time_ms);
+    for (at, segment) in view.segments.iter().enumerate().skip(passed) {
         let end = segment.end(&core.store).map_err(|error| corrupt(group, segment.first, error))?;
         if end.max_time_ms < time_ms || end.last.index < first {
             continue;

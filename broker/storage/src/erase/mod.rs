@@ -271,9 +271,9 @@ fn promoted_files(core: &Core) -> io::Result<BTreeMap<PromotedFile, Shares>> {
 
     let mut files = BTreeMap::<PromotedFile, Shares>::new();
     for group in groups {
-        for segment in directory::list(core, &group)? {
+        for segment in directory::list(core, &group)?.iter() {
             if let Origin::Journal { slot, generation, .. } = segment.origin {
-                files.entry((slot, generation)).or_default().push((Arc::clone(&group), segment));
+                files.entry((slot, generation)).or_default().push((Arc::clone(&group), Arc::clone(segment)));
             }
         }
     }

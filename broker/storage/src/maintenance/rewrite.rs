@@ -133,7 +133,7 @@ impl Rewrite {
         let segments = directory::list(core, group).map_err(failed)?;
         // This is the state recorded in the journal, so the segment is durably closed.
         let is_closed = group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(*first));
-        let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
+        let closed = segments.number_of(*first).filter(|_| is_closed).map(|at| Arc::clone(&segments[at]));
         let old = closed.filter(|old| !request.is_copy_out || !old.is_written());
         let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
 

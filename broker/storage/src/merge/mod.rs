@@ -47,7 +47,7 @@ pub(crate) fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<V
 
 fn choose_inputs(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<Vec<Vec<Arc<Segment>>>> {
     let segments: Vec<_> =
-        directory::list(core, group)?.into_iter().filter(|segment| segment.first <= newest).collect();
+        directory::list(core, group)?.iter().filter(|segment| segment.first <= newest).cloned().collect();
     // Each segment is paired with its successor, which leaves out the newest.
     let sizes: Vec<_> = segments.windows(2).map(|pair| input_size(core, group, &pair[0], pair[1].first)).collect();
     let merges = policy::choose(&sizes, core.options.segment_bytes);

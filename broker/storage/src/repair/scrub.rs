@@ -46,10 +46,8 @@ fn needed(damage: &DamagedRange, first: u64) -> Option<u64> {
 /// to resume at if that segment is partly verified.
 fn locate(view: &SegmentView, cursor: Option<ScrubCursor>) -> (usize, Option<Cursor>) {
     let Some(cursor) = cursor else { return (0, None) };
-    let Some(number) = view.segments.iter().position(|segment| segment.first >= cursor.segment) else {
-        return (view.segments.len(), None);
-    };
-    let is_same_segment = view.segments[number].first == cursor.segment;
+    let number = view.segments.partition_point(|segment| segment.first < cursor.segment);
+    let is_same_segment = view.segments.get(number).is_some_and(|segment| segment.first == cursor.segment);
     (number, if is_same_segment { cursor.frame } else { None })
 }
 

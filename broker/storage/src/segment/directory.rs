@@ -6,7 +6,6 @@
 //! Invariants: segments are contiguous and hold only committed entries. Only the maintenance thread changes the list. A
 //! file newer than the segment end in the journal was never completed and is deleted.
 
-use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::builder::UNFINISHED;
 use super::file::Segment;
+use super::list::SegmentList;
 use super::origin::Origin;
 use super::{merge_marker, positions};
 use crate::group::Group;
@@ -23,16 +23,16 @@ use crate::shared::Core;
 use crate::types::SegmentInfo;
 
 /// The group's segments. The first call lists the directory and deletes leftover files.
-pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<Segment>>> {
+pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<Arc<SegmentList>> {
     let mut list = group.segments.list.lock();
     if let Some(segments) = &*list {
-        return Ok(segments.clone());
+        return Ok(Arc::clone(segments));
     }
 
     let (newest, first) = {
         let inner = group.inner.lock();
         if inner.removed {
-            return Ok(VecDeque::new()); // the state is cleared, but the removal may not be durable: delete nothing
+            return Ok(Arc::default()); // the state is cleared, but the removal may not be durable: delete nothing
         }
         (inner.hard.segment, inner.hard.first)
     };
@@ -53,10 +53,10 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
     found.sort_unstable();
     merge_marker::recover(core, group, &names, &mut found)?;
-    let segments = keep_valid(core, group, found, newest)?;
+    let segments = SegmentList::new(keep_valid(core, group, found, newest)?);
 
     let is_oldest_purged = segments.get(1).is_some_and(|second: &Arc<Segment>| second.first <= first);
-    *list = Some(segments.clone());
+    *list = Some(Arc::clone(&segments));
     if is_oldest_purged {
         core.add_job(Job::Unlink(Arc::clone(group)));
     }
@@ -75,15 +75,15 @@ fn keep_valid(
     group: &Group,
     found: Vec<(u64, Origin)>,
     newest: Option<SegmentEnd>,
-) -> io::Result<VecDeque<Arc<Segment>>> {
-    let mut segments: VecDeque<Arc<Segment>> = VecDeque::new();
+) -> io::Result<Vec<Arc<Segment>>> {
+    let mut segments: Vec<Arc<Segment>> = Vec::new();
     for (start, origin) in found {
         let end = newest.filter(|end| end.first == start && origin.ends_at(end));
         let segment = Segment::of(origin, &group.segments.dir, group.id, start, end);
 
         // A hard-linked journal file and its rewrite start at the same entry. The rewrite sorts first, and wins unless
         // it is empty.
-        if let Some(rewrite) = segments.back().filter(|previous| previous.first == start) {
+        if let Some(rewrite) = segments.last().filter(|previous| previous.first == start) {
             let is_empty = rewrite.bytes(&core.store).is_ok_and(|bytes| bytes <= SEGMENT_HEADER_BYTES);
             if !is_empty {
                 sync(core, group)?; // the process may have been killed before the rewrite's name was durable
@@ -91,13 +91,13 @@ fn keep_valid(
                 continue;
             }
             remove(core, rewrite)?; // created on a full disk and never written
-            segments.pop_back();
+            segments.pop();
         }
 
         let is_recorded = newest.is_some_and(|newest| start <= newest.first);
         if is_recorded {
             core.track_share(&segment);
-            segments.push_back(Arc::new(segment));
+            segments.push(Arc::new(segment));
         } else {
             remove(core, &segment)?;
         }
@@ -107,10 +107,7 @@ fn keep_valid(
 
 /// The newest segment. Maintenance thread only.
 pub(crate) fn newest(core: &Core, group: &Arc<Group>) -> io::Result<Option<Arc<Segment>>> {
-    if group.segments.list.lock().is_none() {
-        list(core, group)?; // loads the list
-    }
-    Ok(group.segments.list.lock().as_ref().and_then(|list| list.back().cloned()))
+    Ok(list(core, group)?.last().cloned())
 }
 
 /// The index after the last entry written to segments, or 0 if there is none. Maintenance thread only.
@@ -121,9 +118,7 @@ pub(crate) fn next_index(core: &Core, group: &Arc<Group>) -> io::Result<u64> {
 
 /// Deletes an empty newest segment. Maintenance thread only.
 pub(crate) fn discard(core: &Core, group: &Group, segment: &Segment) -> io::Result<()> {
-    if let Some(list) = &mut *group.segments.list.lock() {
-        list.retain(|known| known.first != segment.first);
-    }
+    group.segments.edit(|list| list.retain(|known| known.first != segment.first));
     remove(core, segment)
 }
 
@@ -153,16 +148,14 @@ pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
         return Ok(());
     }
 
-    if let Some(list) = &mut *group.segments.list.lock() {
-        list.drain(..gone);
-    }
+    group.segments.edit(|list| drop(list.drain(..gone)));
     segments.iter().take(gone).try_for_each(|segment| remove(core, segment))?;
     core.vfs.sync_dir(&group.segments.dir)
 }
 
 /// Deletes the group's directory. Maintenance thread only.
 pub(crate) fn destroy(core: &Core, group: &Group) -> io::Result<()> {
-    *group.segments.list.lock() = Some(VecDeque::new());
+    *group.segments.list.lock() = Some(Arc::default());
     // A concurrent repair may have created or removed a file since the listing, so retry.
     let mut retries = 0..3;
     while let Err(error) = remove_dir(core, group) {
@@ -190,46 +183,37 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
     core.vfs.remove_dir(&group.segments.dir)
 }
 
-/// The segments that hold entry `first` or later entries. Earlier segments are purged and wait for their deletion.
-pub(super) fn retained(segments: &VecDeque<Arc<Segment>>, first: u64) -> impl Iterator<Item = &Arc<Segment>> {
-    let purged_count = segments.iter().skip(1).take_while(|next| next.first <= first).count();
-    segments.range(purged_count..)
-}
-
-/// The total size of the segments that [`infos`] lists. This function is called often and there may be thousands of
-/// segments, so the list is not cloned.
+/// The total size of the segments that [`infos`] lists. The entries of a segment after `newest` still count in the
+/// journal.
 pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, first: u64, newest: Option<SegmentEnd>) -> io::Result<u64> {
-    let size = |segment: &Arc<Segment>| match newest {
-        Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => {
-            let sealed = false;
-            Ok(segment.bytes_to(&end, sealed))
-        }
-        Some(end) if end.first >= segment.first => segment.sealed_bytes(&core.store),
-        _ => Ok(0), // its entries still count in the journal
-    };
+    let segments = list(core, group)?;
+    let Some(end) = newest else { return Ok(0) };
 
-    loop {
-        if let Some(segments) = &*group.segments.list.lock() {
-            return retained(segments, first).map(size).sum();
-        }
-
-        // A removed group's list is empty and is never stored, so another round would not find it.
-        let loaded = list(core, group)?;
-        if loaded.is_empty() {
-            return Ok(0);
-        }
+    let mut numbers = segments.retained(first, end.first);
+    let last = segments[numbers.clone()].last();
+    let mut growing_bytes = 0;
+    if let Some(growing) = last.filter(|segment| segment.first == end.first && segment.origin.ends_at(&end)) {
+        let sealed = false;
+        growing_bytes = growing.bytes_to(&end, sealed);
+        numbers.end -= 1;
     }
+    Ok(growing_bytes + segments.sealed_bytes(numbers, |segment| segment.sealed_bytes(&core.store))?)
 }
 
-pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
+/// The oldest segments, up to and including the first for which `is_enough` returns true.
+pub(crate) fn infos(
+    core: &Core,
+    group: &Arc<Group>,
+    mut is_enough: impl FnMut(&SegmentInfo) -> bool,
+) -> Vec<SegmentInfo> {
     let Ok(segments) = list(core, group) else { return Vec::new() };
     let (newest, first) = {
         let inner = group.inner.lock();
         (inner.hard.segment, inner.hard.first)
     };
 
-    let mut infos = Vec::with_capacity(segments.len());
-    for segment in retained(&segments, first) {
+    let mut infos = Vec::new();
+    for segment in &segments[segments.retained(first, u64::MAX)] {
         let growing = newest.filter(|end| end.first == segment.first && segment.origin.ends_at(end));
         if growing.is_none() && newest.is_none_or(|end| end.first < segment.first) {
             break; // being written for the first time
@@ -246,6 +230,9 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
             last_time_ms: end.max_time_ms,
             sealed: growing.is_none(),
         });
+        if infos.last().is_some_and(&mut is_enough) {
+            break;
+        }
     }
     infos
 }

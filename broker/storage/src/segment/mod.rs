@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `file`, `index`, `positions`, `origin` | the formats: one segment, its sparse and dense indexes, and its file name |
-//! | `set`, `store`, `shared_files` | state: a group's segments, the open segments, the shared journal files |
+//! | `set`, `list`, `store`, `shared_files` | state: a group's segments, the open segments, the shared journal files |
 //! | `directory`, `merge_marker`, `view` | a group's directory: listing, removal, and a consistent view for readers |
 //! | `reader`, `verify` | reads, searches and integrity checks |
 //! | `writer`, `direct_writer`, `unsynced`, `builder` | appending to the newest segment, and building a replacement |
@@ -13,6 +13,7 @@ pub(crate) mod direct_writer;
 pub(crate) mod directory;
 pub(crate) mod file;
 pub(crate) mod index;
+pub(crate) mod list;
 pub(crate) mod merge_marker;
 pub(crate) mod origin;
 pub(crate) mod positions;

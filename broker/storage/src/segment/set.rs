@@ -1,6 +1,5 @@
 //! The list of one group's segments in memory, oldest first. Does no I/O: `directory` loads and removes the files.
 
-use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
 use super::file::Segment;
+use super::list::SegmentList;
 
 /// One group's segments.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct SegmentSet {
     /// No merge is due among the segments below this index. Replacing or inserting a segment resets the index to 0.
     pub(crate) merged_below: AtomicU64,
     /// `None` until the directory was listed.
-    pub(super) list: Mutex<Option<VecDeque<Arc<Segment>>>>,
+    pub(super) list: Mutex<Option<Arc<SegmentList>>>,
 }
 
 impl SegmentSet {
@@ -36,11 +36,18 @@ impl SegmentSet {
         }
     }
 
+    /// Replaces the list by an edited copy. Does nothing before the directory was listed. Maintenance thread only.
+    pub(super) fn edit<T>(&self, edit: impl FnOnce(&mut Vec<Arc<Segment>>) -> T) -> Option<T> {
+        let mut list = self.list.lock();
+        let mut segments = list.as_ref()?.to_vec();
+        let result = edit(&mut segments);
+        *list = Some(SegmentList::new(segments));
+        Some(result)
+    }
+
     /// Adds the newest segment. Maintenance thread only.
     pub(crate) fn add(&self, segment: Arc<Segment>) {
-        if let Some(list) = &mut *self.list.lock() {
-            list.push_back(segment);
-        }
+        self.edit(|list| list.push(segment));
     }
 
     /// Whether no segment starts after `first` and at or before `last`. Maintenance thread only.
@@ -55,35 +62,37 @@ impl SegmentSet {
     /// Inserts a segment into a gap. Replaces and returns an unreadable segment with the same first index. Maintenance
     /// thread only.
     pub(crate) fn insert(&self, segment: Arc<Segment>) -> Option<Arc<Segment>> {
-        let mut list = self.list.lock();
-        let list = list.as_mut()?;
-        self.merged_below.store(0, Relaxed);
+        let replaced = self.edit(|list| {
+            self.merged_below.store(0, Relaxed);
 
-        let at = list.partition_point(|known| known.first < segment.first);
-        if let Some(known) = list.get_mut(at).filter(|known| known.first == segment.first) {
-            return Some(std::mem::replace(known, segment));
-        }
-        list.insert(at, segment);
-        None
+            let at = list.partition_point(|known| known.first < segment.first);
+            if let Some(known) = list.get_mut(at).filter(|known| known.first == segment.first) {
+                return Some(std::mem::replace(known, segment));
+            }
+            list.insert(at, segment);
+            None
+        });
+        replaced.flatten()
     }
 
     /// Replaces the neighbours `old` by their rewrite `new`. Returns false if the list does not have them. Maintenance
     /// thread only.
     pub(crate) fn replace(&self, old: &[Arc<Segment>], new: Arc<Segment>) -> bool {
-        let mut list = self.list.lock();
-        let Some(list) = list.as_mut() else { return false };
-        let Some(at) = position(list, old) else { return false };
-        list[at] = new;
-        list.drain(at + 1..at + old.len());
-        self.merged_below.store(0, Relaxed);
-        true
+        let replaced = self.edit(|list| {
+            let Some(at) = position(list, old) else { return false };
+            list[at] = new;
+            list.drain(at + 1..at + old.len());
+            self.merged_below.store(0, Relaxed);
+            true
+        });
+        replaced.unwrap_or(false)
     }
 
     /// The listed segment that starts at entry `first`.
     pub(crate) fn get(&self, first: u64) -> Option<Arc<Segment>> {
         let list = self.list.lock();
         let list = list.as_ref()?;
-        list.binary_search_by_key(&first, |segment| segment.first).ok().map(|at| Arc::clone(&list[at]))
+        list.number_of(first).map(|at| Arc::clone(&list[at]))
     }
 
     /// Whether this exact segment is in the list.
@@ -97,10 +106,11 @@ impl SegmentSet {
     }
 }
 
-fn position(list: &VecDeque<Arc<Segment>>, neighbours: &[Arc<Segment>]) -> Option<usize> {
+fn position(list: &[Arc<Segment>], neighbours: &[Arc<Segment>]) -> Option<usize> {
     let first = neighbours.first()?;
-    let at = list.iter().position(|known| Arc::ptr_eq(known, first))?;
-    let listed = list.range(at..).take(neighbours.len()).map(Arc::as_ptr);
+    let earliest = list.partition_point(|known| known.first < first.first);
+    let at = earliest + list[earliest..].iter().position(|known| Arc::ptr_eq(known, first))?;
+    let listed = list[at..].iter().take(neighbours.len()).map(Arc::as_ptr);
     let wanted = neighbours.iter().map(Arc::as_ptr);
     listed.eq(wanted).then_some(at)
 }

@@ -2,11 +2,12 @@
 //! to read errors.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use super::directory;
 use super::file::{Segment, SegmentError};
+use super::list::SegmentList;
 use crate::error::ReadError;
 use crate::group::Group;
 use crate::shared::Core;
@@ -29,9 +30,33 @@ pub(crate) fn corrupt(group: &Group, index: u64, error: SegmentError) -> ReadErr
     }
 }
 
+/// Neighbouring segments of a shared list.
+pub(crate) struct Segments {
+    list: Arc<SegmentList>,
+    numbers: Range<usize>,
+}
+
+impl Deref for Segments {
+    type Target = [Arc<Segment>];
+
+    fn deref(&self) -> &[Arc<Segment>] {
+        &self.list[self.numbers.clone()]
+    }
+}
+
+impl Segments {
+    /// How many of the oldest segments a search for `time_ms` can pass. The last segment may still grow, and never
+    /// counts.
+    pub(crate) fn count_before_time(&self, core: &Core, time_ms: i64) -> usize {
+        let max_time_of = |segment: &Segment| segment.end(&core.store).ok().map(|end| end.max_time_ms);
+        let sealed_count = self.numbers.end.saturating_sub(1);
+        self.list.count_before_time(time_ms, sealed_count, max_time_of).saturating_sub(self.numbers.start)
+    }
+}
+
 /// A group's non-empty segments at one moment.
 pub(crate) struct SegmentView {
-    pub(crate) segments: Vec<Arc<Segment>>,
+    pub(crate) segments: Segments,
     /// The log's first index.
     pub(crate) first: u64,
     /// All entries below this index were moved into segments.
@@ -43,16 +68,13 @@ pub(crate) fn segment_view(core: &Core, group: &Arc<Group>) -> Result<SegmentVie
     // The journal's entries begin at `slots.base`. Read that before listing the files, or entries that are retired in
     // between would look like a gap.
     let end = group.inner.lock().slots.base;
-    let segments = directory::list(core, group).map_err(|source| ReadError::Io { group: group.id, source })?;
+    let list = directory::list(core, group).map_err(|source| ReadError::Io { group: group.id, source })?;
 
     let inner = group.inner.lock();
     let first = inner.hard.first;
     // The hard state records a segment once entries are durable in it. A newer file has nothing to read yet.
-    let Some(newest_durable) = inner.hard.segment else {
-        return Ok(SegmentView { segments: Vec::new(), first, end });
-    };
-    let durable = directory::retained(&segments, first).filter(|segment| segment.first <= newest_durable.first);
-    Ok(SegmentView { segments: durable.cloned().collect(), first, end })
+    let numbers = inner.hard.segment.map_or(0..0, |newest_durable| list.retained(first, newest_durable.first));
+    Ok(SegmentView { segments: Segments { list, numbers }, first, end })
 }
 
 /// The last segment that begins at or before entry `index`, and whether that segment is sealed.

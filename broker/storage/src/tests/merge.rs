@@ -15,6 +15,7 @@ use super::repair::{GROUP, Peer, driven, segments};
 use crate::maintenance::Maintenance;
 use crate::segment::directory;
 use crate::segment::reader::{ReadRange, read};
+use crate::segment::view::segment_view;
 use crate::sim::{Loss, SimVfs};
 use crate::vfs::Vfs as _;
 use crate::*;
@@ -118,6 +119,19 @@ fn assert_no_leftovers(vfs: &SimVfs, log: &GroupLog, at: &str) {
 }
 
 #[test]
+fn readers_share_one_list_and_a_listing_can_end_early() {
+    let (engine, log) = start(&filled());
+    let views = [(); 3].map(|()| segment_view(&log.core, &log.group).unwrap());
+    for view in &views {
+        assert_eq!(view.segments.len(), SEPARATE.len());
+        assert_eq!(view.segments.as_ptr(), views[0].segments.as_ptr());
+    }
+
+    let oldest = driven(&engine, log.segments_until(|segment| segment.first_index >= 5));
+    assert_eq!(oldest.iter().map(|segment| segment.first_index).collect::<Vec<_>>(), [1, 5]);
+}
+
+#[test]
 fn small_segments_become_one_and_their_readers_continue() {
     let vfs = filled();
     let (engine, log) = start(&vfs);
@@ -127,10 +141,10 @@ fn small_segments_become_one_and_their_readers_continue() {
     assert_eq!((firsts(&log), files(&vfs).len()), (MERGED.to_vec(), 6));
     assert_eq!(log.size_bytes(), bytes - 3 * 200, "three headers and footers fewer");
     assert_holds(&log, &entries(1, 20), "merged");
-    for segment in old {
+    for segment in old.iter() {
         segment.close();
         let range = ReadRange::new(segment.first..99, 1 << 20, ReadMode::Full);
-        assert!(read(&log.core, &segment, range).unwrap() == entries(segment.first, segment.first + 3));
+        assert!(read(&log.core, segment, range).unwrap() == entries(segment.first, segment.first + 3));
     }
 }
 

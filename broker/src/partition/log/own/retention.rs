@@ -34,12 +34,19 @@ impl OwnLog {
     /// The log start that keeps at least `keep_bytes`, by removing whole segments; `None` if none can go now.
     pub(in crate::partition::log) async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
         let log = self.group.log();
-        if log.size_bytes() <= keep_bytes {
+        let total_bytes = log.size_bytes();
+        if total_bytes <= keep_bytes {
             return None;
         }
 
         let (log_start, _) = self.bounds();
-        let found = log.segments().await;
+        // A log at its limit is always somewhat above it, so each pass gets here, and lists only what might go.
+        let mut left_bytes = total_bytes;
+        let must_stay = move |segment: &SegmentInfo| {
+            left_bytes = left_bytes.saturating_sub(segment.bytes);
+            left_bytes < keep_bytes
+        };
+        let found = log.segments_until(must_stay).await;
         let segments: Vec<Segment> = found.iter().map(segment).collect();
         let mark = retention::start_by_size(log_start, &segments, log.size_bytes(), keep_bytes)?;
 
