@@ -149,9 +149,13 @@ pub(super) fn partition_states(
     topic: Option<TopicId>,
 ) -> Vec<v1::TopicPartitionState> {
     local.catalog.read(|catalog| {
-        let topics = catalog.topics().iter().filter(|found| topic.is_none_or(|id| found.id == id));
-        let partitions =
-            topics.flat_map(|topic| catalog.placement().partitions_of(topic).map(move |found| (topic, found)));
+        let topics: Vec<_> = match topic {
+            Some(id) => catalog.topics().by_id(id).into_iter().collect(),
+            None => catalog.topics().iter().collect(),
+        };
+        let partitions = topics
+            .into_iter()
+            .flat_map(|topic| catalog.placement().partitions_of(topic).map(move |found| (topic, found)));
         partitions
             .map(|(topic, (number, partition))| {
                 let state = gathered.states.get(&(topic.id, number.get()));

@@ -75,7 +75,7 @@ async fn print_last(client: &Client, printer: &mut Printer<'_>, count: usize) ->
         ensure!(ends.contains_key(&partition), "{} has no partition {partition}; they are numbered from 0", args.topic);
     }
 
-    let mut idle = IdleCheck::new(client, &args.topic);
+    let mut idle = IdleCheck::new(client, &args.topic, 1, None);
     let mut finding = pin!(last::find(client, args, ends.clone(), count));
     let records = loop {
         tokio::select! {
@@ -100,7 +100,7 @@ async fn print_stream(client: &Client, printer: &mut Printer<'_>, starts: BTreeM
     // `SelectAll` takes the topics in turn, so a backlog in one does not hold up the others.
     let mut records = SelectAll::new();
     for limit in &limits {
-        let reader = TopicReader::open(client, args, limit, &starts).await?;
+        let reader = TopicReader::open(client, args, limit, &starts, limits.len()).await?;
         records.push(stream::try_unfold(reader, TopicReader::advance).boxed_local());
     }
 
@@ -127,6 +127,7 @@ impl<'a> TopicReader<'a> {
         args: &Args,
         limit: &'a Limit<'a>,
         starts: &BTreeMap<u32, u64>,
+        topics: usize,
     ) -> anyhow::Result<Self> {
         let mut builder = args.consumer(client, limit.topic);
         if let Some(filter) = &args.filter {
@@ -140,7 +141,7 @@ impl<'a> TopicReader<'a> {
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
             reader: Reader { consumer: builder.build().await?, limit, check, reported_skipped: 0 },
-            idle: IdleCheck::new(client, limit.topic),
+            idle: IdleCheck::new(client, limit.topic, topics, None),
             resolving: limit.resolve().boxed_local().fuse(),
         })
     }

@@ -157,7 +157,9 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
     };
 
     let handler = Handler::new(&args, consumer.handle());
-    let mut idle: Vec<_> = args.topics().into_iter().map(|topic| IdleCheck::new(&client, topic)).collect();
+    let topics = args.topics();
+    let check = |topic| IdleCheck::new(&client, topic, topics.len(), Some(consumer.handle()));
+    let mut idle: Vec<_> = topics.iter().copied().map(check).collect();
     // The handler stops by itself at `--count`. This future stops it once the group has reached all limits.
     // Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
@@ -168,7 +170,7 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
                 // Each record restarts the two branches below, so they make requests only while no records arrive.
                 () = handler.next_record() => {}
                 reached = reaching, if args.until.is_some() => break reached,
-                _ = join_all(idle.iter_mut().map(IdleCheck::check)), if !args.topics().is_empty() => {}
+                _ = join_all(idle.iter_mut().map(IdleCheck::check)), if !topics.is_empty() => {}
             }
         };
         handler.stop(stopped);
