@@ -118,7 +118,7 @@ impl Stopped {
 }
 
 fn open_archive(dir: &Path) -> Option<Archive> {
-    Archive::open(Arc::new(RealVfs::default()), dir.to_owned())
+    Archive::open(Arc::new(RealVfs::for_reading()), dir.to_owned())
 }
 
 fn require_node(dir: &Path) -> io::Result<()> {
@@ -131,7 +131,7 @@ fn require_node(dir: &Path) -> io::Result<()> {
 
 /// Takes the log engine's lock; `None` while a node has it.
 fn lock(dir: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
-    RealVfs::default().lock(&dir.join("log/LOCK"))
+    RealVfs::for_reading().lock(&dir.join("log/LOCK"))
 }
 
 /// `copies` has the first copy of each file, by device and inode. Symbolic links are followed: a copy that shared a

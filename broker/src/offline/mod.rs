@@ -86,7 +86,7 @@ impl Offline {
             return Err(io(std::io::ErrorKind::NotFound.into()));
         }
 
-        let files = Arc::new(RealVfs::default());
+        let files = Arc::new(RealVfs::for_reading());
         let dir = DataDir::open(files.clone(), data).map_err(io)?;
         let inspection = Inspection::open(files.clone(), &dir.log())?;
         let store = dir.state().is_dir().then(|| open_state(&dir.state()).ok()).flatten();

@@ -119,13 +119,13 @@ impl Recovery {
     /// A node has started on the directory meanwhile, or it can't be written.
     pub fn apply(self, open_state: OpenState) -> io::Result<RecoveryReport> {
         let Self { offline, report, takeovers } = self;
-        let dir: DataDir = offline.dir.clone();
+        let files: Arc<dyn Vfs> = Arc::new(RealVfs::default());
+        let dir = DataDir::open(files.clone(), offline.dir.path())?;
         drop(offline);
 
         let file_bytes = Config::default().log.journal_file_bytes.get();
         let options =
             LogOptions { file_bytes, reserve_disk_bytes: 0, threading: Threading::Manual, ..LogOptions::default() };
-        let files: Arc<dyn Vfs> = Arc::new(RealVfs::default());
         let (engine, _) = LogEngine::open(files.clone(), &dir.log(), options).map_err(io::Error::other)?;
         let store = open_state(&dir.state()).map_err(io::Error::other)?;
 

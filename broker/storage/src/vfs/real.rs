@@ -31,6 +31,16 @@ pub struct RealVfs {
     /// Open handles of the directories used for `syncfs`. The kernel reports to each descriptor the writeback errors
     /// since it was opened. A new descriptor would miss errors that another caller has already seen.
     synced: Mutex<BTreeMap<PathBuf, Arc<File>>>,
+    /// See [`RealVfs::for_reading`].
+    is_for_reading: bool,
+}
+
+impl RealVfs {
+    /// For a tool that only reads, perhaps from a read-only volume: existing files are opened without write access, and
+    /// a lock needs none.
+    pub fn for_reading() -> Self {
+        Self { is_for_reading: true, ..Self::default() }
+    }
 }
 
 #[derive(Debug)]
@@ -38,15 +48,37 @@ struct RealFile(File);
 
 #[derive(Debug)]
 struct RealLock {
-    _held: File,
+    /// `None` if there is no lock file, and none can be created.
+    _held: Option<File>,
 }
 
 impl VfsLock for RealLock {}
 
+impl RealLock {
+    /// Locks a file that can't be written. The lock is shared, because NFS grants an exclusive one only to a writer. It
+    /// still excludes a node that uses the same volume through a writable mount.
+    fn without_writing(path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
+        match File::open(path) {
+            Ok(file) => Self::take(file, File::try_lock_shared),
+            // A running node would have created the file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(Box::new(Self { _held: None }))),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn take(file: File, try_lock: fn(&File) -> Result<(), TryLockError>) -> io::Result<Option<Box<dyn VfsLock>>> {
+        match try_lock(&file) {
+            Ok(()) => Ok(Some(Box::new(Self { _held: Some(file) }))),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+}
+
 impl Vfs for RealVfs {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        options.read(true).write(how == Open::Fresh || !self.is_for_reading);
         if how == Open::Fresh {
             options.create(true).truncate(true);
         }
@@ -59,7 +91,7 @@ impl Vfs for RealVfs {
             // Not rustix's DSYNC, which is O_SYNC on Linux: each write would also wait for the file's timestamps to
             // reach the file system's journal.
             let flags = libc::O_DIRECT | if durable { libc::O_DSYNC } else { 0 };
-            let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).ok()?;
+            let file = OpenOptions::new().read(true).write(!self.is_for_reading).custom_flags(flags).open(path).ok()?;
             Some(Arc::new(RealFile(file)))
         }
         #[cfg(not(target_os = "linux"))]
@@ -138,11 +170,11 @@ impl Vfs for RealVfs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(RealLock { _held: file }))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(e)) => Err(e),
+        let forbids_writes = |kind| matches!(kind, io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied);
+        match OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path) {
+            Ok(file) => RealLock::take(file, File::try_lock),
+            Err(error) if self.is_for_reading && forbids_writes(error.kind()) => RealLock::without_writing(path),
+            Err(error) => Err(error),
         }
     }
 }
@@ -282,6 +314,23 @@ fn usable_bytes(stat: &rustix::fs::StatVfs) -> u64 {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reader_needs_no_write_access_and_still_excludes_a_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        assert!(RealLock::without_writing(&path).unwrap().is_some());
+        assert!(!path.exists());
+
+        let node = RealVfs::default().lock(&path).unwrap();
+        assert!(RealLock::without_writing(&path).unwrap().is_none());
+        drop(node);
+        let _reader = RealLock::without_writing(&path).unwrap().unwrap();
+        assert!(RealVfs::default().lock(&path).unwrap().is_none());
+
+        let file = RealVfs::for_reading().open(&path, Open::Existing).unwrap();
+        assert!(file.write_at(&[IoSlice::new(b"x")], 0).is_err());
+    }
 
     #[test]
     fn the_size_of_a_disk_leaves_out_reserved_blocks() {
