@@ -10,7 +10,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use time::OffsetDateTime;
-use x509_parser::pem::Pem;
+use x509_parser::{extensions::GeneralName, pem::Pem};
 
 /// Certificates are valid from this long before they are made, for machines whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3_600);
@@ -25,6 +25,28 @@ impl Host {
     /// The names under which a machine reaches itself.
     pub(crate) fn loopback() -> [Self; 3] {
         ["localhost", "127.0.0.1", "::1"].map(|host| Self(host.to_owned()))
+    }
+
+    /// The hosts of the first certificate in a PEM file.
+    pub(super) fn of_certificate(text: &str) -> anyhow::Result<Vec<Self>> {
+        let pem = Pem::iter_from_buffer(text.as_bytes()).next().and_then(Result::ok);
+        let pem = pem.context("the certificate is not in PEM")?;
+        let certificate = pem.parse_x509().context("the certificate is damaged")?;
+        let names = certificate.subject_alternative_name().context("the certificate is damaged")?;
+        let names = names.iter().flat_map(|extension| &extension.value.general_names);
+        Ok(names.filter_map(Self::of_name).collect())
+    }
+
+    fn of_name(name: &GeneralName<'_>) -> Option<Self> {
+        let text = match *name {
+            GeneralName::DNSName(name) => name.to_ascii_lowercase(),
+            GeneralName::IPAddress(octets) => match <[u8; 4]>::try_from(octets) {
+                Ok(v4) => IpAddr::from(v4).to_string(),
+                Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_string(),
+            },
+            _ => return None,
+        };
+        Some(Self(text))
     }
 }
 

@@ -144,6 +144,18 @@ impl CertDir {
         ])
     }
 
+    /// The hosts of a node's present certificate; none if it has no certificate.
+    pub(super) fn node_hosts(&self, name: &str) -> anyhow::Result<Vec<Host>> {
+        let path = Pair::at(&self.node_dir(name), "server").cert_file;
+        if !path.exists() {
+            return Ok(Vec::new());
+        }
+
+        let failed = || format!("can't read the hosts of {}", path.display());
+        let text = private_file::read(&path).with_context(failed)?;
+        Host::of_certificate(&text).with_context(failed)
+    }
+
     /// The sections `security` and `tls` of a node's configuration.
     pub(crate) fn node_config(&self, name: &str) -> String {
         let dir = self.node_dir(name);

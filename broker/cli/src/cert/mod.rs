@@ -83,7 +83,7 @@ struct NodeArgs {
     #[arg(value_parser = name, required_unless_present = "hosts")]
     name: Option<String>,
     /// A DNS name or IP address at which clients or other nodes reach the node; repeatable. Loopback is always included
-    /// [default: the name]
+    /// [default: those of the certificate that --force replaces, otherwise the name]
     #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<Host>,
     /// How long the certificates are valid [default: 365d]
@@ -164,11 +164,20 @@ fn init(InitArgs { valid_for, common }: &InitArgs) -> anyhow::Result<()> {
 }
 
 fn node(NodeArgs { name, hosts, valid_for, common }: NodeArgs) -> anyhow::Result<()> {
-    let (name, hosts) = name_and_hosts(name, hosts)?;
     let dir = common.dir()?;
+    let hosts = match &name {
+        Some(name) if common.force && hosts.is_empty() => {
+            dir.node_hosts(name).context("name the node's hosts with --host")?
+        }
+        _ => hosts,
+    };
+    let (name, hosts) = name_and_hosts(name, hosts)?;
+
+    let earlier = dir.node_hosts(&name);
     let [server, peer] = dir.issue_node(&name, &hosts, common.options(valid_for.unwrap_or(LIFETIME)))?;
 
     warn_if_shortened(&[&server, &peer]);
+    warn_of_dropped_hosts(earlier, &hosts);
 
     let view = NodeView { dir: dir.node_dir(&name), config: dir.node_config(&name), name, hosts, server, peer };
     Ok(common.output.print(&view, |view| {
@@ -198,6 +207,20 @@ fn warn_if_shortened(certificates: &[&Stored]) {
         output::diagnose(format_args!(
             "warning: the certificate expires early, with its CA, at {}; a longer lifetime needs a new CA",
             shortened.expires
+        ));
+    }
+}
+
+fn warn_of_dropped_hosts(earlier: anyhow::Result<Vec<Host>>, hosts: &[Host]) {
+    let mut dropped = match earlier {
+        Ok(earlier) => earlier,
+        Err(error) => return output::diagnose(format_args!("warning: {}", output::explain(&error))),
+    };
+    dropped.retain(|host| !hosts.contains(host));
+    if !dropped.is_empty() {
+        output::diagnose(format_args!(
+            "warning: the new certificates are no longer valid for {}; to keep a host, name it with --host too",
+            output::list(&dropped)
         ));
     }
 }
