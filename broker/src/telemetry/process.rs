@@ -1,4 +1,4 @@
-//! The resources that the process uses, as Linux reports them. Only a scrape reads them, and nothing depends on them,
+//! The resources that the process uses, as Linux reports them. Only reports read them, and nothing depends on them,
 //! so they are not injected. A value that can't be read is left out.
 
 use std::fs;
@@ -26,7 +26,7 @@ pub fn export(out: &mut Exposition, started_unix_ms: i64) {
     out.gauges("busbar_process_max_fds", "The limit of open file descriptors.", unlabelled(files_max));
 }
 
-fn resident_bytes() -> Option<u64> {
+pub(crate) fn resident_bytes() -> Option<u64> {
     let pages: u64 = fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
     Some(pages * rustix::param::page_size() as u64)
 }

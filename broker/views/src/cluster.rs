@@ -1,7 +1,7 @@
 //! The cluster at a glance: nodes, their rates, moves, and what is in trouble. Its size does not depend on the number
 //! of partitions.
 
-use busbar_client::{ClusterTraffic, ops};
+use busbar_client::{Client, ClientError, ClusterTraffic, ops};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -62,6 +62,10 @@ pub struct Node {
     pub not_ready: Vec<String>,
     #[schema(required)]
     pub disk: Option<Disk>,
+    #[schema(required)]
+    pub memory: Option<Memory>,
+    #[schema(required)]
+    pub uptime_seconds: Option<u64>,
     /// Over the last 5 s.
     #[schema(required)]
     pub rates: Option<NodeSample>,
@@ -75,6 +79,14 @@ pub struct Disk {
     pub free_bytes: u64,
     /// So full that the node refuses new records.
     pub low: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Memory {
+    pub resident_bytes: u64,
+    /// The node's `limits.memory_bytes`.
+    #[schema(required)]
+    pub limit_bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -129,6 +141,14 @@ pub struct ClusterProblem {
 }
 
 impl Cluster {
+    /// Asks all nodes. It needs no quorum, and does not wait for a dead node.
+    pub async fn fetch(client: &Client) -> Result<Self, ClientError> {
+        let mut request = ops::GetTrafficRequest::default();
+        request.status = true;
+        let traffic = client.monitoring().traffic(request).await?;
+        Self::new(&traffic).ok_or_else(|| ClientError::Protocol("the nodes did not describe the cluster".to_owned()))
+    }
+
     /// Combines the nodes' responses. `None` if the request did not ask for the status.
     pub fn new(traffic: &ClusterTraffic) -> Option<Self> {
         let best = best_connected(traffic)?;
@@ -208,6 +228,10 @@ impl Node {
             free_bytes: status.disk_free_bytes,
             low: status.disk_low,
         };
+        let memory = |status: &ops::NodeStatus| {
+            let resident_bytes = some_unless_zero(status.memory_bytes)?;
+            Some(Memory { resident_bytes, limit_bytes: some_unless_zero(status.memory_limit_bytes) })
+        };
 
         Self {
             id: summary.node,
@@ -223,6 +247,8 @@ impl Node {
             ready: status.map(|status| status.not_ready.is_empty()),
             not_ready: status.map(|status| status.not_ready.clone()).unwrap_or_default(),
             disk: status.map(disk),
+            memory: status.and_then(memory),
+            uptime_seconds: status.and_then(|status| status.uptime_seconds),
             rates: status.and_then(|status| status.rates.as_ref()).map(NodeSample::from),
             history: status.iter().flat_map(|status| &status.history).map(NodeSample::from).collect(),
         }

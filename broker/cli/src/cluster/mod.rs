@@ -2,6 +2,7 @@
 //! once it is recorded, also if the command exits.
 
 mod healing;
+mod healthy;
 mod moves;
 pub(crate) mod node_name;
 mod nodes;
@@ -26,8 +27,10 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show nodes, leader counts, unhealthy partitions and replica lag
+    /// Show nodes with their disks, memory and uptime, leader counts, unhealthy partitions and replica lag
     Status(CommonArgs),
+    /// Wait until all nodes are ready and all replicas are in sync; exit with 1 if they are not in time
+    Wait(healthy::Args),
     /// Even out replicas and leaders over the nodes, and spread replicas over racks
     Rebalance(rebalance::RebalanceArgs),
     /// Move a partition's replicas to other nodes, or cancel its move
@@ -59,6 +62,7 @@ struct CommonArgs {
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Status(args) => status::run(args).await?,
+        Command::Wait(args) => healthy::run(args).await?,
         Command::Rebalance(args) => rebalance::run(args).await?,
         Command::Move(args) => moves::run(args).await?,
         Command::Unpin(args) => healing::unpin(args).await?,

@@ -1,14 +1,20 @@
-//! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
+//! `busbar cluster status`: nodes and their resources, leader counts, unhealthy partitions and replica lag.
 
 use std::collections::BTreeMap;
 
 use busbar_proto::{Reason, ops, v1};
-use busbar_views::{some_unless_zero, tolerance::ToleratedFailures, topics::Partition};
+use busbar_views::{
+    cluster::{Cluster, Disk, Memory},
+    some_unless_zero,
+    tolerance::ToleratedFailures,
+    topics::Partition,
+};
 use serde::Serialize;
 
 use super::{CommonArgs, healing::Healing};
 use crate::{
     output::{Format, Table, count, diagnose, list},
+    units,
     view::{leader_text, replicas_with_lag},
 };
 
@@ -61,6 +67,9 @@ struct NodeView {
     supported_level: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rack: Option<String>,
+    disk: Option<Disk>,
+    memory: Option<Memory>,
+    uptime_seconds: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -177,6 +186,15 @@ impl Status {
         text
     }
 
+    fn add_resources(&mut self, cluster: Cluster) {
+        for reported in cluster.nodes {
+            let Some(node) = self.nodes.iter_mut().find(|node| node.id == reported.id) else { continue };
+            node.disk = reported.disk.filter(|disk| disk.total_bytes > 0);
+            node.memory = reported.memory;
+            node.uptime_seconds = reported.uptime_seconds;
+        }
+    }
+
     fn add_versions(&mut self, versions: ops::GetVersionsResponse) {
         self.cluster_id = Some(versions.cluster_id).filter(|id| !id.is_empty());
         self.feature_level = Some(versions.feature_level);
@@ -203,6 +221,9 @@ impl From<v1::NodeState> for NodeView {
             version: None,
             supported_level: None,
             rack: None,
+            disk: None,
+            memory: None,
+            uptime_seconds: None,
         }
     }
 }
@@ -225,6 +246,13 @@ pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     if let Ok(topics) = client.admin().list_topics().await {
         status.add_topics(topics);
     }
+    match Cluster::fetch(&client).await {
+        Ok(cluster) => status.add_resources(cluster),
+        // The first release does not report them.
+        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => {}
+        Err(error) => diagnose(format_args!("warning: the nodes' disks, memory and uptimes are not known: {error}")),
+    }
+
     args.output.print(&status, status_text)?;
     if args.output.format == Format::Text && status.healing.as_ref().is_some_and(Healing::hides_moves) {
         diagnose("note: the list of healing moves is cut; -o json lists more");
@@ -271,8 +299,25 @@ fn nodes_text(status: &Status) -> String {
     nodes.to_string()
 }
 
+fn resources_text(status: &Status) -> String {
+    let size =
+        |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), |bytes| units::rounded_size_text(bytes as f64));
+    let mut nodes = Table::new(["node", "disk free", "disk size", "memory", "memory limit", "uptime"]);
+    for NodeView { id, disk, memory, uptime_seconds, .. } in &status.nodes {
+        nodes.row([
+            id.to_string(),
+            size(disk.as_ref().map(|disk| disk.free_bytes)),
+            size(disk.as_ref().map(|disk| disk.total_bytes)),
+            size(memory.as_ref().map(|memory| memory.resident_bytes)),
+            size(memory.as_ref().and_then(|memory| memory.limit_bytes)),
+            units::age_text(uptime_seconds.map(|seconds| seconds as f64)),
+        ]);
+    }
+    nodes.to_string()
+}
+
 fn status_text(status: &Status) -> String {
-    let nodes = nodes_text(status);
+    let nodes = format!("{}\n\n{}", nodes_text(status), resources_text(status));
     let counts = format!(
         "{}, {} under-replicated, {} leaderless",
         count(status.partitions.len() as u64, "partition"),

@@ -65,6 +65,7 @@ pub struct TrafficHandler {
     groups: Mutex<GroupRates>,
     unavailable: UnavailableReports,
     http_address: OnceLock<String>,
+    started: std::time::Instant,
 }
 
 /// What a response needs of a topic, copied out of the catalog.
@@ -92,6 +93,7 @@ impl TrafficHandler {
         let (producers, throughput, unavailable, http_address) = Default::default();
         let groups = Mutex::new(GroupRates::new(lags));
         let handler = Arc::new(Self {
+            started: node.clock.now(),
             node,
             authorizer,
             producers,
@@ -121,6 +123,11 @@ impl TrafficHandler {
     /// Sets the address that the HTTP port is bound to. Only the first is kept.
     pub fn set_http_address(&self, bound: &str) {
         drop(self.http_address.set(status::reachable_address(bound, &self.node.advertised.client)));
+    }
+
+    /// The time since the node recovered its log.
+    pub(super) fn uptime(&self) -> Duration {
+        self.node.clock.now().saturating_duration_since(self.started)
     }
 
     /// Samples at whole seconds, so that the samples of all nodes line up.
@@ -173,6 +180,7 @@ impl TrafficHandler {
         if request.status {
             let mut status = status::of_node(&self.node, &readiness());
             (status.rates, status.history) = self.throughput.lock().of_node(history_from_ms);
+            status.uptime_seconds = Some(self.uptime().as_secs());
             // A named listener has no HTTP port.
             status.http_address =
                 self.http_address.get().filter(|_| context.listener.is_none()).cloned().unwrap_or_default();

@@ -12,6 +12,7 @@ use crate::{
     cluster::{LocalNode, quorum},
     config::{HostPort, Setting as _},
     service::{monitoring::Readiness, placement::rebalance_progress, replica_states, views},
+    telemetry::process,
 };
 
 const PARTITIONS_NAMED_MAX: usize = 20;
@@ -41,13 +42,15 @@ pub(super) fn reachable_address(bound: &str, advertised: &str) -> String {
     }
 }
 
-/// This node's readiness, disk and troubled partitions. The caller adds the rates.
+/// This node's readiness, disk, memory and troubled partitions. The caller adds the rates and the uptime.
 pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatus {
     let mut status = ops::NodeStatus::default();
     status.not_ready = readiness.checks().filter_map(|(name, failure)| Some(format!("{name}: {}", failure?))).collect();
     status.disk_total_bytes = node.files.total_bytes(&node.config.node.data_dir).unwrap_or(0);
     status.disk_free_bytes = node.files.available_bytes(&node.config.node.data_dir).unwrap_or(0);
     status.disk_low = node.admission.disk.is_low();
+    status.memory_bytes = process::resident_bytes().unwrap_or(0);
+    status.memory_limit_bytes = node.config.memory().map_or(0, |memory| memory.get());
     status.under_replicated = Some(under_replicated(node));
     status.held_back = Some(held_back(node));
     status
