@@ -1,14 +1,18 @@
-//! The log of `busbar serve` and `busbar push`: its format, and a filter that can be raised while the process runs.
+//! The log of `busbar serve` and `busbar push`: its format, a filter that can be raised while the process runs, and a
+//! copy of the newest lines.
 
-use std::io::IsTerminal;
+use std::{io::IsTerminal, sync::Arc};
 
 use anyhow::Context;
-use busbar_broker::service::{audit, diagnostics::LogFilter};
-use tracing::Level;
+use busbar_broker::service::{
+    audit,
+    diagnostics::{LogFilter, RecentLog},
+};
+use tracing::{Level, Metadata};
 use tracing_subscriber::{
     EnvFilter, Registry,
     filter::{LevelFilter, Targets},
-    fmt,
+    fmt::{self, writer::MakeWriterExt as _},
     layer::SubscriberExt as _,
     reload,
     util::SubscriberInitExt as _,
@@ -42,6 +46,8 @@ pub(crate) struct FilterHandle {
     /// The filter as the operator wrote it.
     configured: String,
     handle: reload::Handle<EnvFilter, Registry>,
+    /// The newest lines that have passed the filter.
+    pub(crate) recent: Arc<RecentLog>,
 }
 
 impl FilterHandle {
@@ -74,13 +80,20 @@ pub(crate) fn start(format: LogFormat) -> anyhow::Result<FilterHandle> {
     })?;
 
     let (filter, handle) = reload::Layer::<EnvFilter, Registry>::new(filter);
-    let subscriber = tracing_subscriber::registry().with(filter);
+    let recent = Arc::new(RecentLog::default());
+    let copy = fmt::layer().with_ansi(false).with_writer(recent.clone().with_filter(is_own));
+    let subscriber = tracing_subscriber::registry().with(filter).with(copy);
     let output = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     match format {
         LogFormat::Text => subscriber.with(output).init(),
         LogFormat::Json => subscriber.with(output.json()).init(),
     }
-    Ok(FilterHandle { configured, handle })
+    Ok(FilterHandle { configured, handle, recent })
+}
+
+/// Whether Busbar itself logs a line. Only those lines leave the node, because libraries may log headers or records.
+fn is_own(line: &Metadata<'_>) -> bool {
+    line.target().starts_with("busbar") || line.target() == audit::TARGET
 }
 
 /// Allows spaces after commas, and the level `warning`, which would otherwise name a module and silence the log.

@@ -19,6 +19,7 @@ mod connection;
 mod context;
 mod credentials;
 mod data_dir;
+mod debug;
 mod demo;
 mod dev;
 mod dlq;
@@ -128,6 +129,8 @@ enum Command {
     Clients(clients::Args),
     /// Show a running node's settings; raise its log level for a limited time
     Node(node::Args),
+    /// Collect what a maintainer needs to know about a problem
+    Debug(debug::Args),
     /// Restore topics, groups' offsets, policies, users and ACLs from another cluster's bucket
     ///
     /// The source is only read. Nothing that this cluster has is replaced, and the same command continues an interrupted
@@ -176,6 +179,7 @@ fn main() -> ExitCode {
         Command::Top(args) => block_on(top::run(args)),
         Command::Clients(args) => block_on(clients::run(args)),
         Command::Node(args) => block_on(node::run(args)),
+        Command::Debug(args) => administer(debug::run(args)),
         Command::Restore(args) => administer(restore::run(args)),
         Command::Log(args) => log::run(args),
         Command::DataDir(args) => data_dir::run(&args),

@@ -116,6 +116,7 @@ async fn serve(config: Config, log_filter: FilterHandle) -> anyhow::Result<Stop>
         started = &mut starting => started?,
     };
 
+    node.broker().diagnostics.attach_recent_log(log_filter.recent.clone());
     node.broker().diagnostics.attach_log_filter(Box::new(log_filter));
     gateway.attach(&node);
     if let Some(http) = &http {

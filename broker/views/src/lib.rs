@@ -8,6 +8,7 @@
 
 pub mod access;
 pub mod bounded;
+pub mod bundle;
 pub mod cluster;
 pub mod dead_letters;
 pub mod diagnostics;

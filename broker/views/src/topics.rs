@@ -212,6 +212,11 @@ impl Partition {
         self.in_sync.len() < self.replicas.len()
     }
 
+    /// Whether the partition has no leader, has a replica out of sync, or is being moved.
+    pub fn needs_attention(&self) -> bool {
+        self.leader.is_none() || self.is_under_replicated() || self.is_moving()
+    }
+
     pub fn is_moving(&self) -> bool {
         !self.moving_to.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The clients, the configuration and the log level of running nodes.
+//! The clients, the configuration, the metrics and the log of running nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -82,6 +82,15 @@ impl Diagnostics {
         self.call_node(&survey, node, "get the configuration", &ops::GetNodeConfigRequest::default()).await
     }
 
+    /// A node's metrics and its recent log lines.
+    ///
+    /// # Errors
+    /// The node is older than 0.6.0, or one of the errors of [`Self::config`].
+    pub async fn report(&self, node: u64) -> Result<ops::GetNodeReportResponse, ClientError> {
+        let survey = self.survey().await?;
+        self.call_node(&survey, node, "get the metrics and the log", &ops::GetNodeReportRequest::default()).await
+    }
+
     /// A node's configured log filter, and its raised level if it has one.
     ///
     /// # Errors
@@ -155,6 +164,6 @@ fn explain_old_node(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
-    let message = "the node is too old for requests about its clients, configuration or log level: upgrade it";
+    let message = "the node is too old for this request about its clients, configuration or log: upgrade it";
     Refusal::new(Reason::FailedPrecondition, message).into()
 }

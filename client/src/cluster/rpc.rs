@@ -78,6 +78,7 @@ rpcs! {
     ops::diagnostics_client::DiagnosticsClient::new {
         list_clients(ops::ListClientsRequest) -> ops::ListClientsResponse;
         get_node_config(ops::GetNodeConfigRequest) -> ops::GetNodeConfigResponse;
+        get_node_report(ops::GetNodeReportRequest) -> ops::GetNodeReportResponse;
         get_log_level(ops::GetLogLevelRequest) -> ops::LogLevelStatus;
         set_log_level(ops::SetLogLevelRequest) -> ops::LogLevelStatus;
     }

@@ -83,10 +83,6 @@ impl TopicPartition {
     fn name(&self) -> String {
         format!("{}/{}", self.topic, self.state.partition)
     }
-
-    fn needs_attention(&self) -> bool {
-        self.state.leader.is_none() || self.state.is_under_replicated() || self.state.is_moving()
-    }
 }
 
 impl Status {
@@ -327,7 +323,8 @@ fn status_text(status: &Status) -> String {
 
     let shows_all = status.partitions.len() <= PARTITIONS_SHOWN_MAX;
     let mut partitions = Table::new(["partition", "leader", "replicas", "in sync", "moving to"]);
-    let shown: Vec<_> = status.partitions.iter().filter(|partition| shows_all || partition.needs_attention()).collect();
+    let shown: Vec<_> =
+        status.partitions.iter().filter(|partition| shows_all || partition.state.needs_attention()).collect();
     for partition in &shown {
         partitions.row([
             partition.name(),

@@ -1,9 +1,12 @@
-//! HTTP handlers for the cluster's clients, and for a node's configuration and log level.
+//! HTTP handlers for the cluster's clients and its debug bundle, and for a node's configuration and log level.
 
 use std::time::Duration;
 
 use busbar_client::ops::ListClientsRequest;
-use busbar_views::diagnostics::{ConnectedClients, NodeConfig, NodeLogLevel};
+use busbar_views::{
+    bundle::DebugBundle,
+    diagnostics::{ConnectedClients, NodeConfig, NodeLogLevel},
+};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -18,11 +21,11 @@ use crate::{
 const DEFAULT_DURATION_MS: u64 = 600_000;
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(list_clients)).routes(routes!(get_node_config)).routes(routes!(
-        get_log_level,
-        raise_log_level,
-        reset_log_level
-    ))
+    OpenApiRouter::new()
+        .routes(routes!(list_clients))
+        .routes(routes!(get_debug_bundle))
+        .routes(routes!(get_node_config))
+        .routes(routes!(get_log_level, raise_log_level, reset_log_level))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -49,6 +52,13 @@ async fn list_clients(
 
     let found = caller.client().monitoring().diagnostics().clients(request).await?;
     Ok(Json(ConnectedClients::new(&found)))
+}
+
+/// Get the status, settings, metrics and recent log lines of all nodes, without secrets or records
+#[utoipa::path(get, path = "/v1/debug-bundle", tag = "cluster",
+    responses((status = OK, description = "Everything that could be fetched.", body = DebugBundle)))]
+async fn get_debug_bundle(caller: Caller) -> Result<Json<DebugBundle>, Problem> {
+    Ok(Json(DebugBundle::collect(caller.client()).await?))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -1,12 +1,12 @@
-//! The `Diagnostics` service: translates requests for a node's clients, configuration and log level.
+//! The `Diagnostics` service: translates requests for a node's clients, configuration, metrics and log.
 
 use std::sync::Arc;
 
 use busbar_broker::service::Broker;
 use busbar_macros::grpc_service;
 use busbar_proto::ops::{
-    GetLogLevelRequest, GetNodeConfigRequest, GetNodeConfigResponse, ListClientsRequest, ListClientsResponse,
-    LogLevelStatus, SetLogLevelRequest,
+    GetLogLevelRequest, GetNodeConfigRequest, GetNodeConfigResponse, GetNodeReportRequest, GetNodeReportResponse,
+    ListClientsRequest, ListClientsResponse, LogLevelStatus, SetLogLevelRequest,
     diagnostics_server::{Diagnostics, DiagnosticsServer},
 };
 use tonic::{Request, Response, Status};
@@ -39,6 +39,15 @@ impl Diagnostics for DiagnosticsService {
     ) -> Result<Response<GetNodeConfigResponse>, Status> {
         let (context, _) = convert::split(request);
         Ok(Response::new(self.broker.diagnostics.config(&context).await?))
+    }
+
+    async fn get_node_report(
+        &self,
+        request: Request<GetNodeReportRequest>,
+    ) -> Result<Response<GetNodeReportResponse>, Status> {
+        let (context, _) = convert::split(request);
+        let broker = self.broker.clone();
+        Ok(Response::new(self.broker.diagnostics.report(&context, move || broker.monitoring.scrape()).await?))
     }
 
     async fn get_log_level(&self, request: Request<GetLogLevelRequest>) -> Result<Response<LogLevelStatus>, Status> {

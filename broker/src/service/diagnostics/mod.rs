@@ -5,10 +5,12 @@
 //! | `clients` | the producers, members and workers that use the node |
 //! | `config` | the node's configuration, without secrets |
 //! | `log_level` | a raised log level, and its expiry |
+//! | `recent_log` | the newest log lines |
 
 mod clients;
 mod config;
 mod log_level;
+mod recent_log;
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,25 +22,27 @@ use self::log_level::LogLevel;
 pub use self::{
     clients::{Activity, ClientDirectory, Registration, Role},
     log_level::LogFilter,
+    recent_log::RecentLog,
 };
 use super::{RequestContext, authorization::Authorizer, policies::handler::PolicyHandler};
-use crate::cluster::LocalNode;
+use crate::{cluster::LocalNode, telemetry::exposition::Exposition};
 
 /// The most entries in a list of clients. With this many, a response stays below the limit of a gRPC message.
 const LISTED_MAX: usize = 10_000;
 
-/// Handles the requests for one node's clients, configuration and log level.
+/// Handles the requests for one node's clients, configuration, metrics and log.
 pub struct DiagnosticsHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     /// The clients that use this node.
     pub clients: Arc<ClientDirectory>,
     log_level: OnceLock<Arc<LogLevel>>,
+    recent_log: OnceLock<Arc<RecentLog>>,
 }
 
 impl DiagnosticsHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, clients: Arc<ClientDirectory>) -> Self {
-        Self { node, authorizer, clients, log_level: OnceLock::new() }
+        Self { node, authorizer, clients, log_level: OnceLock::new(), recent_log: OnceLock::new() }
     }
 
     /// Lets requests change the process's log filter. Only the first filter is kept.
@@ -47,6 +51,11 @@ impl DiagnosticsHandler {
         if self.log_level.set(log_level.clone()).is_ok() {
             self.node.tasks.spawn("reset the log level", log_level.reset_on_expiry());
         }
+    }
+
+    /// Lets reports include the process's newest log lines. Only the first buffer is kept.
+    pub fn attach_recent_log(&self, log: Arc<RecentLog>) {
+        drop(self.recent_log.set(log));
     }
 
     /// Lists this node's clients. `policies` supplies the members of Kafka groups, whose connections it tracks.
@@ -90,6 +99,27 @@ impl DiagnosticsHandler {
         let mut response = ops::GetNodeConfigResponse::default();
         response.node = self.node.id().get();
         response.settings = config::entries(&self.node.config);
+        Ok(response)
+    }
+
+    /// The metrics that `scrape` collects, and the recent log. Only an admin may see them, because the log has the audit
+    /// records.
+    pub async fn report(
+        &self,
+        context: &RequestContext,
+        scrape: impl FnOnce() -> Exposition + Send + 'static,
+    ) -> Result<ops::GetNodeReportResponse, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
+
+        // With thousands of partitions a scrape takes too long for a thread that also sends heartbeats.
+        let Ok(Ok(metrics)) = self.node.tasks.spawn_blocking(move || scrape().into_text()).await else {
+            return Err(Refusal::new(Reason::Internal, "the metrics can't be encoded"));
+        };
+
+        let mut response = ops::GetNodeReportResponse::default();
+        response.node = self.node.id().get();
+        response.metrics = metrics;
+        (response.log, response.dropped_log_lines) = self.recent_log.get().map(|log| log.read()).unwrap_or_default();
         Ok(response)
     }
 

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     cluster::LocalNode,
     service::{RequestContext, authentication::Authenticator, authorization::Authorizer},
-    telemetry::{exposition::Exposition, metrics::ConnectionStats},
+    telemetry::{exposition::Exposition, metrics::ConnectionStats, process},
 };
 
 type ConnectionSource = Box<dyn Fn() -> ConnectionStats + Send + Sync>;
@@ -96,6 +96,15 @@ impl MonitoringHandler {
         self.authorizer.audit().export(out);
         self.authenticator.export(out);
         self.node.tls.export(out);
+    }
+
+    /// The metrics of the node, its readiness and its process, for a report. The node need not have an HTTP port.
+    pub fn scrape(&self) -> Exposition {
+        let mut out = Exposition::default();
+        process::export(&mut out, self.node.clock.unix_ms() - self.traffic.uptime().as_millis() as i64);
+        self.readiness().export(&mut out);
+        self.export(&mut out);
+        out
     }
 
     /// What this node has counted, as far as the caller may see it.

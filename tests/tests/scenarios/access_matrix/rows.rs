@@ -196,6 +196,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Traffic/GetTraffic", "monitor", GetTrafficRequest { status: true };
         "Diagnostics/ListClients", "monitor", ListClientsRequest {};
         "Diagnostics/GetNodeConfig", "admin", GetNodeConfigRequest {};
+        "Diagnostics/GetNodeReport", "admin", GetNodeReportRequest {};
         "Diagnostics/GetLogLevel", "admin", GetLogLevelRequest {};
         "Diagnostics/SetLogLevel", "admin", SetLogLevelRequest {};
         "Placement/ListRacks", "", ListRacksRequest {};

@@ -25,6 +25,7 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("get_cluster", "monitor", "GET /v1/cluster"),
     ("list_clients", "monitor", "GET /v1/clients"),
     ("get_node_config", "admin", "GET /v1/nodes/1/config"),
+    ("get_debug_bundle", "admin", "GET /v1/debug-bundle"),
     ("get_log_level", "admin", "GET /v1/nodes/1/log-level"),
     ("raise_log_level", "admin", r#"PUT /v1/nodes/1/log-level {"level":"debug"}"#),
     ("reset_log_level", "admin", "DELETE /v1/nodes/1/log-level"),

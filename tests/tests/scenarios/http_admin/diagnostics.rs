@@ -122,5 +122,10 @@ async fn a_node_shows_its_settings_and_logs_more_for_a_time_without_secrets() ->
     assert!(log.contains("node.log_level"), "no audit record");
     assert!(!log.contains(token.as_str()), "the log has a token");
     assert!(!log.contains("confidential"), "the log has a record");
+
+    let bundle = busbar.text(&["debug", "bundle", "-"]).await?;
+    assert!(bundle.contains("node.log_level"), "the bundle has no audit record");
+    assert!(!bundle.contains(token.as_str()), "the bundle has a token");
+    assert!(!bundle.contains("confidential"), "the bundle has a record");
     cluster.finish().await
 }
