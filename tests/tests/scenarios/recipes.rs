@@ -3,14 +3,11 @@
 use std::{env, fs, path::Path};
 
 use anyhow::Context;
-use busbar_tests::node::free_base_port;
 
 use crate::manual;
 
 /// Tests run in their package's directory.
 const RECIPES: &str = "../docs/guides/RECIPES.md";
-/// The port of the recipe that starts a node beside the page's cluster.
-const FIXTURE_PORT: &str = "7600";
 
 fn needs_python(recipe: &str) -> bool {
     recipe.contains("$ python3 ")
@@ -19,7 +16,6 @@ fn needs_python(recipe: &str) -> bool {
 /// Runs the page's set-up and clean-up, and between them the recipes that `is_wanted` selects.
 async fn run_recipes(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let page = fs::read_to_string(RECIPES).context(RECIPES)?;
-    let page = page.replace(FIXTURE_PORT, &free_base_port()?.to_string());
 
     // After the split, a recipe's heading still has its third `#`.
     let is_recipe = |text: &str| text.starts_with("# ") && !text.starts_with("# Recipes");

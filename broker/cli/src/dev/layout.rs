@@ -34,6 +34,12 @@ pub(super) const NODES_MAX: u16 = 32;
 const _: () = assert!(NODES_MAX <= KAFKA_PORT_OFFSET);
 const _: () = assert!(KAFKA_PORT_OFFSET + NODES_MAX <= HTTP_PORT_OFFSET);
 const _: () = assert!(HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
+/// The distance from the base port to the first port above those of the nodes. See [`Ports::reserve`].
+const RESERVATION_PORT_OFFSET: u16 = PEER_PORT_OFFSET + NODES_MAX;
+/// `--free-ports` chooses among blocks of ports. They end below 32768, where Linux's ports for outgoing connections begin.
+const FIRST_BLOCK_PORT: u16 = 27_000;
+const BLOCK_PORTS: u16 = RESERVATION_PORT_OFFSET + 1;
+const BLOCKS: u16 = (32_768 - FIRST_BLOCK_PORT) / BLOCK_PORTS;
 /// The name of every local cluster. Their incarnations tell them apart.
 const CLUSTER_NAME: &str = "dev";
 
@@ -181,6 +187,27 @@ impl Ports {
         }
     }
 
+    /// Reserves a block of ports that `count` nodes can listen on.
+    pub(super) fn reserve_free(count: u16) -> anyhow::Result<(Self, TcpListener)> {
+        // A stopped cluster needs its ports again, so new clusters should not all try the same block first.
+        let first = (std::process::id() % u32::from(BLOCKS)) as u16;
+        for block in (first..BLOCKS).chain(0..first) {
+            let ports = Self::from_base(FIRST_BLOCK_PORT + block * BLOCK_PORTS)?;
+            if let Some(reservation) = ports.reserve()
+                && ports.check_free(count).is_ok()
+            {
+                return Ok((ports, reservation));
+            }
+        }
+        bail!("no free ports from {FIRST_BLOCK_PORT} on: stop other local clusters, or choose ports with --base-port")
+    }
+
+    /// Listens on a port that no node uses. That keeps [`Self::reserve_free`] in other processes away from these ports,
+    /// also while the nodes are starting or stopped.
+    pub(super) fn reserve(self) -> Option<TcpListener> {
+        TcpListener::bind(("127.0.0.1", self.base + RESERVATION_PORT_OFFSET)).ok()
+    }
+
     pub(super) fn base(self) -> u16 {
         self.base
     }
@@ -296,6 +323,13 @@ mod tests {
         let address = taken.local_addr().unwrap();
         let Ok(ports) = Ports::from_base(address.port() - HTTP_PORT_OFFSET) else { return };
         assert_ne!(ports.free_http_address(1), address.to_string());
+    }
+
+    #[test]
+    fn reserved_ports_are_not_chosen_again_although_no_node_listens_yet() {
+        let (first, _reservation) = Ports::reserve_free(3).unwrap();
+        let (second, _) = Ports::reserve_free(3).unwrap();
+        assert!(first.base().abs_diff(second.base()) >= BLOCK_PORTS, "{first:?} and {second:?}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `busbar dev up`: starts a local cluster and supervises it until a signal, `dev down` or the exit of its owner.
 
-use std::process::ExitCode;
+use std::{net::TcpListener, process::ExitCode};
 
 use anyhow::{Context, bail};
 use futures::future::OptionFuture;
@@ -16,7 +16,9 @@ use super::{
     process::Process,
 };
 use crate::{
+    credentials::export_line,
     output::{self, Format, OutputArgs, Table},
+    server::SERVER_VARIABLE,
     signals::ShutdownSignals,
 };
 
@@ -31,6 +33,12 @@ pub(crate) struct Args {
     /// ports 64 above and peer ports 100 above [default: 7400, or that of the existing cluster]
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
+    /// Choose ports that are free, so that several clusters can run at once; an existing cluster keeps its ports
+    #[arg(long, conflicts_with = "base_port")]
+    free_ports: bool,
+    /// Print the addresses as shell variables, for `eval "$(busbar dev up --detach --env)"`
+    #[arg(long, conflicts_with = "format")]
+    env: bool,
     /// Use a temporary directory and remove it on exit
     #[arg(long, conflicts_with = "dir")]
     ephemeral: bool,
@@ -60,6 +68,8 @@ pub(crate) struct Args {
 struct Up<'a> {
     ready: bool,
     dir: &'a std::path::Path,
+    /// The value for `--server`.
+    servers: &'a str,
     nodes: &'a [NodeEntry],
     /// The file with the admin's variables, if the cluster is secure.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,7 +111,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
 
     let claim = LocalCluster::claim(&layout)?;
-    let (ports, nodes) = plan(claim.earlier()?, args.base_port, args.nodes)?;
+    let (ports, nodes, _reservation) = reserve(claim.earlier()?, &args)?;
     let options = Options { nodes, ports, ephemeral: args.ephemeral, secure: args.secure, remote: args.remote.clone() };
     let mut cluster = claim.start(options).await?;
 
@@ -115,6 +125,20 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
     outcome.and(stopped)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Like [`plan`], but with `--free-ports` the ports are reserved until the listener is dropped.
+fn reserve(earlier: Option<(Ports, u16)>, args: &Args) -> anyhow::Result<(Ports, u16, Option<TcpListener>)> {
+    let (ports, nodes) = plan(earlier, args.base_port, args.nodes)?;
+    if !args.free_ports {
+        return Ok((ports, nodes, None));
+    }
+    if earlier.is_some() {
+        return Ok((ports, nodes, ports.reserve()));
+    }
+
+    let (ports, reservation) = Ports::reserve_free(nodes)?;
+    Ok((ports, nodes, Some(reservation)))
 }
 
 /// Chooses the ports and the node count. An existing cluster must keep both.
@@ -140,7 +164,7 @@ async fn supervise(
 ) -> anyhow::Result<()> {
     let format = args.output.format;
     let nodes: Vec<NodeEntry> = cluster.file().nodes.iter().filter(|node| !node.removed).cloned().collect();
-    if format == Format::Text {
+    if format == Format::Text && !args.env {
         output::line(table(&nodes))?;
     }
 
@@ -160,11 +184,16 @@ async fn supervise(
 /// Says that the cluster is ready, and how to use it.
 fn print_ready(layout: &Layout, args: &Args, nodes: &[NodeEntry], is_secure: bool) -> std::io::Result<()> {
     let admin_env = is_secure.then(|| layout.admin_env());
+    let servers = nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",");
+    let up = Up { ready: true, dir: layout.dir(), servers: &servers, nodes, admin_env };
     if args.output.format == Format::Json {
-        return output::json(&Up { ready: true, dir: layout.dir(), nodes, admin_env });
+        return output::json(&up);
+    }
+    if args.env {
+        return output::bytes(variables(&up).as_bytes());
     }
 
-    if let Some(path) = &admin_env {
+    if let Some(path) = &up.admin_env {
         output::diagnose(format_args!("the cluster is secure; for the admin's credentials, run: . {}", path.display()));
     }
     if let Some(address) = nodes.iter().find_map(|node| node.http_address.as_ref()) {
@@ -175,6 +204,23 @@ fn print_ready(layout: &Layout, args: &Args, nodes: &[NodeEntry], is_secure: boo
         output::diagnose(format_args!("the cluster runs in the background; stop it with {}", layout.hint("down")));
     }
     output::line("ready")
+}
+
+/// Shell commands that set the cluster's addresses and, if it is secure, the admin's credentials.
+fn variables(up: &Up<'_>) -> String {
+    let kafka: Vec<&str> = up.nodes.iter().filter_map(|node| node.kafka_address.as_deref()).collect();
+    let scheme = if up.admin_env.is_some() { "https" } else { "http" };
+    let http = up.nodes.iter().find_map(|node| node.http_address.as_deref()).unwrap_or_default();
+
+    let mut text = export_line(SERVER_VARIABLE, up.servers);
+    text += &export_line("BUSBAR_KAFKA_SERVERS", &kafka.join(","));
+    text += &export_line("BUSBAR_HTTP_URL", &format!("{scheme}://{http}"));
+    text += &export_line("BUSBAR_DEV_DIR", &up.dir.display().to_string());
+    if up.admin_env.is_some() {
+        // The token stays in its file, because a test's output is often kept.
+        text += ". \"$BUSBAR_DEV_DIR/admin.env\"\n";
+    }
+    text
 }
 
 /// Prints a message for each node that exits, until a shutdown is requested.
