@@ -27,6 +27,7 @@ mod exec;
 mod gateway;
 mod group;
 mod health;
+mod help;
 mod log;
 mod logging;
 mod node;
@@ -59,7 +60,7 @@ mod why;
 use std::{future::Future, process::ExitCode};
 
 use anyhow::Context;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// The allocations of thousands of partitions have very different lifetimes. With the system allocator, deleted topics
 /// leave gigabytes of fragmented memory behind: see docs/internals/decisions/0017.
@@ -152,7 +153,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let command = Cli::parse().command.unwrap_or_else(|| Command::Dev(dev::Args::default()));
+    let matches = help::with_headings(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let command = cli.command.unwrap_or_else(|| Command::Dev(dev::Args::default()));
     let outcome = match command {
         Command::Serve(args) => serve::run(args),
         Command::CheckConfig(args) => config_flags::check(&args),

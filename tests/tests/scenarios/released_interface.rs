@@ -44,7 +44,13 @@ async fn flags() -> anyhow::Result<BTreeSet<String>> {
         let flags = entries(&help, 6).filter_map(|mut words| words.find(|word| !word.ends_with(',')));
         let names = flags.filter(|word| word.starts_with("--")).filter_map(|flag| flag.split(['[', '=']).next());
         found.extend(names.map(|flag| format!("{command} {flag}")));
-        let list = help.split_once("Commands:\n").and_then(|(_, rest)| rest.split("\n\n").next()).unwrap_or_default();
+        let list = if command == "busbar" {
+            // The commands are under several headings.
+            help.split_once("\nOptions:").map(|(sections, _)| sections)
+        } else {
+            help.split_once("Commands:\n").and_then(|(_, rest)| rest.split("\n\n").next())
+        };
+        let list = list.unwrap_or_default();
         let names = entries(list, 2).filter_map(|mut words| words.next()).filter(|name| *name != "help");
         commands.extend(names.map(|name| format!("{command} {name}")));
     }
