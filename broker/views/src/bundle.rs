@@ -78,12 +78,16 @@ impl DebugBundle {
         let admin = client.admin();
         let diagnostics = client.monitoring().diagnostics();
 
+        let mut questions = Vec::new();
+        for node in &cluster.nodes {
+            questions.push(ask_node(&diagnostics, node.id));
+        }
         let (partitions, settings, flow, clients, nodes) = join5(
             part("the partitions", troubled_partitions(client)),
             part("the settings", admin.export_settings()),
             part("the flow", flow(client)),
             part("the clients", diagnostics.clients(ops::ListClientsRequest::default())),
-            join_all(cluster.nodes.iter().map(|node| ask_node(&diagnostics, node.id))),
+            join_all(questions),
         )
         .await;
 

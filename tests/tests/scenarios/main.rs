@@ -68,6 +68,7 @@ mod named_listeners;
 mod named_producers;
 mod native_transactions;
 mod no_space;
+mod operating;
 mod order_service;
 mod placement;
 mod policies;

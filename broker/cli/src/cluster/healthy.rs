@@ -83,8 +83,8 @@ async fn wait(args: &Args) -> anyhow::Result<Vec<String>> {
 fn may_pass(error: &anyhow::Error) -> bool {
     match error.downcast_ref::<ClientError>() {
         Some(ClientError::Refused(refusal)) => !refusal.denies_access(),
-        Some(ClientError::Config(_)) | None => false,
-        Some(_) => true,
+        Some(other) => other.is_retryable(),
+        None => false,
     }
 }
 
