@@ -32,12 +32,14 @@
 //! After gate 4, a transaction's first batches wait for its coordinator (`service/publish_verification.rs`): 64 MiB a
 //! node. Markers enter at gate 7.
 //! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
+//! After gate 7, [`storage`] refuses a batch with `THROTTLED` if its topic's storage quota is full.
 
 pub(crate) mod budget;
 pub mod disk_space;
 pub(crate) mod fairness;
 pub mod inflight;
 pub mod quotas;
+pub mod storage;
 
 use std::sync::Arc;
 

@@ -13,7 +13,12 @@ use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
-use super::{catalog_trust::CatalogTrust, isolation::QuorumIsolation, refresh::Refresh};
+use super::{
+    catalog_trust::CatalogTrust,
+    isolation::QuorumIsolation,
+    refresh::Refresh,
+    storage_quotas::{Expansion, StorageQuotas},
+};
 use crate::{
     env::Clock,
     raft::{
@@ -44,6 +49,7 @@ pub struct ReplicatedCatalog {
     barrier_rounds: Refresh,
     pub(crate) isolation: QuorumIsolation,
     pub(crate) trust: CatalogTrust,
+    pub(crate) storage_quotas: StorageQuotas,
 }
 
 impl ReplicatedCatalog {
@@ -65,6 +71,7 @@ impl ReplicatedCatalog {
             barrier_rounds: Refresh::default(),
             isolation: QuorumIsolation::default(),
             trust: CatalogTrust::default(),
+            storage_quotas: StorageQuotas::default(),
         }
     }
 
@@ -180,6 +187,10 @@ impl ReplicatedCatalog {
         if let Command::RaiseFeatureLevel { level, nodes } = &decoded {
             self.read(|catalog| catalog.nodes().require_support(*level, nodes))?;
         }
+
+        let expands_under_quota = self.read(|catalog| Expansion::of(catalog, &decoded).is_some());
+        let _expanding = if expands_under_quota { Some(self.storage_quotas.expanding.lock().await) } else { None };
+        self.read(|catalog| self.storage_quotas.check_command(catalog, &decoded))?;
 
         let head_len = u32::try_from(command.len())
             .map_err(|_| Refusal::new(Reason::InvalidArgument, "a catalog command of more than 4 GiB"))?;

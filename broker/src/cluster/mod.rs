@@ -15,6 +15,7 @@
 //! | `usability` | which nodes are working, and which are usable for new replicas |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
 //! | `usage` | the sizes and traffic of Raft groups, and the space on the disks |
+//! | `storage_quotas` | the usage of storage quotas, and whether a change fits into them |
 //! | `healing` | which nodes count as dead, and which of their replicas are not rebuilt |
 //! | `node_removal` | the drain and the removal of a node |
 //! | `sharing` | how many Raft groups new partitions get |
@@ -50,6 +51,7 @@ pub mod serving;
 pub(crate) mod shard_topics;
 pub(crate) mod shards;
 pub(crate) mod sharing;
+pub(crate) mod storage_quotas;
 pub(crate) mod table_usage;
 pub(crate) mod uploads;
 pub(crate) mod usability;

@@ -29,7 +29,7 @@ use busbar_macros::boxed;
 use cluster::{
     catalog_voters::CatalogVoters, discovery::Discovery, disk_stall, feature_level::FeatureLevelController, isolation,
     leader_report::LeaderReporter, quotas::QuotaController, racks::RackReporter, registration::Registration,
-    replacement, tables,
+    replacement, storage_quotas::StorageQuotaController, tables,
 };
 use placement::{
     disk_pressure::DiskPressure, drains, healing::Healer, leadership::transfer_all_leaderships, moves::MoveController,
@@ -76,6 +76,7 @@ impl Controllers {
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
         tasks.spawn("quotas", QuotaController::new(node.clone()).run());
+        tasks.spawn("storage quotas", StorageQuotaController::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
         tasks.spawn("drains", drains::replace_lost_targets(node.clone()));
         tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());

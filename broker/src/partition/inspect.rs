@@ -73,17 +73,27 @@ pub(super) async fn read_records(
     needs_keys: bool,
     needs_times: bool,
 ) -> Result<RecordScan, Refusal> {
-    let mut whole = BytesMut::with_capacity(batch.len());
-    batch.put_to(&mut whole);
-    // A producer may leave anything in the base offset.
-    batch::stamp(&mut whole, Offset::ZERO, 0);
     let read = |open: &OpenBatch| open.records().map(|it| (it.timestamp_ms, it.key.is_some())).collect::<RecordScan>();
-    match opener.open(whole.freeze(), read).await? {
+    match opener.open(contiguous(batch), read).await? {
         Ok(scan) => Ok(scan),
         Err(error) if needs_keys => Err(unreadable("the topic is compacted, and the keys", &error)),
         Err(error) if needs_times => Err(unreadable("the topic bounds timestamps, and those", &error)),
         Err(_) => Ok(RecordScan::default()),
     }
+}
+
+/// Whether a verified batch is readable, and none of its records has a value.
+pub(super) async fn has_only_tombstones(opener: &BatchOpener, batch: &ChunkedBatch) -> bool {
+    let read = |open: &OpenBatch| open.records().all(|record| record.is_tombstone);
+    matches!(opener.open(contiguous(batch), read).await, Ok(Ok(true)))
+}
+
+fn contiguous(batch: &ChunkedBatch) -> Bytes {
+    let mut whole = BytesMut::with_capacity(batch.len());
+    batch.put_to(&mut whole);
+    // A producer may leave anything in the base offset.
+    batch::stamp(&mut whole, Offset::ZERO, 0);
+    whole.freeze()
 }
 
 fn unreadable(what: &str, error: &OpenError) -> Refusal {

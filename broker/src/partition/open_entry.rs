@@ -96,12 +96,21 @@ impl OpenEntry {
             deadline_unix_ms,
             precondition,
             verified,
+            quota,
             respond,
             permits,
         } = publish;
         if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
             let message = "the publish's deadline passed before it was stored";
             return respond(Err(Refusal::new(Reason::DeadlineExceeded, message)));
+        }
+
+        // A retry passes a full quota, because a refusal would tell the producer that the batch is not stored.
+        if let Some(quota) = &quota
+            && !sequencer.is_retry(&header)
+            && let Err(refusal) = quota.check()
+        {
+            return respond(Err(refusal));
         }
 
         // A batch *resumes* if its producer is unknown here and its sequence is above 0. Only a precondition can allow
@@ -126,6 +135,10 @@ impl OpenEntry {
             None => sequencer.admit_unless(&header, envelope, replaced_by, resumes),
             Some(transaction) => sequencer.admit_in(transaction, &header, envelope, resumes),
         };
+
+        if let Some(quota) = quota.filter(|_| matches!(admission, Admission::Accept { .. })) {
+            quota.add(batch.len() + digest.len() + keys.len());
+        }
 
         let content = Content { records: header.record_count, append_time_ms, batch, digest, keys };
         self.add(slot, admission, content, (respond, Some(permits)), in_flight);

@@ -17,6 +17,7 @@ use super::{
     RecordScan,
     sequencer::{Precondition, PublishResult},
 };
+use crate::admission::storage::Charge;
 
 /// About what a marker and its summary add to an entry.
 const MARKER_BYTES: usize = 128;
@@ -74,6 +75,8 @@ pub struct Publish {
     pub precondition: Option<Arc<dyn Precondition>>,
     /// The transaction of the batch.
     pub verified: Option<Verified>,
+    /// The storage quota that the batch counts towards.
+    pub quota: Option<Charge>,
     /// Called once with the outcome.
     pub respond: Respond,
     /// The bytes taken from the group's and the node's budget, released on drop.

@@ -44,6 +44,7 @@ use crate::{
         budget::{ByteBudget, overloaded, stopping},
         disk_space::DiskSpace,
         inflight::InflightLimiter,
+        storage::Charge,
     },
     env::{Clock, StateStore, Tasks},
     raft::{self, Group, Proposal, ProposeError},
@@ -112,6 +113,8 @@ pub struct PartitionSet {
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
     is_quorum_disk_low: AtomicBool,
+    /// The storage quota of the topic.
+    quota: RwLock<Option<Charge>>,
     /// Whether a trim has asked for an extra erasure run.
     is_erasure_requested: AtomicBool,
     /// The bytes that clients have published and read since the planner last asked.
@@ -148,6 +151,7 @@ impl PartitionSet {
             opener,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
+            quota: RwLock::new(None),
             is_erasure_requested: AtomicBool::new(false),
             traffic_bytes: AtomicU64::new(0),
             budget: ByteBudget::new(budget_bytes, clock.clone()),
@@ -355,6 +359,11 @@ impl PartitionSet {
             }
         }
 
+        let mut quota = self.quota.read().clone();
+        if let Some(quota) = quota.as_mut().filter(|it| compacts && !it.may_use_reserve && it.account.is_full()) {
+            quota.may_use_reserve = Box::pin(inspect::has_only_tombstones(&self.opener, &batch)).await;
+        }
+
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
         let permits = tokio::select! {
             biased;
@@ -383,6 +392,7 @@ impl PartitionSet {
             deadline_unix_ms,
             precondition,
             verified,
+            quota,
             respond,
             permits,
         };
@@ -466,6 +476,11 @@ impl PartitionSet {
     /// Records whether too few replicas have free disk space. The leader refuses publishes in that case.
     pub fn set_quorum_disk_low(&self, is_low: bool) {
         self.is_quorum_disk_low.store(is_low, Relaxed);
+    }
+
+    /// Records which storage quota the group's batches count towards.
+    pub(crate) fn set_quota(&self, quota: Option<Charge>) {
+        *self.quota.write() = quota;
     }
 
     fn check(&self, batch: &ChunkedBatch, in_transaction: bool) -> Result<BatchHeader, Refusal> {

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::{Access, Command, FeatureLevel, Reassignment};
+use busbar_machine::catalog::{Access, Command, FeatureLevel, PlacedSet, Reassignment};
 use busbar_proto::{NodeId, PartitionId, Refusal};
 
 use super::{authorization::Authorizer, context::RequestContext};
-use crate::cluster::{LocalNode, node_removal};
+use crate::cluster::{LocalNode, node_removal, storage_quotas};
 
 /// Submits placement changes to the catalog. The controllers carry them out.
 pub struct ClusterAdminHandler {
@@ -67,7 +67,11 @@ impl ClusterAdminHandler {
             .catalog
             .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(topic)?.id, partition)?.replicas.len()));
 
-        let start = self.node.catalog.submit(command);
+        let start = async {
+            let has_partition = |set: &PlacedSet| set.members().any(|member| member == partition);
+            storage_quotas::check_replicas(&self.node, topic, after, has_partition).await?;
+            self.node.catalog.submit(command).await
+        };
         let _ = self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await?;
         if let Some(before) = before.filter(|before| after < *before) {
             tracing::warn!(partition = resource, before, after, "a move deletes replicas of a partition");

@@ -27,6 +27,7 @@ use crate::cluster::{
     placement::{avoided_with_assignments, reaches_level, wait_for_disks, wait_for_racks},
     replica_counts::{self, origin_replicas, wait_for_default_replicas},
     sharing::{Choice, Sharing},
+    storage_quotas::{self, Expansion},
     usability::Usability,
 };
 
@@ -133,6 +134,12 @@ impl TopicHandler {
         let unreachable = avoided_with_assignments(&self.node, wanted.config.replicas, &wanted.assignments);
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
+    }
+
+    /// Checks that a topic with this many partitions fits into its storage quota, and changes nothing.
+    pub fn check_quota(&self, topic: &TopicName, partitions: u32) -> Result<(), Refusal> {
+        let expansion = Expansion { topic: topic.as_str(), partitions };
+        self.node.catalog.read(|catalog| self.node.catalog.storage_quotas.check(catalog, expansion))
     }
 
     /// Fills in the replicas of a topic that states none. The catalog would count only the nodes that are usable now.
@@ -257,6 +264,7 @@ impl TopicHandler {
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
     pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         self.node.catalog.read(|catalog| catalog.change_before_growth(topic.id, rand::random()))?;
+        self.check_quota(&topic.name, growth.partitions)?;
         self.check_new_partitions(topic, growth).await
     }
 
@@ -488,6 +496,7 @@ impl TopicHandler {
     pub(super) async fn change_replicas(&self, context: &RequestContext, change: ReplicaChange) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let name = change.name.clone();
+        storage_quotas::check_replicas(&self.node, &name, change.to as usize, |_| true).await?;
         let outcome = self.submit(context, "topic.alter", &name, Command::ChangeReplicas(change)).await?;
         let Outcome::TopicAltered { id, changes } = outcome else { return Err(unexpected(&outcome)) };
 

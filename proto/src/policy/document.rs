@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Breaker, Canary, Fault, RateLimit, Redelivery, Retries, Shadow, Split, Timeouts};
+use super::{Breaker, Canary, Fault, RateLimit, Redelivery, Retries, Shadow, Split, StorageQuota, Timeouts};
 use crate::NamePattern;
 
 /// Settings for the topics, principals and groups that the selectors match. An empty selector matches all.
@@ -36,6 +36,9 @@ pub struct Policy {
     /// Rate limits and quotas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<RateLimit>,
+    /// Limits on the bytes, topics and partitions of all selected topics together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_quota: Option<StorageQuota>,
     /// Records that go to other topics instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub split: Vec<Split>,

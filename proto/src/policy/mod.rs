@@ -14,6 +14,7 @@ mod redelivery;
 mod resilience;
 mod routing;
 mod set;
+mod storage_quota;
 mod units;
 
 pub use canary::Canary;
@@ -24,6 +25,7 @@ pub use redelivery::Redelivery;
 pub use resilience::{Breaker, Retries, Timeouts};
 pub use routing::{Shadow, Split};
 pub use set::{ActivePolicy, PolicyRef, PolicySet, Scope};
+pub use storage_quota::StorageQuota;
 pub use units::{Percent, Period};
 
 /// Stands for the target of a split or shadow in the document of a client that may not see that topic. No topic can

@@ -78,9 +78,9 @@ pub enum LimitKey {
 }
 
 /// A number of bytes, or a whole number with a unit, such as `10MiB`.
-struct Size(u64);
+pub(super) struct Size(u64);
 
-fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     Ok(Option::<Size>::deserialize(deserializer)?.map(|size| size.0))
 }
 

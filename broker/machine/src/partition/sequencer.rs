@@ -184,6 +184,16 @@ impl Sequencer {
         }
     }
 
+    /// Whether the batch repeats one that is stored or in flight, so that admitting it would store nothing.
+    pub fn is_retry(&self, header: &BatchHeader) -> bool {
+        let batch = BatchSummary::of(header, self.next_offset);
+        self.draft.find_expired(&self.producers, &batch).is_some()
+            || matches!(
+                self.draft.check(&self.producers, &batch),
+                SequenceCheck::Duplicate { .. } | SequenceCheck::Error(SequenceError::TooOld { .. })
+            )
+    }
+
     /// Whether the batch has a sequence above 0, and its producer is unknown.
     pub fn would_resume(&self, header: &BatchHeader) -> bool {
         header.is_idempotent()

@@ -26,6 +26,7 @@ mod sendfile;
 mod settings;
 mod small_topics;
 mod stale_leader;
+mod storage_quotas;
 mod supervisor;
 mod tables;
 mod throttle;

@@ -10,6 +10,7 @@
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
 //! | `quotas` | shares rate limits with the other nodes, and pays waiting requests | |
+//! | `storage_quotas` | measures the replicas for storage quotas, and tells the other nodes | |
 //! | `racks` | reports this node's rack | |
 //! | `tables` | frees room in the catalog's tables, and warns of full ones | |
 //! | `catalog_voters` | maintains the catalog's Raft membership | |
@@ -24,4 +25,5 @@ pub(crate) mod quotas;
 pub(super) mod racks;
 pub mod registration;
 pub(super) mod replacement;
+pub(crate) mod storage_quotas;
 pub(super) mod tables;

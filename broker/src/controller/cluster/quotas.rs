@@ -95,7 +95,7 @@ impl QuotaController {
             wanted,
             used,
         };
-        let report = Demands { limits: demands.into_iter().map(limit).collect() };
+        let report = Demands { limits: demands.into_iter().map(limit).collect(), ..Demands::default() };
         for other in nodes.iter().filter(|other| **other != self.node.id()) {
             self.node.links.get(*other, Lane::Control).notify(GroupId::CATALOG, 0, Body::Demands(report.clone()));
         }
@@ -104,6 +104,10 @@ impl QuotaController {
 
 /// Records another node's demands. Demands for a resource that this version does not know are ignored.
 pub(crate) fn receive_report(local: &LocalNode, node: NodeId, report: Demands) {
+    if !report.storage.is_empty() {
+        return super::storage_quotas::receive_report(local, node, report.storage);
+    }
+
     let demand = |Limit { policy, version, resource, subject, wanted, used }| {
         let policy = PolicyRef::new(policy, version);
         let resource = Resource::from_number(resource)?;

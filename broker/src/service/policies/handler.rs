@@ -167,6 +167,10 @@ impl PolicyHandler {
         self.node.catalog.read(|catalog| {
             response.revision = catalog.policies().revision();
             response.policies = catalog.policies().in_force().map(|version| view(version)).collect();
+            for listed in &mut response.policies {
+                let policy = Policy::from_json(&listed.document).ok().filter(|policy| policy.storage_quota.is_some());
+                listed.storage_usage = policy.map(|policy| self.node.catalog.storage_quotas.usage(catalog, &policy));
+            }
         });
         Ok(response)
     }

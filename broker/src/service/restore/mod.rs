@@ -164,6 +164,8 @@ impl RestoreHandler {
         let mut topics = topics::plan(node, &source, &target, request, &mut report).await?;
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
         target.feature_level().require(required_level(&starts, &topics))?;
+        let copies: Vec<_> = topics.iter().map(|topic| (topic.report.name.as_str(), topic.local_bytes)).collect();
+        node.catalog.storage_quotas.check_copies(&target, &copies)?;
         let relations = Relations::plan(&source, target.feature_level(), &mut report);
 
         // Only a restore of all topics adds the source's settings, and only once. A second one would bring back users
@@ -207,6 +209,7 @@ impl RestoreHandler {
 
         let rehearsal = self.node.tasks.spawn_blocking(move || -> Result<(Settings, Report), Refusal> {
             for start in &starts {
+                node.catalog.storage_quotas.check_command(&trial.catalog, start)?;
                 trial.apply(start)?;
             }
 

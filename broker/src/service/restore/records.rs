@@ -29,6 +29,8 @@ pub(super) struct SourceSet<'a> {
 /// One Raft group of the source, as it will be restored.
 pub(super) struct PinnedSet {
     pub(super) pin: Pin,
+    /// The bytes of its records, if this request has pinned them.
+    pub(super) bytes: u64,
     pub(super) partitions: Vec<ops::RestoredPartition>,
     /// The records of its manifest that can't be read.
     pub(super) lost: Option<String>,
@@ -79,7 +81,7 @@ impl SourceSet<'_> {
             None => None,
         };
         let partitions = self.partitions(pin, tree.as_ref().map(Tree::manifest));
-        PinnedSet { pin: pin.clone(), partitions, lost: None, warnings: Vec::new() }
+        PinnedSet { pin: pin.clone(), bytes: 0, partitions, lost: None, warnings: Vec::new() }
     }
 
     fn pinned(&self, manifest: Option<&Manifest>) -> PinnedSet {
@@ -90,7 +92,8 @@ impl SourceSet<'_> {
         if manifest.is_none() {
             warnings.push(format!("{} has no manifest in {}, so it is restored empty", self.name(), self.dir));
         }
-        PinnedSet { partitions: self.partitions(&pin, manifest), pin, lost: None, warnings }
+        let bytes = manifest.map_or(0, Manifest::bytes);
+        PinnedSet { partitions: self.partitions(&pin, manifest), pin, bytes, lost: None, warnings }
     }
 
     fn partitions(&self, pin: &Pin, manifest: Option<&Manifest>) -> Vec<ops::RestoredPartition> {

@@ -48,6 +48,8 @@ pub(super) struct PlannedTopic {
     pub(super) wanted: Option<RestoredTopic>,
     pub(super) pins: BTreeMap<PartitionId, Pin>,
     pub(super) report: ops::RestoredTopic,
+    /// The bytes that the restore copies to the nodes' disks.
+    pub(super) local_bytes: u64,
     /// The topic's partitions that get records.
     targets: Targets,
     /// What the topic's Raft groups lack.
@@ -75,8 +77,15 @@ impl PlannedTopic {
         report.replicas = config.replicas;
         report.reads_source = config.remote.is_restoring && config.remote.is_enabled && !config.cleanup.compacts();
         report.expires_from_ms = config.remote.expires_from_ms.unwrap_or_default();
-        let mut planned =
-            Self { id, wanted: None, pins: BTreeMap::new(), report, targets: Targets::new(), warnings: Vec::new() };
+        let mut planned = Self {
+            id,
+            wanted: None,
+            pins: BTreeMap::new(),
+            report,
+            local_bytes: 0,
+            targets: Targets::new(),
+            warnings: Vec::new(),
+        };
         planned.set_id(id);
         planned
     }
@@ -90,6 +99,10 @@ impl PlannedTopic {
         for (&partition, range) in members.iter().zip(pinned.pin.offsets()) {
             let here = PartitionKey { topic: self.id, partition };
             self.targets.insert(PartitionKey { topic: source, partition }, (here, range));
+        }
+        if !self.report.reads_source {
+            let copies = pinned.bytes.saturating_mul(self.report.replicas.into());
+            self.local_bytes = self.local_bytes.saturating_add(copies);
         }
         self.pins.insert(members[0], pinned.pin);
         self.warnings.extend(pinned.warnings);

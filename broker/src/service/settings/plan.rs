@@ -89,6 +89,9 @@ impl<'a> Plan<'a> {
         if let Some(wanted) = &file.queues {
             queues::plan(&mut plan, wanted).await?;
         }
+        if let Some(wanted) = &file.policies {
+            policies::plan_storage_quotas(&mut plan, wanted).await?;
+        }
         if let Some(wanted) = &file.topics {
             topics::plan(&mut plan, wanted).await?;
         }
@@ -115,6 +118,7 @@ impl<'a> Plan<'a> {
         // A long file must not hold up the node's other tasks.
         tokio::task::yield_now().await;
         self.catalog.feature_level().require(command.required_level())?;
+        self.broker.catalog().storage_quotas.check_command(&self.catalog, &command)?;
         self.catalog.apply(command).into_result().map(drop)
     }
 

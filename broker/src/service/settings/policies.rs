@@ -35,6 +35,22 @@ fn in_force(catalog: &Catalog) -> Result<Vec<Policy>, Refusal> {
     catalog.policies().in_force().map(|version| Policy::from_json(&version.document.json).map_err(internal)).collect()
 }
 
+/// Plans the policies of which only the storage quota changes. They come before the topics, which may need the room.
+pub(super) async fn plan_storage_quotas(plan: &mut Plan<'_>, wanted: &[Policy]) -> Result<(), Refusal> {
+    let mut current = BTreeMap::new();
+    let mut changed = Vec::new();
+    for before in in_force(&plan.catalog)? {
+        let Some(after) = wanted.iter().find(|it| it.name == before.name) else { continue };
+        let mut with_new_quota = before.clone();
+        with_new_quota.storage_quota = after.storage_quota;
+        if before.storage_quota.is_some() && with_new_quota == *after {
+            changed.push(with_new_quota);
+            current.insert(before.name.clone(), before);
+        }
+    }
+    plan_changes(plan, &current, &changed).await
+}
+
 pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &[Policy]) -> Result<(), Refusal> {
     let current: BTreeMap<String, Policy> =
         in_force(&plan.catalog)?.into_iter().map(|it| (it.name.clone(), it)).collect();
@@ -50,6 +66,14 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &[Policy]) -> Result<(), R
         }
     }
 
+    plan_changes(plan, &current, wanted).await
+}
+
+async fn plan_changes(
+    plan: &mut Plan<'_>,
+    current: &BTreeMap<String, Policy>,
+    wanted: &[Policy],
+) -> Result<(), Refusal> {
     // One step changes as many policies as fit, so that a topic can pass from one policy to another. An unchanged
     // policy is left out, because applying it would start its expired fault again.
     let mut batches: Vec<(String, Vec<SettingsChange>)> = Vec::new();

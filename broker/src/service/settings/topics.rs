@@ -24,6 +24,7 @@ use crate::{
     cluster::{
         placement::{Excluded, avoided_nodes, wait_for_disks, wait_for_racks},
         replica_counts::{origin_replicas, wait_for_default_replicas},
+        storage_quotas::Expansion,
     },
     config::Config,
     queue::settings::is_chosen_for_dead_letters,
@@ -365,6 +366,8 @@ async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitio
     // Called only for its error: below feature level 12, new partitions may get fewer replicas than the others have.
     plan.catalog.change_before_growth(topic.id, rand::random())?;
     plan.broker.topics.check_new_partitions(topic, Growth { partitions, ..Growth::default() }).await?;
+    let expansion = Expansion { topic: topic.name.as_str(), partitions };
+    plan.broker.catalog().storage_quotas.check(&plan.catalog, expansion)?;
 
     let spec = |partitions| TopicSpec { partitions: Some(partitions), ..TopicSpec::default() };
     let mut change = describe(subject, Some(&spec(topic.partition_count())), Some(&spec(partitions)));

@@ -74,7 +74,8 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     let invalid = invalid_replicas_code(&wanted.assignments);
     let partitions = wanted.partitions;
     let created = if validate_only {
-        topics.check_creation(&call.context, &name, &wanted).await.map(|()| None)
+        let checked = topics.check_creation(&call.context, &name, &wanted).await;
+        checked.and_then(|()| topics.check_quota(&name, wanted.partitions)).map(|()| None)
     } else {
         topics.create_with(&call.context, name, wanted).await.map(Some)
     };

@@ -69,6 +69,9 @@ fn suggest_hourly_rate(mut problem: Problem) -> Problem {
 /// The feature level that a document's keys need, if policies alone need less. An older node would ignore such a key.
 pub(super) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
     let policy = Policy::from_json(&document.json).ok()?;
+    if policy.storage_quota.is_some() {
+        return Some(FeatureLevel::V13);
+    }
     if policy.paused {
         return Some(FeatureLevel::V12);
     }

@@ -48,6 +48,7 @@ pub(in crate::service::policies) fn sections(policy: &Policy) -> impl Iterator<I
         ("breaker", policy.breaker.is_some()),
         ("redelivery", policy.redelivery.is_some()),
         ("rate_limit", policy.rate_limit.is_some()),
+        ("storage_quota", policy.storage_quota.is_some()),
         ("split", !policy.split.is_empty()),
         ("shadow", policy.shadow.is_some()),
         ("fault", policy.fault.is_some()),
@@ -77,6 +78,7 @@ pub(super) fn check(policy: &Policy) -> Checked {
     check_client_settings(policy)?;
     check_routing(policy)?;
     policy.rate_limit.iter().try_for_each(|limit| check_rate_limit(policy, limit))?;
+    check_storage_quota(policy)?;
     policy.fault.iter().try_for_each(|fault| check_fault(policy, fault))?;
     policy.canary.iter().try_for_each(|canary| check_canary(policy, canary))
 }
@@ -202,6 +204,17 @@ fn check_rate_limit(policy: &Policy, limit: &RateLimit) -> Checked {
         require(per_second.is_none() || per_hour.is_none(), &path, conflict)?;
     }
     require(policy.groups.is_empty(), "rate_limit", "it can never apply: limits hold per topic or principal, not group")
+}
+
+fn check_storage_quota(policy: &Policy) -> Checked {
+    let Some(quota) = &policy.storage_quota else { return Ok(()) };
+    check_not_empty("storage_quota", quota)?;
+    check_positive("storage_quota.bytes", quota.bytes)?;
+    check_positive("storage_quota.topics", quota.topics)?;
+    check_positive("storage_quota.partitions", quota.partitions)?;
+
+    let rule = "it holds for topics, whoever uses them: set `topics`, and neither `principals` nor `groups`";
+    require(policy.principals.is_empty() && policy.groups.is_empty(), "storage_quota", rule)
 }
 
 fn check_fault(policy: &Policy, fault: &Fault) -> Checked {

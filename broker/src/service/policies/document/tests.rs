@@ -39,6 +39,19 @@ fn a_document_has_its_text_and_its_footprint() {
 }
 
 #[test]
+fn a_storage_quota_holds_for_topics_and_waits_for_its_feature_level() {
+    let document = only("name: a\ntopics: [a.*]\nstorage_quota: {bytes: 1KiB, topics: 2, partitions: 3}");
+    let json = r#"{"name":"a","topics":["a.*"],"storage_quota":{"bytes":1024,"topics":2,"partitions":3}}"#;
+    assert_eq!(document.json, json);
+    assert_eq!(document.footprint.sections, ["storage_quota"]);
+    assert_eq!(required_level(&document), Some(FeatureLevel::V13));
+
+    assert!(message("name: a\nstorage_quota: {}").contains("it sets nothing"));
+    assert!(message("name: a\nstorage_quota: {topics: 0}").contains("at least 1"));
+    assert!(message("name: a\nprincipals: [b]\nstorage_quota: {topics: 1}").contains("neither `principals`"));
+}
+
+#[test]
 fn every_way_to_save_a_document_gives_the_same_policy() {
     let json = only(EXAMPLE).json;
     let marked = format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n"));

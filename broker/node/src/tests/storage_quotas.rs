@@ -1,0 +1,172 @@
+//! Tests of what a storage quota refuses, and of what passes a full one.
+
+use busbar_machine::catalog::{Cleanup, Growth, Topic};
+use busbar_proto::{ErrorCode, ProducerEpoch, ProducerId, Reason, Refusal, Sequence};
+use futures::future::join_all;
+
+use super::*;
+
+const DEAD_LETTERS: TopicId = TopicId::from_bytes([2; 16]);
+
+async fn start_node(configure: fn(&mut Config)) -> Node {
+    let disk = TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) };
+    let node = start(&disk, ANY_PORTS, None).await;
+    wait_until_formed(node.broker()).await;
+    node
+}
+
+async fn set_quota(broker: &Broker, limits: &str) {
+    let policy = format!("name: team\nstorage_quota: {{{limits}}}");
+    broker.policies.apply(&CONTEXT, policy.as_bytes(), Default::default()).await.unwrap();
+}
+
+async fn create_named(broker: &Broker, name: &str, partitions: u32) -> Result<(), Refusal> {
+    broker.topics.create(&CONTEXT, name.parse().unwrap(), partitions, TopicConfig::default()).await.map(drop)
+}
+
+async fn wait_for_usage(broker: &Broker, bytes: u64) {
+    eventually("the bytes are measured", async || {
+        let usage = broker.policies.list(&CONTEXT).await.unwrap().policies[0].storage_usage?;
+        (usage.bytes >= bytes).then_some(())
+    })
+    .await;
+}
+
+/// Publishes until the quota refuses a record.
+async fn fill(broker: &Broker, topic: TopicId) -> Refusal {
+    eventually("the quota refuses a record", async || {
+        let refusal = try_publish(broker, topic, Some(b"key"), Some(&[7; 4000])).await.err()?;
+        (refusal.error_code() == Some(ErrorCode::Throttled)).then_some(refusal)
+    })
+    .await
+}
+
+async fn publish_sequenced(broker: &Broker, sequence: i32) -> PublishResult {
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    builder.push(1_000, Some(&b"key"[..]), Some(&b"value"[..]), NO_HEADERS).unwrap();
+    let state =
+        ProducerState { id: ProducerId::new(7), epoch: ProducerEpoch::new(0), sequence: Sequence::new(sequence) };
+    let request = PublishBatch {
+        scan: None,
+        batch: builder.build(state).into(),
+        digest: Bytes::new(),
+        keys: Bytes::new(),
+        deadline_unix_ms: None,
+        blocks_other_partitions: false,
+        precondition: None,
+        transaction: None,
+    };
+
+    let (respond, response) = oneshot::channel::<PublishResult>();
+    broker.publish.publish(TOPIC, PartitionId::new(0), request, move |result| drop(respond.send(result))).await;
+    response.await.unwrap()
+}
+
+#[tokio::test]
+async fn retries_pass_a_full_quota_and_tombstones_and_dead_letters_use_a_further_tenth() {
+    let node = start_node(|_| {}).await;
+    let broker: &Broker = node.broker();
+    create_with(broker, TOPIC, TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() }).await;
+    publish_keyed(&[broker], TOPIC, Some(b"large"), Some(&[1; 150_000])).await;
+    let first = publish_sequenced(broker, 0).await.unwrap();
+    set_quota(broker, "bytes: 100000").await;
+    wait_for_usage(broker, 100_000).await;
+
+    let refusal = publish_sequenced(broker, 1).await.unwrap_err();
+    assert!(refusal.reason.is_retryable());
+    assert!(refusal.message.contains("policy 'team' allows 100000B"), "{refusal}");
+    assert_eq!(publish_sequenced(broker, 0).await.unwrap().base_offset, first.base_offset);
+    try_publish(broker, TOPIC, Some(b"key"), None).await.unwrap();
+
+    assert_eq!(create_named(broker, "other", 1).await.unwrap_err().reason, Reason::LimitReached);
+    let create = Command::CreateTopic {
+        name: format!("{TOPIC}.dlq"),
+        id: DEAD_LETTERS,
+        partitions: 1,
+        config: TopicConfig::default(),
+        unreachable: Vec::new(),
+        node_replicas_max: None,
+        properties: Default::default(),
+        assignments: vec![],
+        raft_groups: None,
+    };
+    let _ = broker.catalog().submit(create).await.unwrap();
+    publish(&[broker], DEAD_LETTERS, b"a dead letter").await;
+    assert!(fill(broker, DEAD_LETTERS).await.message.contains("the further tenth"));
+
+    set_quota(broker, "bytes: 1GiB").await;
+    eventually("publishing resumes", async || publish_sequenced(broker, 1).await.ok()).await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn publishing_resumes_when_retention_has_deleted_records_of_the_open_segment() {
+    let node = start_node(|config| {
+        config.retention.check_interval_ms = Millis::new(100);
+        config.compaction.check_interval_ms = Millis::new(100);
+    })
+    .await;
+    let broker: &Broker = node.broker();
+    create(broker, TOPIC).await;
+    set_quota(broker, "bytes: 20000").await;
+    publish(&[broker], TOPIC, &[1; 30_000]).await;
+    wait_for_usage(broker, 20_000).await;
+    fill(broker, TOPIC).await;
+
+    let expire =
+        |topic: &Topic| Ok((TopicConfig { retention_ms: Some(1000), ..topic.config }, topic.properties.clone()));
+    broker.topics.reconfigure(&CONTEXT, &TOPIC.to_string(), false, expire).await.unwrap();
+    eventually("publishing resumes", async || try_publish(broker, TOPIC, None, Some(b"x")).await.ok()).await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn concurrent_creations_and_growth_stay_within_the_counts() {
+    let node = start_node(|_| {}).await;
+    let broker: &Broker = node.broker();
+    set_quota(broker, "topics: 2, partitions: 3").await;
+
+    let names = ["a", "b", "c", "d", "e"];
+    let results = join_all(names.map(|name| create_named(broker, name, 1))).await;
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 2, "{results:?}");
+    let name = names[results.iter().position(Result::is_ok).unwrap()];
+
+    let context = CONTEXT;
+    let grow = |partitions| broker.topics.grow(&context, name.to_owned(), Growth { partitions, ..Growth::default() });
+    let refusal = grow(3).await.unwrap_err();
+    assert!(refusal.message.contains("allows 3 partitions, 2 are in use"), "{refusal}");
+    grow(2).await.unwrap();
+
+    // Consumers get the topics that they need, but those are no way around the quota.
+    assert!(create_named(broker, &format!("{name}.dlq"), 3).await.is_err());
+    create_named(broker, &format!("{name}.dlq"), 2).await.unwrap();
+    create_named(broker, &format!("{name}.dlq.replays"), 1).await.unwrap();
+    assert!(create_named(broker, &format!("{name}.dlq.dlq"), 1).await.is_err());
+    assert!(create_named(broker, "unknown.dlq", 1).await.is_err());
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_further_replica_needs_room_for_its_copy() {
+    let cluster = TestCluster::start().await;
+    let broker = cluster.broker(0);
+    let single = TopicId::from_bytes([3; 16]);
+    create_with(broker, single, TopicConfig { replicas: 1, ..TopicConfig::default() }).await;
+    let brokers: Vec<&Broker> = cluster.brokers().map(|broker| &**broker).collect();
+    for broker in &brokers {
+        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(single).is_some()).await);
+    }
+    publish(&brokers, single, &[1; 50_000]).await;
+    set_quota(broker, "bytes: 130000").await;
+    wait_for_usage(broker, 50_000).await;
+
+    let nodes: Vec<_> = brokers.iter().map(|broker| broker.node().id()).collect();
+    let context = CONTEXT;
+    let move_to = |nodes| broker.cluster_admin.move_partition(&context, single.to_string(), PartitionId::new(0), nodes);
+    let refusal = move_to(nodes.clone()).await.unwrap_err();
+    assert!(refusal.message.contains("to which this would add"), "{refusal}");
+
+    set_quota(broker, "bytes: 1MiB").await;
+    move_to(nodes).await.unwrap();
+    cluster.shutdown().await;
+}
