@@ -67,6 +67,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At this rate, the disk of {{ $labels.instance }} is full within four hours."
+      - alert: BusbarStorageQuotaNearLimit
+        expr: max by (job, policy, resource) (busbar_storage_quota_used / busbar_storage_quota_limit) > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Policy {{ $labels.policy }} has {{ $value | humanizePercentage }} of its {{ $labels.resource }} in use."
       - alert: BusbarDiskNotRelieved
         expr: max by (job) (busbar_unrelieved_disks) > 0
         for: 15m

@@ -3,6 +3,17 @@ rule_files: [alerts.yml]
 tests:
   - interval: 1m
     input_series:
+      - {series: 'busbar_storage_quota_used{job="b", policy="team-a", resource="bytes"}', values: 900x20}
+      - {series: 'busbar_storage_quota_limit{job="b", policy="team-a", resource="bytes"}', values: 1000x20}
+      - {series: 'busbar_storage_quota_used{job="b", policy="team-a", resource="topics"}', values: 7x20}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: BusbarStorageQuotaNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, policy: team-a, resource: bytes}
+            exp_annotations: {summary: "Policy team-a has 90% of its bytes in use."}
+  - interval: 1m
+    input_series:
       - {series: 'busbar_table_used{job="b", table="groups", shard="0"}', values: 40000x20}
       - {series: 'busbar_table_limit{job="b", table="groups", shard="0"}', values: 50000x20}
       - {series: 'busbar_table_used{job="b", table="groups", shard="1"}', values: 10x20}

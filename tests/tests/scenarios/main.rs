@@ -111,6 +111,7 @@ mod shared_groups_admin;
 mod shutdown;
 mod simulation;
 mod stock_grpc;
+mod storage_quotas;
 mod stored_offsets;
 mod subscribe_command;
 mod tables;

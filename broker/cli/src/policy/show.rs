@@ -4,7 +4,10 @@ use anyhow::Context;
 use busbar_views::policies::{PolicyVersion, time_text};
 
 use super::{CommonArgs, value_text};
-use crate::output::{self, Table};
+use crate::{
+    output::{self, Table},
+    units::rounded_size_text,
+};
 
 /// The keys that name a policy and select its clients. Every other key is a section of settings, such as `retries`.
 const HEAD_KEYS: [&str; 4] = ["name", "topics", "principals", "groups"];
@@ -43,8 +46,32 @@ pub(super) async fn list(args: &CommonArgs) -> anyhow::Result<()> {
                 policy.author.clone(),
             ]);
         }
-        table.to_string()
+        match storage_table(policies) {
+            Some(storage) => format!("{}\n\n{storage}", table.to_string().trim_end()),
+            None => table.to_string(),
+        }
     })?)
+}
+
+/// The usage of each storage quota; `None` if no policy has one.
+fn storage_table(policies: &[PolicyVersion]) -> Option<String> {
+    let mut table = Table::new(["storage quota", "bytes", "topics", "partitions"]);
+    for policy in policies {
+        let Some(usage) = &policy.storage_usage else { continue };
+        let cell = |key: &str, used: u64, text: fn(u64) -> String| match policy.document["storage_quota"][key].as_u64()
+        {
+            Some(limit) if used >= limit => format!("{} of {} (full)", text(used), text(limit)),
+            Some(limit) => format!("{} of {}", text(used), text(limit)),
+            None => text(used),
+        };
+        table.row([
+            policy.name.clone(),
+            cell("bytes", usage.bytes, |bytes| rounded_size_text(bytes as f64)),
+            cell("topics", usage.topics, |count| count.to_string()),
+            cell("partitions", usage.partitions, |count| count.to_string()),
+        ]);
+    }
+    policies.iter().any(|policy| policy.storage_usage.is_some()).then(|| table.to_string())
 }
 
 pub(super) async fn get(name: &str, version: Option<u64>, args: &CommonArgs) -> anyhow::Result<()> {

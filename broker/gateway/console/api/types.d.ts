@@ -318,6 +318,7 @@ export interface PolicyVersion {
   fault_expires_at_ms: number | null;
   document: { topics?: string[]; principals?: string[]; groups?: string[]; [section: string]: unknown };
   text: string;
+  storage_usage?: { bytes: number; topics: number; partitions: number };
 }
 
 export interface Reach {

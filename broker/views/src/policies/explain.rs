@@ -14,8 +14,19 @@ use utoipa::ToSchema;
 use super::{ClientFilter, Reach, connected_clients, parse_document, settings, time_text};
 
 /// The sections in the order in which they are shown.
-const SECTIONS: [&str; 10] =
-    ["timeouts", "retries", "breaker", "redelivery", "rate_limit", "split", "shadow", "fault", "canary", "paused"];
+const SECTIONS: [&str; 11] = [
+    "timeouts",
+    "retries",
+    "breaker",
+    "redelivery",
+    "rate_limit",
+    "storage_quota",
+    "split",
+    "shadow",
+    "fault",
+    "canary",
+    "paused",
+];
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Explanation {
@@ -183,7 +194,7 @@ fn defaults(section: &str, scope: Scope<'_>) -> Vec<(&'static str, Value)> {
             ("redelivery.backoff", json!("200ms")),
             ("redelivery.backoff_max", json!("1m")),
         ],
-        "paused" => Vec::new(),
+        "paused" | "storage_quota" => Vec::new(),
         _ => SECTIONS.into_iter().filter(|key| *key == section).map(|key| (key, Value::Null)).collect(),
     }
 }

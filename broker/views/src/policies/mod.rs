@@ -40,6 +40,24 @@ pub struct PolicyVersion {
     pub document: Value,
     /// The document as it was written.
     pub text: String,
+    /// Only in the list of policies, for a policy with a `storage_quota`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage_usage: Option<StorageUsage>,
+}
+
+/// What the topics of a storage quota hold.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StorageUsage {
+    /// On the nodes' disks, of all replicas.
+    pub bytes: u64,
+    pub topics: u64,
+    pub partitions: u64,
+}
+
+impl From<ops::StorageUsage> for StorageUsage {
+    fn from(usage: ops::StorageUsage) -> Self {
+        Self { bytes: usage.bytes, topics: usage.topics, partitions: usage.partitions }
+    }
 }
 
 impl From<ops::PolicyVersion> for PolicyVersion {
@@ -56,6 +74,7 @@ impl From<ops::PolicyVersion> for PolicyVersion {
             fault_expires_at_ms: fault_expiry_ms(&document, stored.applied_at_ms),
             document,
             text: stored.text,
+            storage_usage: stored.storage_usage.map(StorageUsage::from),
         }
     }
 }

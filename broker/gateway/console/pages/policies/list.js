@@ -3,7 +3,7 @@
 import * as api from "../../api/calls.js";
 import { matches } from "../../lib/collections.js";
 import { h } from "../../lib/dom.js";
-import { dateTime } from "../../lib/format.js";
+import { bytes, count, dateTime } from "../../lib/format.js";
 import { Poll } from "../../lib/poll.js";
 import { href } from "../../lib/route.js";
 import { searchBox } from "../../ui/form.js";
@@ -17,6 +17,9 @@ import { newPolicyPage } from "./policy.js";
 
 const SELECTORS = /** @type {const} */ (["topics", "principals", "groups"]);
 const NO_SECTIONS = new Set(["name", "$schema", ...SELECTORS]);
+const RESOURCES = /** @type {const} */ (["bytes", "topics", "partitions"]);
+/** The share of a storage quota above which its alert fires. */
+const NEARLY_FULL = 0.8;
 
 /** @type {import("../../ui/table.js").Column<PolicyVersion>[]} */
 const COLUMNS = [
@@ -62,7 +65,8 @@ function scope({ document }) {
 }
 
 /** @param {PolicyVersion} policy */
-function sectionsView({ document, fault_expires_at_ms: faultEnd }) {
+function sectionsView(policy) {
+  const { document, fault_expires_at_ms: faultEnd } = policy;
   const sections = Object.keys(document).filter((name) => !NO_SECTIONS.has(name));
   return h(
     "span.badges",
@@ -71,5 +75,23 @@ function sectionsView({ document, fault_expires_at_ms: faultEnd }) {
         ? badge("neutral", "fault, expired")
         : badge("policy", name.replaceAll("_", " ")),
     ),
+    usageBadges(policy),
   );
+}
+
+/** How much is used of each limit of a storage quota. @param {PolicyVersion} policy */
+function usageBadges({ document, storage_usage: usage }) {
+  if (!usage) return [];
+  const limits = /** @type {Partial<typeof usage>} */ (document.storage_quota);
+  return RESOURCES.flatMap((resource) => {
+    const limit = limits[resource];
+    if (limit === undefined) return [];
+
+    const used = usage[resource];
+    const share = Number(used) / Number(limit);
+    const text =
+      resource === "bytes" ? `${bytes(used)} of ${bytes(limit)}` : `${count(used)} of ${count(limit)} ${resource}`;
+    if (share >= 1) return [badge("bad", `${text}, full`)];
+    return [badge(share > NEARLY_FULL ? "warning" : "neutral", text)];
+  });
 }

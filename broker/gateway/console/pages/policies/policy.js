@@ -21,6 +21,7 @@ timeouts: {delivery: 10s}
 # breaker: {failures: 5, open_for: 1s}
 # redelivery: {max_deliveries: 8, lease: 1m}
 # rate_limit: {publish_records_per_second: 1000}
+# storage_quota: {bytes: 100GiB, topics: 50, partitions: 200}
 # split: [{topic: orders.v2, percent: 20}]
 # shadow: {topic: orders.shadow, percent: 100}
 # fault: {delay: 200ms, abort_percent: 5, expires_after: 10m}

@@ -1,0 +1,127 @@
+//! Two teams share three nodes, and one of them floods its topics.
+
+use std::{convert::Infallible, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, Producer, StartAt, TopicOptions};
+use busbar_kafka::{
+    ErrorCode,
+    messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData},
+};
+use busbar_tests::{
+    cli,
+    http::{self, HTTP_PORT, Scrape},
+    kafka::KafkaClient,
+    process::ProcessCluster,
+    topic,
+    wait::eventually,
+    wire,
+};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const FLOODED: &str = "team-a.events";
+const QUIET: &str = "team-b.orders";
+const QUOTAS: &str = "
+name: team-a
+topics: [team-a.*]
+storage_quota: {bytes: 3MiB}
+timeouts: {delivery: 10m}
+---
+name: team-b
+topics: [team-b.*]
+storage_quota: {bytes: 1GiB}
+";
+const REFUSAL: &str = "the storage quota of policy 'team-a' allows 3MiB";
+
+/// Publishes values that compression can't shrink, as fast as the producer takes them.
+async fn flood(producer: &Producer) -> anyhow::Result<Infallible> {
+    loop {
+        let value: Vec<u8> = (0..2048).flat_map(|_| rand::random::<u64>().to_le_bytes()).collect();
+        drop(producer.send(value).await?);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Publishes one record after the other, and fails with the first that is not stored.
+async fn trickle(producer: &Producer) -> anyhow::Result<Infallible> {
+    loop {
+        producer.send("an order").await?.await?;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn wait_for_more(client: &Client, name: &str, than: u64) -> anyhow::Result<()> {
+    eventually(LIMIT, name, || async {
+        ensure!(topic::stored(client, name).await? > than, "no further record is stored");
+        Ok(())
+    })
+    .await
+}
+
+async fn wait_until_full(cluster: &ProcessCluster) -> anyhow::Result<()> {
+    eventually(LIMIT, "every node knows that the quota is full", || async {
+        let scrape = Scrape::of(&cluster.http_addresses()).await?;
+        let used = scrape.values(r#"busbar_storage_quota_used{policy="team-a",resource="bytes"}"#);
+        ensure!(used.iter().filter(|bytes| **bytes >= f64::from(3 << 20)).count() == 3, "they count {used:?}");
+        ensure!(scrape.sum(r#"busbar_storage_quota_refusals_total{policy="team-a"}"#) > 0.0, "nothing is refused");
+        Ok(())
+    })
+    .await
+}
+
+async fn check_other_protocols(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
+    let leader = cluster.node(cluster.leader_of(client, FLOODED, 0).await?)?;
+    let partition_data = vec![PartitionProduceData { index: 0, records: Some(wire::batch(&["x"]).into()) }];
+    let topic_data = vec![TopicProduceData { name: FLOODED.to_owned(), partition_data, ..Default::default() }];
+    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 60_000, topic_data };
+    let response = KafkaClient::connect(leader.kafka_address()?).await?.call(12, request).await?;
+    let refused = &response.responses[0].partition_responses[0];
+    assert_eq!(refused.error_code, ErrorCode::NOT_ENOUGH_REPLICAS);
+    ensure!(refused.error_message.as_deref().is_some_and(|message| message.contains(REFUSAL)), "{refused:?}");
+
+    let (_, policies) = http::get(leader.http_address()?, "/v1/policies").await?;
+    ensure!(policies.contains("storage_usage"), "{policies}");
+
+    let created = cli::run(&["topic", "create", "team-a.more", "--server", &cluster.servers()]).await?;
+    ensure!(created.stderr.contains(REFUSAL), "{}", created.stderr);
+    let listed = cli::run(&["policy", "list", "--server", &cluster.servers()]).await?.success()?;
+    ensure!(listed.stdout.contains("of 3.0 MiB (full)"), "{}", listed.stdout);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_that_floods_its_topics_is_stopped_and_the_other_goes_on() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(3, &[HTTP_PORT, ("compaction.check_interval_ms", "200")]).await?;
+    let team_a = cluster.client().await?;
+    let team_b = cluster.client().await?;
+    for name in [FLOODED, QUIET] {
+        let options = TopicOptions { partitions: 3, replicas: 3, ..TopicOptions::default() };
+        team_b.admin().create_topic(name, options).await?;
+        topic::wait_for_preferred_leaders(&team_b, name).await?;
+    }
+    team_a.admin().policies().apply(QUOTAS).await?;
+    let flooder = team_a.producer(FLOODED).build().await?;
+    let neighbour = team_b.producer(QUIET).build().await?;
+
+    let steps = async {
+        wait_until_full(&cluster).await?;
+        check_other_protocols(&cluster, &team_b).await?;
+        wait_for_more(&team_b, QUIET, topic::stored(&team_b, QUIET).await? + 20).await?;
+
+        // The waiting records are stored without a further step, once a trim has freed the space.
+        let stored = topic::stored(&team_b, FLOODED).await?;
+        team_b.admin().trim_topic(FLOODED, StartAt::Latest).run().await.context("can't trim")?;
+        wait_for_more(&team_b, FLOODED, stored).await
+    };
+    tokio::select! {
+        done = steps => done?,
+        ended = flood(&flooder) => match ended.context("the flood failed")? {},
+        ended = trickle(&neighbour) => match ended.context("the other team's publish failed")? {},
+    }
+
+    for stats in [flooder.stats(), neighbour.stats()] {
+        ensure!(stats.failed + stats.breakers_opened == 0, "records failed or breakers opened: {stats:?}");
+    }
+    drop(flooder);
+    cluster.finish().await
+}
