@@ -170,3 +170,21 @@ async fn a_further_replica_needs_room_for_its_copy() {
     move_to(nodes).await.unwrap();
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_of_settings_can_raise_a_quota_for_its_new_topic_and_its_export_has_the_quota() {
+    let node = start_node(|_| {}).await;
+    let file = |topics: &str, limit: u32| {
+        format!("{{topics: {{{topics}}}, policies: [{{name: team, storage_quota: {{bytes: 1GiB, topics: {limit}}}}}]}}")
+    };
+    settings::apply(&node, &file("a: {}", 1), "").await.unwrap();
+
+    let refusal = settings::apply(&node, &file("a: {}, b: {}", 1), "dry").await.unwrap_err();
+    assert!(refusal.contains("allows 1 topics"), "{refusal}");
+    settings::apply(&node, &file("a: {}, b: {}", 2), "").await.unwrap();
+
+    let exported = settings::export(&node).await;
+    assert!(exported.contains("storage_quota"), "{exported}");
+    assert!(settings::apply(&node, &exported, "prune").await.unwrap().changes.is_empty());
+    node.shutdown().await;
+}

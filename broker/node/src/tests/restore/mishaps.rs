@@ -205,3 +205,25 @@ async fn a_repeated_restore_names_what_the_first_one_lacked_until_the_topic_is_d
     assert_eq!(second.offsets(), ["reader orders 2 -1 note"]);
     second.node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_does_not_fit_into_a_storage_quota_creates_nothing() {
+    let buckets = Arc::default();
+    let first = source(&buckets).await;
+    let second = Site::start(&buckets, Some(SECOND), 1).await;
+    let set_quota = async |limits: &str| {
+        let policy = format!("name: team\nstorage_quota: {{{limits}}}");
+        second.node.broker().policies.apply(&CONTEXT, policy.as_bytes(), Default::default()).await.unwrap();
+    };
+
+    for (limits, cause) in [("bytes: 100", "to which this would add"), ("topics: 2", "allows 2 topics")] {
+        set_quota(limits).await;
+        let refusal = restore_with(&second, |request| request.url = FIRST.to_owned()).await.unwrap_err();
+        assert!(refusal.message.contains(cause), "{refusal}");
+        assert_eq!(second.catalog().topics().iter().count(), 0);
+    }
+
+    set_quota("bytes: 1GiB").await;
+    restore_with(&second, |request| request.url = FIRST.to_owned()).await.unwrap();
+    assert_eq!(second.records("state").await, first.records("state").await);
+}
