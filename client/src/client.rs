@@ -26,7 +26,7 @@ use crate::{
         dead_letters::DeadLetters,
         outbox::{OutboxStore, RelayBuilder},
         request::{Replier, RequesterBuilder, ResponderBuilder},
-        shadow::ShadowBuilder,
+        shadow::{CopyScope, ShadowBuilder},
     },
     producer::{MultiTopicProducerBuilder, ProducerBuilder},
     queue::Queue,
@@ -236,6 +236,12 @@ impl Client {
     /// A follower that copies a share of one topic's records to another, whichever client has published them.
     pub fn shadow(&self, from: impl Into<String>, to: impl Into<String>) -> ShadowBuilder {
         ShadowBuilder::new(self.cluster.clone(), from.into(), to.into())
+    }
+
+    /// The follower of `busbar topic copy`, which reads `from` through `source`. Only the command may use it.
+    #[doc(hidden)]
+    pub fn copy_from(&self, source: &Self, from: &str, to: &str, scope: CopyScope) -> ShadowBuilder {
+        self.shadow(from, to).scoped(source.cluster.clone(), scope)
     }
 
     /// A dead-letter topic, for reading and replaying its records.

@@ -186,6 +186,8 @@ pub use bytes::Bytes;
 pub use self::consumer::fetch_budget::FetchBudget;
 #[doc(hidden)]
 pub use self::data_loss::LossWarning;
+#[doc(hidden)]
+pub use self::patterns::shadow::CopyScope;
 pub use self::{
     client::{Client, ClientBuilder},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},

@@ -10,7 +10,7 @@ use busbar_proto::{Reason, TopicId, limits, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use twox_hash::XxHash64;
 
-use super::{ShadowError, ShadowFollower, ShadowStats, baselines::Baselines, checkpoint::Checkpoint, copy};
+use super::{CopyScope, ShadowError, ShadowFollower, ShadowStats, baselines::Baselines, checkpoint::Checkpoint, copy};
 use crate::{
     TopicLineage,
     admin::{Admin, Cleanup},
@@ -34,9 +34,12 @@ const CONCURRENT_FENCES_MAX: usize = 32;
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until build() is called"]
 pub struct ShadowBuilder {
+    /// The cluster of the target and the journal.
     cluster: Arc<Cluster>,
+    source_cluster: Arc<Cluster>,
     source: String,
     target: String,
+    scope: Option<CopyScope>,
     percent: Percent,
     starts_at_end: bool,
     stops_at_end: bool,
@@ -51,7 +54,21 @@ struct TopicState {
 
 impl ShadowBuilder {
     pub(crate) fn new(cluster: Arc<Cluster>, source: String, target: String) -> Self {
-        Self { cluster, source, target, percent: Percent::ALL, starts_at_end: false, stops_at_end: false }
+        Self {
+            source_cluster: cluster.clone(),
+            cluster,
+            source,
+            target,
+            scope: None,
+            percent: Percent::ALL,
+            starts_at_end: false,
+            stops_at_end: false,
+        }
+    }
+
+    /// Copies `scope` from a topic of `source_cluster`, and then stops.
+    pub(crate) fn scoped(self, source_cluster: Arc<Cluster>, scope: CopyScope) -> Self {
+        Self { source_cluster, scope: Some(scope), ..self }
     }
 
     /// The share of the records to copy. Default: all.
@@ -113,7 +130,7 @@ impl ShadowBuilder {
     async fn prepare_topics(&self) -> Result<(), ClientError> {
         let invalid =
             |rule| ClientError::InvalidOption { option: "the target", found: format!("{:?}", self.target), rule };
-        if self.source == self.target {
+        if self.source == self.target && Arc::ptr_eq(&self.source_cluster, &self.cluster) {
             return Err(invalid("it must differ from the source"));
         }
         if self.producer_name(&self.journal()).len() > limits::TOPIC_NAME_BYTES_MAX {
@@ -122,7 +139,7 @@ impl ShadowBuilder {
 
         // These reads show every finished change, so a topic that they do not find is missing.
         let admin = Admin::new(self.cluster.clone());
-        admin.describe_topic(&self.source).await?;
+        Admin::new(self.source_cluster.clone()).describe_topic(&self.source).await?;
         admin.describe_topic(&self.target).await?;
         match admin.describe_topic(self.journal()).await {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
@@ -144,9 +161,10 @@ impl ShadowBuilder {
         let copies = self.open(&self.target).await?;
         let last = self.last_checkpoint(&journal).await?;
         let (target_spans, target_id) = self.fence(&copies).await?;
-        let (source_spans, described) = stable_bounds(cluster, &self.source).await?;
+        let (source_spans, described) = stable_bounds(&self.source_cluster, &self.source).await?;
         let source_id = id_of(&described)?;
-        let source = TopicState { spans: source_spans, lineage: TopicLineage::fetch(cluster, source_id).await? };
+        let source =
+            TopicState { spans: source_spans, lineage: TopicLineage::fetch(&self.source_cluster, source_id).await? };
         let target = TopicState { spans: target_spans, lineage: TopicLineage::fetch(cluster, target_id).await? };
 
         let saved = last.as_ref().map(|(saved, _)| saved.clone());
@@ -155,7 +173,7 @@ impl ShadowBuilder {
         let mut baselines = baselines.unwrap_or_else(|| Baselines::new(progress.clone()));
         baselines.note_start(&progress);
 
-        let mut consumer = ConsumerBuilder::new(cluster.clone(), self.source.clone());
+        let mut consumer = ConsumerBuilder::new(self.source_cluster.clone(), self.source.clone());
         for (partition, offset) in progress.source.started() {
             consumer = consumer.from_in(partition, StartAt::Offset(offset));
         }
@@ -167,7 +185,8 @@ impl ShadowBuilder {
             copies,
             journal,
             percent: self.percent,
-            until: self.stops_at_end.then_some(source.spans),
+            scope: self.scope.clone(),
+            until: self.until(source.spans),
             progress,
             saved,
             baselines,
@@ -177,6 +196,13 @@ impl ShadowBuilder {
         // No copy may precede the first checkpoint, or the next follower would not look for it.
         follower.save().await?;
         Ok(follower)
+    }
+
+    /// The spans of the source after which the follower stops, given those that are `stored`.
+    fn until(&self, stored: Vec<Span>) -> Option<Vec<Span>> {
+        let Some(scope) = &self.scope else { return self.stops_at_end.then_some(stored) };
+        let spans = stored.into_iter().zip(&scope.offsets).map(|(span, offsets)| Span { to: offsets.end, ..span });
+        Some(spans.collect())
     }
 
     /// Where to continue in the source, given the journal's `last` checkpoint. Also returns that checkpoint's
@@ -193,7 +219,11 @@ impl ShadowBuilder {
         // follower.
         let last = last.filter(|(saved, _)| target.lineage.includes(saved.target.topic));
         let Some((saved, mut baselines)) = last else {
-            let start = if self.starts_at_end { ends(source_id, &source.spans) } else { Positions::start(source_id) };
+            let mut start =
+                if self.starts_at_end { ends(source_id, &source.spans) } else { Positions::start(source_id) };
+            for (partition, offsets) in (0..).zip(self.scope.iter().flat_map(|scope| &scope.offsets)) {
+                start.advance(partition, offsets.start);
+            }
             return Ok((start, None));
         };
 

@@ -18,18 +18,32 @@ pub(super) fn is_selected(record: &ConsumedRecord, percent: Percent, target: &st
         && !record.headers().any(|(name, value)| name == Shadow::HEADER && value[..] == *target.as_bytes())
 }
 
-/// The copy, without a partition. It shares no memory with the original's batch, of which it may be a small part.
+/// The shadow copy, without a partition.
 pub(super) fn of(original: &ConsumedRecord) -> Record {
+    let mut copy = duplicate(original);
+    // With a request's reply headers, a reader of the copy would reply to the real requester.
+    copy.headers.retain(|(name, _)| !REPLY_HEADERS.contains(&name.as_str()));
+    with_origin(copy.header(Shadow::HEADER, original.topic().to_owned()), original)
+}
+
+/// A copy that takes the original's place, and so is not marked as a shadow. It has no partition.
+pub(super) fn exact(original: &ConsumedRecord) -> Record {
+    with_origin(duplicate(original), original)
+}
+
+/// The result shares no memory with the original's batch, of which it may be a small part.
+fn duplicate(original: &ConsumedRecord) -> Record {
     let original = original.detached();
     let mut copy = Record::new(original.value().clone()).timestamp_ms(original.timestamp_ms());
     copy.key = original.key().cloned();
     copy.tombstone = original.is_null();
+    copy.headers = original.headers().map(|(name, value)| (name.to_owned(), value.clone())).collect();
+    copy
+}
 
-    // With a request's reply headers, a reader of the copy would reply to the real requester.
-    let kept = original.headers().filter(|(name, _)| !REPLY_HEADERS.contains(name));
-    copy.headers = kept.map(|(name, value)| (name.to_owned(), value.clone())).collect();
+fn with_origin(copy: Record, original: &ConsumedRecord) -> Record {
     let origin = format!("{}/{}/{}", original.topic(), original.partition(), original.offset());
-    copy.header(Shadow::HEADER, original.topic().to_owned()).header(ORIGIN_HEADER, origin)
+    copy.header(ORIGIN_HEADER, origin)
 }
 
 /// The partition and the offset of a record's original, if it is a copy from `source`.

@@ -10,7 +10,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use busbar_proto::policy::Percent;
 use futures::future::BoxFuture;
 
-use super::{ShadowError, baselines::Baselines, checkpoint::Checkpoint, copy};
+use super::{CopyScope, ShadowError, baselines::Baselines, checkpoint::Checkpoint, copy};
 use crate::{
     cluster::Cluster,
     consumer::{ConsumedRecord, Consumer},
@@ -39,6 +39,7 @@ pub struct ShadowFollower {
     pub(super) copies: ResumableProducer,
     pub(super) journal: ResumableProducer,
     pub(super) percent: Percent,
+    pub(super) scope: Option<CopyScope>,
     /// The follower stops once it has passed these spans of the source; `None` to follow without an end.
     pub(super) until: Option<Vec<Span>>,
     pub(super) progress: Checkpoint,
@@ -113,9 +114,8 @@ impl ShadowFollower {
 
             loop {
                 read += 1;
-                self.progress.source.advance(record.partition(), record.offset() + 1);
-                if copy::is_selected(&record, self.percent, self.copies.topic()) {
-                    let copy = copy::of(&record).partition(record.partition() % partitions);
+                if let Some(copy) = self.pass(&record) {
+                    let copy = copy.partition(record.partition() % partitions);
                     bytes += copy.bytes_max();
                     copies.push(copy);
                     origins.push((record.partition(), record.offset()));
@@ -153,12 +153,29 @@ impl ShadowFollower {
         })
     }
 
+    /// Advances `progress` past a record, and returns the record's copy if it is selected.
+    fn pass(&mut self, record: &ConsumedRecord) -> Option<Record> {
+        // The next follower may have a later end, and must not find the record passed.
+        if self.scope.as_ref().is_some_and(|scope| scope.is_beyond(record.partition(), record.offset())) {
+            return None;
+        }
+
+        self.progress.source.advance(record.partition(), record.offset() + 1);
+        match &self.scope {
+            Some(scope) => scope.has_time(record.timestamp_ms()).then(|| copy::exact(record)),
+            None => copy::is_selected(record, self.percent, self.copies.topic()).then(|| copy::of(record)),
+        }
+    }
+
     /// Writes a checkpoint, unless the journal has this one.
     pub(super) fn save(&mut self) -> BoxFuture<'_, Result<(), ShadowError>> {
         Box::pin(async move {
             if self.saved.as_ref() != Some(&self.progress) {
                 let record = Record::new(self.progress.to_string()).key("checkpoint").partition(0);
-                let record = self.baselines.add_to(record);
+                let mut record = self.baselines.add_to(record);
+                if let Some(scope) = &self.scope {
+                    record = record.header(CopyScope::NOTE_HEADER, scope.note.clone());
+                }
                 let stored = self.journal.deliver_one(&record).await;
                 stored.map_err(|error| ShadowError::undelivered("a checkpoint".to_owned(), error))?;
                 self.saved = Some(self.progress.clone());

@@ -10,6 +10,7 @@
 //! | `builder` | options; finds out where to continue |
 //! | `follower` | the loop |
 //! | `copy` | which records are copied, and how (pure) |
+//! | `scope` | the records of `busbar topic copy`, in place of a sample (pure) |
 //! | `checkpoint` | the journal's records (pure) |
 //! | `baselines` | where to go back to if a restore has lost copies (pure) |
 //!
@@ -21,10 +22,12 @@ mod builder;
 mod checkpoint;
 mod copy;
 mod follower;
+mod scope;
 
 pub use self::{
     builder::ShadowBuilder,
     follower::{ShadowFollower, ShadowStats},
+    scope::CopyScope,
 };
 use super::resumable::Undelivered;
 use crate::error::{ClientError, ConsumeError};
