@@ -119,6 +119,7 @@ mod tls;
 mod tls_peers;
 mod tls_support;
 mod topic_commands;
+mod topic_copy;
 mod topic_patterns;
 mod transaction_commands;
 mod tutorial;

@@ -1,6 +1,10 @@
-//! `busbar topic create | set | config | list | describe | trim | delete`.
+//! `busbar topic create | set | config | list | describe | offsets | analyze | copy | trim | delete`.
 
+mod analyze;
+mod copy;
 mod growth;
+mod offsets;
+mod reader;
 mod remote;
 mod retention;
 mod trim;
@@ -49,6 +53,12 @@ enum Command {
     List(usage::ListArgs),
     /// Show a topic's partitions: leader, replicas, offsets, Raft group, uploads
     Describe(NameArgs),
+    /// Show each partition's offset for a time
+    Offsets(offsets::Args),
+    /// Read a topic, and show its hot partitions, its hot keys and the sizes of its records
+    Analyze(analyze::Args),
+    /// Copy a topic with its settings to a new name or another cluster, whole or up to an earlier time
+    Copy(copy::Args),
     /// Permanently delete a topic's oldest records, or all of them, and keep the topic
     Trim(trim::Args),
     /// Delete topics and all their records; only with remote storage can `restore --deleted` undo that
@@ -256,6 +266,9 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Set(args) => set(args).await?,
         Command::Config(args) => config(args).await?,
         Command::List(args) => usage::list_topics(args).await?,
+        Command::Offsets(args) => offsets::run(args).await?,
+        Command::Analyze(args) => analyze::run(args).await?,
+        Command::Copy(args) => copy::run(args).await?,
         Command::Trim(args) => trim::run(args).await?,
         Command::Describe(args) => describe(args).await?,
         Command::Delete(args) => delete(args).await?,

@@ -1,0 +1,124 @@
+//! Compares a copy's target with its source, record by record.
+//!
+//! Each copy names its original, and both are in the same order, so one pass over the two partitions pairs them. Two
+//! totals would not do: retention or compaction may change the source meanwhile, and a gap could hide a double.
+
+use std::ops::Range;
+
+use busbar_client::{ConsumedRecord, CopyScope};
+
+use super::{Topics, groups::Group};
+use crate::{progress::Progress, topic::reader::Reader};
+
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// The selected records of the source.
+    pub(super) originals: u64,
+    /// All records of the target.
+    pub(super) copies: u64,
+    /// Originals without a copy.
+    pub(super) missing: u64,
+    /// Records of the target that are doubles, differ from their original, or are no copies of selected records.
+    pub(super) unexpected: u64,
+    /// Records that their timestamp leaves out, although they lie between selected ones.
+    pub(super) out_of_order: u64,
+}
+
+/// The selected records of one partition of the source.
+struct Originals<'a> {
+    reader: Reader,
+    scope: &'a CopyScope,
+    count: u64,
+    out_of_order: u64,
+}
+
+impl Originals<'_> {
+    async fn next(&mut self) -> anyhow::Result<Option<ConsumedRecord>> {
+        let mut left_out = 0;
+        while let Some(record) = self.reader.next().await? {
+            if self.scope.has_time(record.timestamp_ms()) {
+                self.out_of_order += if self.count > 0 { left_out } else { 0 };
+                self.count += 1;
+                return Ok(Some(record));
+            }
+            left_out += 1;
+        }
+        Ok(None)
+    }
+}
+
+impl Comparison {
+    /// Compares `scope` with the `stored` offsets of the target, and translates the positions of `groups` on the way.
+    pub(super) async fn run(
+        topics: &Topics<'_>,
+        scope: &CopyScope,
+        stored: &[Range<u64>],
+        groups: &mut [Group],
+    ) -> anyhow::Result<Self> {
+        let total = stored.len() as u64;
+        let progress = Progress::items("comparing partitions", total);
+        let mut comparison = Self::default();
+        for (partition, (selected, stored)) in (0..).zip(scope.offsets.iter().zip(stored)) {
+            let reader = Reader::open(&topics.source, topics.from, partition, selected).await?;
+            let originals = Originals { reader, scope, count: 0, out_of_order: 0 };
+            let copies = Reader::open(&topics.target, topics.to, partition, stored).await?;
+            comparison.add_partition(topics.from, originals, copies, groups).await?;
+            progress.set(u64::from(partition) + 1, total);
+        }
+        Ok(comparison)
+    }
+
+    async fn add_partition(
+        &mut self,
+        source: &str,
+        mut originals: Originals<'_>,
+        mut copies: Reader,
+        groups: &mut [Group],
+    ) -> anyhow::Result<()> {
+        let scope = originals.scope;
+        let mut original = originals.next().await?;
+        let mut previous_origin = None;
+        while let Some(copy) = copies.next().await? {
+            self.copies += 1;
+            let origin = origin_within(scope, &copy, source).filter(|origin| Some(*origin) > previous_origin);
+            let Some(origin) = origin else {
+                self.unexpected += 1;
+                continue;
+            };
+            previous_origin = Some(origin);
+            groups.iter_mut().for_each(|group| group.pass(copy.partition(), origin, copy.offset()));
+
+            // If no original has this offset, the source has lost the record since it was copied.
+            while let Some(passed) = original.take_if(|original| original.offset() <= origin) {
+                if passed.offset() < origin {
+                    self.missing += 1;
+                } else if !has_same_content(&passed, &copy) {
+                    self.unexpected += 1;
+                }
+                original = originals.next().await?;
+            }
+        }
+
+        while original.is_some() {
+            self.missing += 1;
+            original = originals.next().await?;
+        }
+        self.originals += originals.count;
+        self.out_of_order += originals.out_of_order;
+        Ok(())
+    }
+}
+
+/// The offset of a copy's original, if that is in the same partition and in `scope`.
+fn origin_within(scope: &CopyScope, copy: &ConsumedRecord, source: &str) -> Option<u64> {
+    let (partition, offset) = CopyScope::origin(copy, source)?;
+    let is_selected = !scope.is_beyond(partition, offset) && scope.has_time(copy.timestamp_ms());
+    (partition == copy.partition() && is_selected).then_some(offset)
+}
+
+fn has_same_content(original: &ConsumedRecord, copy: &ConsumedRecord) -> bool {
+    original.key() == copy.key()
+        && original.value() == copy.value()
+        && original.is_null() == copy.is_null()
+        && original.timestamp_ms() == copy.timestamp_ms()
+}

@@ -1,0 +1,93 @@
+//! Carries groups' positions from a copy's source to its target.
+//!
+//! Offsets differ between the two: a trim, compaction and transactions leave gaps in the source. So a group continues
+//! behind the copies of the records before its committed offset. It repeats what it had finished out of order.
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Admin, Reason, v1};
+use busbar_proto::GroupName;
+use serde::Serialize;
+
+use crate::output::{diagnose, list, printable};
+
+#[derive(Serialize)]
+pub(super) struct Group {
+    pub(super) group: String,
+    /// One for each partition, in order.
+    partitions: Vec<Position>,
+}
+
+#[derive(Serialize)]
+struct Position {
+    partition: u32,
+    /// The committed offset in the source, or 0 without one.
+    from: u64,
+    /// The offset in the target.
+    to: u64,
+}
+
+impl Group {
+    pub(super) async fn read_all(
+        admin: &Admin,
+        names: &[GroupName],
+        source: &v1::DescribeTopicResponse,
+    ) -> anyhow::Result<Vec<Self>> {
+        let mut groups = Vec::new();
+        for name in names {
+            let mut states = admin.describe_group(name.as_str()).await?.partitions;
+            states.retain(|state| state.topic_id == source.id);
+            ensure!(!states.is_empty(), "group {name} does not read {}", source.name);
+
+            let position = |partition: u32| {
+                let committed =
+                    states.iter().find(|state| state.partition == partition).and_then(|state| state.committed.as_ref());
+                Position { partition, from: committed.map_or(0, |committed| committed.offset), to: 0 }
+            };
+            let partitions = (0..source.partitions.len() as u32).map(position).collect();
+            groups.push(Self { group: name.to_string(), partitions });
+        }
+        Ok(groups)
+    }
+
+    /// Moves past the copy at `offset` if the group has finished its original. Copies come in order.
+    pub(super) fn pass(&mut self, partition: u32, original: u64, offset: u64) {
+        let position = &mut self.partitions[partition as usize];
+        if original < position.from {
+            position.to = offset + 1;
+        }
+    }
+
+    /// Sets the group's offsets in the target. Those in other topics stay.
+    pub(super) async fn store(&self, admin: &Admin, target: &v1::DescribeTopicResponse) -> anyhow::Result<()> {
+        let name = self.group.as_str();
+        match admin.describe_group(name).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => admin.create_group(name).await?,
+            described => drop(described?),
+        }
+
+        let entry = |position: &Position| v1::reset_group_request::Entry {
+            topic_id: target.id.clone(),
+            partition: position.partition,
+            offset: position.to,
+        };
+        let is_forced = false;
+        let reset = admin.reset_group(name, self.partitions.iter().map(entry).collect(), is_forced).await;
+        reset.with_context(|| {
+            format!("the records are copied, but not the position of group {name}; the same command continues")
+        })
+    }
+}
+
+/// Names the groups of `source` that get no position in the target. A caller may be unable to list them.
+pub(super) async fn report_others(admin: &Admin, source: &str, carried: &[Group]) {
+    let Ok(listed) = admin.list_groups().await else { return };
+    let readers = listed.groups.into_iter().filter(|summary| summary.topics.iter().any(|topic| topic == source));
+    let others = readers.filter(|summary| carried.iter().all(|group| group.group != summary.group));
+    let names: Vec<_> = others.map(|summary| printable(&summary.group)).collect();
+    if !names.is_empty() {
+        diagnose(format_args!(
+            "notice: these groups read {source}, and need --group to keep their position: {}",
+            list(&names)
+        ));
+    }
+}

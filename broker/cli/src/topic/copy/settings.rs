@@ -1,0 +1,90 @@
+//! The settings of a copy's target.
+//!
+//! Until the copy is finished, the target is *open*: it removes nothing, keeps producers' timestamps, and takes batches
+//! of any size, because a copy is larger than its original. Only then does it get the other settings of the source.
+
+use std::collections::BTreeMap;
+
+use busbar_broker::service::topic_configs::{
+    IGNORED_CONFIGS,
+    keys::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, UPLOAD_WITHIN_MS},
+};
+use busbar_client::{Admin, Cleanup, Durability, TopicOptions, v1};
+use busbar_proto::limits::LARGE_BATCH_BYTES_MAX;
+
+use crate::{output::diagnose, topic::advise_on_replicas};
+
+/// These apply from the start, because the source may be larger than the disks.
+const REMOTE_CONFIGS: [&str; 4] = [REMOTE_STORAGE, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, UPLOAD_WITHIN_MS];
+/// The target may have another number of replicas, and a majority acknowledges whatever this config says.
+const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+
+/// The source's settings.
+pub(super) struct Settings {
+    partitions: u32,
+    config: v1::TopicConfig,
+    remote: BTreeMap<String, String>,
+    deferred: BTreeMap<String, String>,
+}
+
+impl Settings {
+    pub(super) async fn read(admin: &Admin, source: &v1::DescribeTopicResponse) -> anyhow::Result<Self> {
+        let config = source.config.unwrap_or_default();
+        let mut entries = admin.topic_configs().describe(source.name.as_str()).await?;
+        entries.retain(|entry| !entry.is_default && entry.name != IGNORED_CONFIGS && entry.name != MIN_INSYNC_REPLICAS);
+
+        let configs = entries.into_iter().map(|entry| (entry.name, entry.value));
+        let (remote, mut deferred): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            configs.partition(|(name, _)| REMOTE_CONFIGS.contains(&name.as_str()));
+        deferred.insert(MAX_MESSAGE_BYTES.to_owned(), config.max_batch_bytes.to_string());
+        Ok(Self { partitions: source.partitions.len() as u32, config, remote, deferred })
+    }
+
+    /// Creates an open target. Another cluster may have fewer nodes and no bucket, so it decides on both.
+    pub(super) async fn create(
+        &self,
+        admin: &Admin,
+        name: &str,
+        replicas: Option<u32>,
+        is_same_cluster: bool,
+    ) -> anyhow::Result<()> {
+        let options = TopicOptions {
+            partitions: self.partitions,
+            replicas: replicas.unwrap_or(if is_same_cluster { self.config.replicas } else { 0 }),
+            durability: Durability::of(&self.config),
+            // An explicit 0 overrides the cluster's default retention.
+            retention_bytes: Some(0),
+            retention_ms: Some(0),
+            max_batch_bytes: Some(LARGE_BATCH_BYTES_MAX),
+            cleanup: Cleanup::Delete,
+        };
+        let configs = if is_same_cluster { self.remote.clone() } else { BTreeMap::new() };
+        admin
+            .topic_configs()
+            .create_topic_with_defaults(name, options, 0, configs)
+            .await
+            .map_err(advise_on_replicas)?;
+
+        if !is_same_cluster && self.remote.get(REMOTE_STORAGE).is_some_and(|value| value == "true") {
+            diagnose(format_args!(
+                "warning: the copy has no remote storage; `busbar topic set {name} --remote` adds it"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Gives an open target the remaining settings, all at once.
+    pub(super) async fn apply(self, admin: &Admin, name: &str) -> anyhow::Result<()> {
+        let changes = self.deferred.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        admin.topic_configs().alter(name, changes).await?;
+        Ok(())
+    }
+}
+
+pub(super) fn is_open(target: &v1::DescribeTopicResponse) -> bool {
+    target.config.is_some_and(|config| {
+        let is_compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
+        let has_retention = config.retention_bytes > 0 || config.retention_ms > 0;
+        config.max_batch_bytes == LARGE_BATCH_BYTES_MAX && !is_compacted && !has_retention
+    })
+}

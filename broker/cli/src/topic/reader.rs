@@ -1,0 +1,216 @@
+//! Reads a fixed part of a topic, one partition at a time, for `topic copy`, `analyze` and `offsets`.
+
+use std::{ops::Range, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, ConsumedRecord, Consumer, CopyScope, StartAt, TopicId, v1};
+use busbar_views::position::time_hint;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    availability,
+    output::{UsageError, diagnose},
+    subscribe::start_at,
+};
+
+/// How often a reader without a record checks its position, which also passes aborted and compacted records.
+const POSITION_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a partition may have no leader, or send nothing.
+const STALL_LIMIT: Duration = Duration::from_secs(60);
+
+/// The flags that select a part of a topic.
+#[derive(clap::Args)]
+pub(super) struct PartArgs {
+    /// Leave out the records before this offset, time such as 2026-11-20T12:00Z, or age such as 15m
+    #[arg(long, value_name = "WHERE", default_value = "earliest", value_parser = parse_from)]
+    from: Bound,
+    /// Leave out the records from this offset, time or age on. Each record's own timestamp counts
+    #[arg(long, value_name = "WHERE", default_value = "end", value_parser = parse_until)]
+    until: Bound,
+}
+
+impl PartArgs {
+    pub(super) fn part(&self) -> Result<Part, UsageError> {
+        let Self { from, until } = self;
+        let has_no_offsets = from.offset.zip(until.offset).is_some_and(|(from, until)| from >= until);
+        let has_no_times = from.time_ms.zip(until.time_ms).is_some_and(|(from, until)| from >= until);
+        if has_no_offsets || has_no_times {
+            return Err(UsageError::new("--from must be before --until"));
+        }
+
+        for hint in [from, until].into_iter().filter_map(|bound| time_hint(bound.offset?)) {
+            diagnose(format_args!("warning: {hint}"));
+        }
+        Ok(Part { from: from.clone(), until: until.clone() })
+    }
+}
+
+/// The records between two bounds. `from` is inclusive, and `until` exclusive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) from: Bound,
+    pub(super) until: Bound,
+}
+
+impl Part {
+    /// The records of this part among `offsets`, which come from [`Stored::offsets_of`].
+    pub(super) fn scope(&self, offsets: Vec<Range<u64>>) -> CopyScope {
+        CopyScope { offsets, from_ms: self.from.time_ms, until_ms: self.until.time_ms, note: String::new() }
+    }
+}
+
+/// The value of `--from` or `--until`. With neither an offset nor a time, it leaves nothing out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Bound {
+    /// As the user wrote it. An age means another time in each run.
+    pub(super) text: String,
+    pub(super) offset: Option<u64>,
+    pub(super) time_ms: Option<i64>,
+}
+
+impl Bound {
+    fn parse(text: &str, unbounded: &str) -> Result<Self, String> {
+        let bound = Self { text: text.to_owned(), ..Self::default() };
+        match start_at(text) {
+            _ if text == unbounded => Ok(bound),
+            Ok(StartAt::Offset(offset)) => Ok(Self { offset: Some(offset), ..bound }),
+            Ok(StartAt::Time(time_ms)) => Ok(Self { time_ms: Some(time_ms), ..bound }),
+            _ => Err(format!("write {unbounded}, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m")),
+        }
+    }
+}
+
+fn parse_from(text: &str) -> Result<Bound, String> {
+    Bound::parse(text, "earliest")
+}
+
+fn parse_until(text: &str) -> Result<Bound, String> {
+    Bound::parse(if text == "latest" { "end" } else { text }, "end")
+}
+
+/// A topic, with the offsets that could be read at one moment.
+pub(super) struct Stored {
+    pub(super) topic: v1::DescribeTopicResponse,
+    /// For each partition, from the log start to the last stable offset.
+    pub(super) offsets: Vec<Range<u64>>,
+    /// Names an open transaction that ends a partition's offsets early.
+    held_back: Option<String>,
+}
+
+impl Stored {
+    /// Waits until each partition has a leader to report its offsets.
+    pub(super) async fn find(client: &Client, name: &str) -> anyhow::Result<Self> {
+        let deadline = Instant::now() + STALL_LIMIT;
+        loop {
+            let (topic, stable) = client.admin().transactions().describe_stable(name).await?;
+            if let Some(problem) = availability::leaderless(&topic.partitions) {
+                ensure!(Instant::now() < deadline, "can't read {name}: {problem}");
+                sleep(LEADER_INTERVAL).await;
+                continue;
+            }
+
+            let offsets_of = |state: &v1::PartitionState| {
+                let end = stable.get(&state.partition).copied().unwrap_or(state.high_watermark);
+                state.log_start..end.max(state.log_start)
+            };
+            let offsets = topic.partitions.iter().map(offsets_of).collect();
+            let held_back = availability::held_back(name, &topic.partitions, &stable);
+            return Ok(Self { topic, offsets, held_back });
+        }
+    }
+
+    pub(super) fn warn_if_held_back(&self) {
+        if let Some(cause) = &self.held_back {
+            diagnose(format_args!("warning: the newest records are left out, because {cause}"));
+        }
+    }
+
+    /// The offsets that may hold records of `part`. A time sets no end, because timestamps may go back.
+    pub(super) async fn offsets_of(&self, client: &Client, part: &Part) -> anyhow::Result<Vec<Range<u64>>> {
+        let id = TopicId::from_slice(&self.topic.id).context("the topic's description lacks its id")?;
+        let mut offsets = Vec::new();
+        for (partition, stored) in (0..).zip(&self.offsets) {
+            let start = match part.from.time_ms {
+                Some(time_ms) => client.admin().offset_at(id, partition, time_ms).await?,
+                None => part.from.offset.unwrap_or(0),
+            };
+            let start = start.clamp(stored.start, stored.end);
+            offsets.push(start..part.until.offset.unwrap_or(u64::MAX).min(stored.end));
+        }
+        Ok(offsets)
+    }
+}
+
+/// Reads the committed records at some offsets of one partition.
+pub(super) struct Reader {
+    /// `None` once all is read.
+    consumer: Option<Consumer>,
+    partition: u32,
+    end: u64,
+}
+
+impl Reader {
+    pub(super) async fn open(
+        client: &Client,
+        topic: &str,
+        partition: u32,
+        offsets: &Range<u64>,
+    ) -> anyhow::Result<Self> {
+        let builder = client.consumer(topic).partitions([partition]).from(StartAt::Offset(offsets.start));
+        let consumer = if offsets.is_empty() { None } else { Some(builder.build().await?) };
+        Ok(Self { consumer, partition, end: offsets.end })
+    }
+
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<ConsumedRecord>> {
+        let Some(consumer) = &mut self.consumer else { return Ok(None) };
+        let record = match consumer.try_next()? {
+            None => wait_for_record(consumer, self.partition, self.end).await?,
+            arrived => arrived,
+        };
+
+        if record.as_ref().is_none_or(|record| record.offset() + 1 >= self.end) {
+            self.consumer = None;
+        }
+        Ok(record.filter(|record| record.offset() < self.end))
+    }
+}
+
+/// Returns `None` if the position reaches `end` without a record.
+async fn wait_for_record(consumer: &mut Consumer, partition: u32, end: u64) -> anyhow::Result<Option<ConsumedRecord>> {
+    let mut position = None;
+    let mut moved_at = Instant::now();
+    loop {
+        if let Ok(next) = timeout(POSITION_INTERVAL, consumer.next()).await {
+            return Ok(Some(next?.context("the consumer was closed")?));
+        }
+
+        let current = consumer.positions().get(&partition).copied();
+        if current.is_some_and(|next| next >= end) {
+            return Ok(None);
+        }
+        if current != position {
+            position = current;
+            moved_at = Instant::now();
+        }
+        let topic = consumer.topic();
+        ensure!(moved_at.elapsed() < STALL_LIMIT, "{topic}/{partition} sends nothing; see `busbar cluster status`");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_bound_has_its_own_word_for_no_limit() {
+        let limits = |bound: Result<Bound, String>| bound.ok().map(|bound| (bound.offset, bound.time_ms));
+        assert_eq!(limits(parse_from("earliest")), Some((None, None)));
+        assert_eq!(limits(parse_from("7")), Some((Some(7), None)));
+        assert_eq!(limits(parse_from("latest")), None);
+        assert_eq!(limits(parse_until("latest")), Some((None, None)));
+        assert_eq!(limits(parse_until("1970-01-01T00:01Z")), Some((None, Some(60_000))));
+        assert_eq!(limits(parse_until("earliest")), None);
+    }
+}
