@@ -8,9 +8,11 @@ import { field, hexDump, visible } from "../../broker/gateway/console/lib/bytes.
 import { diffLines } from "../../broker/gateway/console/lib/diff.js";
 import * as format from "../../broker/gateway/console/lib/format.js";
 import { indent, parse, stringify } from "../../broker/gateway/console/lib/json.js";
+import { decodeProtobuf } from "../../broker/gateway/console/lib/protobuf.js";
 import { chooseLanes, searchLanes, toLanes } from "../../broker/gateway/console/pages/flow/graph.js";
 import { layOut } from "../../broker/gateway/console/pages/flow/layout.js";
 import { DEFAULTS } from "../../broker/gateway/console/pages/groups/defaults.js";
+import { rateText } from "../../broker/gateway/console/pages/traffic.js";
 import { axisTop } from "../../broker/gateway/console/ui/plot.js";
 
 test("offsets beyond 2^53 keep every digit", () => {
@@ -31,6 +33,17 @@ test("indenting a value changes only its white space", () => {
 test("bytes that can't be seen are spelt out", () => {
   assert.equal(visible("a\n\u202eb\0"), String.raw`a\n\u202eb\u0000`);
   assert.match(hexDump(field({ value_base64: "/wBB" }, "value")), /^0000 {2}ff 00 41 +\.\.A$/);
+});
+
+test("Protobuf is shown by its field numbers, and other bytes are not", () => {
+  const decode = (hex) => decodeProtobuf(Buffer.from(hex.replaceAll(" ", ""), "hex"));
+  assert.equal(
+    decode("08 9601  12 02 6869  1a 0b 08 ffffffffffffffffff01  25 0000c03f  2a 02 ff00"),
+    '1: 150\n2: "hi"\n3 {\n  1: -1\n}\n4: 1069547520 (as a float 1.5)\n5: <ff 00>',
+  );
+  assert.equal(decode("00 00000007 00 0801"), "# schema 7\n1: 1");
+  for (const other of ["", "00", "08", "0f00", "12 05 6869", "12 ffffffffffffffff7f", "ff".repeat(11)])
+    assert.equal(decode(other), null, other);
 });
 
 test("a setting is shown as it can be typed", () => {
@@ -123,6 +136,24 @@ test("the map prefers trouble to traffic, and keeps its choice when rates change
     searchLanes(toLanes(flow), "T299").map(({ name }) => name),
     ["t299"],
   );
+});
+
+test("the map has failures first, then waiting dead letters, then traffic", () => {
+  const flow = flowOf(5);
+  for (const topic of flow.topics.slice(0, 2)) topic.records_per_second = 0;
+  flow.groups.find(({ topic }) => topic === "t4").unavailable_records = 1;
+  const blocks = layOut(toLanes(flow, new Map([["t3", { letters: 2, hasMore: false }]])));
+  assert.deepEqual(
+    blocks.flatMap(({ topics }) => topics.map(({ vertex }) => vertex.topic.name)),
+    ["t4", "t3", "t2", "t0", "t1"],
+  );
+});
+
+test("a group that fails or has a backlog is not idle", () => {
+  const idle = { records_per_second: 0, failures_per_second: 0, lag: 0 };
+  assert.equal(rateText(idle), "idle");
+  assert.notEqual(rateText({ ...idle, lag: 1 }), "idle");
+  assert.notEqual(rateText({ ...idle, failures_per_second: 1 }), "idle");
 });
 
 test("topics that are each other's dead-letter topics both stay on the map", () => {

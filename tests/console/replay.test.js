@@ -1,4 +1,4 @@
-// What follows a handler's failure: a replay to the group that failed, or a wait for a dependency.
+// What follows a handler's failure: a replay to the group that failed, a discard, or a wait for a dependency.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -35,6 +35,29 @@ test("a dead letter is replayed to its group, with a corrected value", async () 
   await shows(page, "Deleted the group pricing and 1 waiting replay");
 });
 
+test("the map shows waiting dead letters, which can be read as Protobuf and discarded", async () => {
+  await cluster.createTopic("scans", "--replicas", "1");
+  await cluster.publish("scans", [{ value_base64: "CJYBEgJoaQ==" }, { value: "second" }]);
+  const member = ["sub", "scans", "--group", "scanning", "--until", "end"];
+  await cluster.run([...member, "--max-deliveries", "1", "--exec", "exit 3"]);
+  await shows(await open("flow"), "2 dead letters waiting");
+
+  const page = await open("dead-letters/scans.dlq");
+  const dialog = page.getByRole("dialog");
+  await click(page, "scans/0/0");
+  await shows(dialog, '2: "hi"');
+  await page.keyboard.press("Escape");
+
+  await rows(page, "Dead letters").first().getByRole("checkbox").check();
+  for (const button of ["Discard 1 selected", "Discard all waiting"]) {
+    await click(page, button);
+    await shows(dialog, "leave out 1 waiting dead letter");
+    await click(dialog, "Discard");
+  }
+  await shows(page, "Nothing is waiting");
+  assert.equal((await cluster.read("scans")).length, 2);
+});
+
 test("a group says that its dependency is unavailable", async () => {
   await cluster.createTopic("bills", "--replicas", "1");
   await cluster.publish("bills", [{ value: "unpaid" }]);
@@ -43,4 +66,5 @@ test("a group says that its dependency is unavailable", async () => {
   const page = await open("groups/billing");
   await shows(page, "A dependency is unavailable for 1 record");
   await shows(page, "A handler says:");
+  await shows(await open("flow"), "dependency down");
 });

@@ -72,7 +72,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let nodes = bundle.nodes.iter().filter(|node| node.log.is_some()).map(|node| node.node).collect();
     args.output.print(&Saved { file, nodes, missing: bundle.missing }, |saved| {
         format!(
-            "wrote {}, with the metrics and logs of {}\nIt names hosts, users, topics and groups: read it before you share it.",
+            "wrote {}, with the metrics and logs of {}\n\
+             It names hosts, users, topics and groups: read it before you share it.",
             saved.file.display(),
             count(saved.nodes.len() as u64, "node")
         )

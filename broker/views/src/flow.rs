@@ -98,6 +98,8 @@ pub struct GroupFlow {
     /// Deliveries that were nacked or rejected, or whose lease expired. Kafka clients report none.
     pub failures_per_second: f64,
     pub dead_letters_per_second: f64,
+    /// The records that wait because their handlers have reported a dependency as unavailable.
+    pub unavailable_records: u64,
     /// Where the last dead letter went.
     #[schema(required)]
     pub dead_letter_topic: Option<String>,
@@ -157,6 +159,13 @@ impl Flow {
             // While a group's coordinator changes, two nodes may report the group. Only the first report counts.
             for edge in &node.groups {
                 groups.entry((&edge.group, &edge.topic)).or_insert_with(|| GroupFlow::from(edge));
+            }
+        }
+
+        // The leaders of a queue's partitions report these, so the group may be in another node's report.
+        for waiting in traffic.nodes.iter().flat_map(|node| &node.unavailable) {
+            if let Some(group) = groups.get_mut(&(&waiting.group, &waiting.topic)) {
+                group.unavailable_records += waiting.records;
             }
         }
 
@@ -279,6 +288,7 @@ impl From<&ops::GroupTraffic> for GroupFlow {
             lag_seconds: wire.lag_seconds,
             failures_per_second: wire.failures_per_second,
             dead_letters_per_second: wire.dead_letters_per_second,
+            unavailable_records: 0,
             dead_letter_topic: some_unless_empty(wire.dead_letter_topic.clone()),
             policies: wire.policies.iter().cloned().map(AppliedPolicy::from).collect(),
             history: wire.history.iter().map(sample).collect(),

@@ -1,4 +1,4 @@
-//! An operator's commands: `dev up --free-ports`, `cluster wait` and `status`, `debug bundle`, and a renewed certificate.
+//! An operator's commands: `dev up --free-ports`, `cluster wait` and `status`, `debug bundle` and `cert node --force`.
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! `busbar cluster wait`: waits until the cluster is healthy.
 //!
-//! A cluster is *healthy* if the catalog has a leader, every node is ready, and every partition has a leader and all its
-//! replicas in sync. What an operator or a client has begun on purpose is no fault: a drain, a move or a transaction.
+//! A cluster is *healthy* if the catalog has a leader, every node is ready, and every partition has a leader and all
+//! its replicas in sync. A drain, a move and an open transaction are no faults, because they were begun on purpose.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ const _: () = assert!(KAFKA_PORT_OFFSET + NODES_MAX <= HTTP_PORT_OFFSET);
 const _: () = assert!(HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
 /// The distance from the base port to the first port above those of the nodes. See [`Ports::reserve`].
 const RESERVATION_PORT_OFFSET: u16 = PEER_PORT_OFFSET + NODES_MAX;
-/// `--free-ports` chooses among blocks of ports. They end below 32768, where Linux's ports for outgoing connections begin.
+/// `--free-ports` chooses among blocks of ports. They end before those that Linux gives to outgoing connections.
 const FIRST_BLOCK_PORT: u16 = 27_000;
 const BLOCK_PORTS: u16 = RESERVATION_PORT_OFFSET + 1;
 const BLOCKS: u16 = (32_768 - FIRST_BLOCK_PORT) / BLOCK_PORTS;

@@ -124,6 +124,9 @@ export const deadLetters = (name, query, signal) =>
 /** @type {(name: string, json: object) => Promise<Api.Replay>} */
 export const replay = (name, json) => request("POST", ["dead-letters", name, "replay"], { json });
 
+/** @type {(name: string, json: object) => Promise<{ discarded: number }>} */
+export const discard = (name, json) => request("POST", ["dead-letters", name, "discard"], { json });
+
 /** @type {(signal: AbortSignal) => Promise<Api.PolicyVersion[]>} */
 export const policies = async (signal) => (await list("policies", ["policies"], { signal })).policies;
 

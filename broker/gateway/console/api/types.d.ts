@@ -56,6 +56,7 @@ export interface FlowGroup {
   behind_seconds?: number | null;
   failures_per_second: number;
   dead_letters_per_second: number;
+  unavailable_records?: Int;
   dead_letter_topic: string | null;
   policies: FlowPolicy[];
   push?: { members: number; paused: number; concurrency: number; failure: string | null } | null;

@@ -42,6 +42,18 @@ export function isBehind({ lag, behind_seconds: seconds, members }) {
   return Number(lag) > 0 && (members === 0 || Number(seconds) >= BEHIND_SECONDS);
 }
 
+/** Whether records wait for a dependency that the group's handlers have reported as down. @param {FlowGroup} group */
+export function isBlocked({ unavailable_records: records }) {
+  return Number(records) > 0;
+}
+
+/** An edge is idle only if it has nothing to do: no record waits, and none fails. @param {FlowProducer | FlowGroup} edge */
+export function rateText(edge) {
+  const hasWork =
+    edge.records_per_second > 0 || edge.failures_per_second > 0 || ("lag" in edge && Number(edge.lag) > 0);
+  return hasWork ? rate(edge.records_per_second) : "idle";
+}
+
 /** @param {FlowTopic | undefined} topic */
 export function isHeldBack(topic) {
   return Number(topic?.held_back_ms) >= SLOW_TRANSACTION_MS;
@@ -52,7 +64,7 @@ export const producerTone = (edge) => (isFailing(edge) ? "bad" : edge.throttled_
 
 /** @type {(edge: FlowGroup) => Tone} */
 export const groupTone = (edge) =>
-  isFailing(edge) || edge.push?.paused ? "bad" : isBehind(edge) ? "warning" : "neutral";
+  isFailing(edge) || isBlocked(edge) || edge.push?.paused ? "bad" : isBehind(edge) ? "warning" : "neutral";
 
 /** The lag of groups on topics, in all. @param {FlowGroup[]} edges */
 export function lagView(edges) {

@@ -102,8 +102,8 @@ impl DiagnosticsHandler {
         Ok(response)
     }
 
-    /// The metrics that `scrape` collects, and the recent log. Only an admin may see them, because the log has the audit
-    /// records.
+    /// The metrics that `scrape` collects, and the recent log. Only an admin may see them, because the log has the
+    /// audit records.
     pub async fn report(
         &self,
         context: &RequestContext,

@@ -1,4 +1,4 @@
-// The dead letters of one topic: read, select, replay.
+// The dead letters of one topic: read, select, replay, discard.
 
 import * as api from "../../api/calls.js";
 import { field, visible } from "../../lib/bytes.js";
@@ -11,6 +11,7 @@ import { badge, button, card, facts, link, muted, pageHeader, segmented } from "
 import { empty, loaded } from "../../ui/states.js";
 import { createTable } from "../../ui/table.js";
 import { createContent, positionName, preview } from "../records/record.js";
+import { openDiscard } from "./discard.js";
 import { openReplay } from "./replay.js";
 
 /** @import { DeadLetter } from "../../api/types.js" */
@@ -61,6 +62,9 @@ export function deadLettersPage({ path: [, name] }, signal) {
         parent: ["Dead letters", "dead-letters"],
         summary: "Fix the cause, then replay: each goes back to its group, once.",
       },
+      button(selected.size > 0 ? `Discard ${count(selected.size)} selected` : "Discard all waiting", () =>
+        openDiscard(name, selected.size > 0 ? [...selected.values()] : null, restart, signal),
+      ),
       button("Replay all waiting", () => openReplay(name, null, restart, signal)),
       button(
         selected.size > 0 ? `Replay ${count(selected.size)} selected` : "Replay selected",

@@ -1,6 +1,6 @@
 // What the Flow page says about a producer, topic or group, in both of its layouts.
 
-import { plural, rate } from "../../lib/format.js";
+import { count, plural, rate } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { isHeldBack, producerName, producerNote } from "../traffic.js";
 
@@ -30,19 +30,21 @@ export const groupBox = (edge) => ({
  * @param {import("./graph.js").Vertex} vertex
  * @returns {Box}
  */
-export function topicBox({ topic, origin }) {
+export function topicBox({ topic, origin, waiting }) {
   const { name, leaderless, partitions, records_per_second: perSecond } = topic;
-  const isDeadLetters = origin?.role === "dead letters";
+  const isDeadLetters = origin?.role === "dead letters" || waiting !== undefined;
   /** @type {Box} */
   const box = {
     name,
     icon: isDeadLetters ? "letter" : "topic",
     note: `${origin?.role ?? plural(partitions, "partition")} · ${perSecond > 0 ? rate(perSecond) : "idle"}`,
-    href: href([isDeadLetters && name.endsWith(".dlq") ? "dead-letters" : "topics", name]),
+    href: href([waiting || (isDeadLetters && name.endsWith(".dlq")) ? "dead-letters" : "topics", name]),
     class: origin ? "derived" : "topic",
   };
 
   if (leaderless > 0) return { ...box, note: `${leaderless} of ${partitions} without a leader`, class: "bad" };
   if (isHeldBack(topic)) return { ...box, note: "waits for a transaction", class: "warning" };
-  return box;
+  if (!waiting) return box;
+  const letters = waiting.hasMore ? `${count(waiting.letters)}+ dead letters` : plural(waiting.letters, "dead letter");
+  return { ...box, note: `${letters} waiting`, class: "warning" };
 }

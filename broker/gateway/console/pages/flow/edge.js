@@ -4,7 +4,7 @@ import { sum } from "../../lib/collections.js";
 import { h } from "../../lib/dom.js";
 import { duration, rate, short } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
-import { isBehind, policyEffects, policyTitle } from "../traffic.js";
+import { isBehind, isBlocked, policyEffects, policyTitle, rateText } from "../traffic.js";
 import { fit, NOTE_FONT, textWidth } from "./text.js";
 
 /**
@@ -41,13 +41,15 @@ export const producerFigures = ({ failures_per_second: failures, throttled_per_s
 export const groupFigures = (edge) => {
   const seconds = Number(edge.behind_seconds);
   const age = isBehind(edge) && seconds >= 1 ? ` (${duration(seconds * 1000)})` : "";
-  return [
-    [`lag ${short(edge.lag)}${age}`, isBehind(edge) ? "warning" : "neutral"],
-    edge.push?.paused
-      ? ["paused", "bad"]
-      : edge.failures_per_second > 0 && [`${rate(edge.failures_per_second)} failing`, "bad"],
-  ];
+  return [[`lag ${short(edge.lag)}${age}`, isBehind(edge) ? "warning" : "neutral"], faultFigure(edge)];
 };
+
+/** @type {(edge: FlowGroup) => Figure} */
+function faultFigure(edge) {
+  if (edge.push?.paused) return ["paused", "bad"];
+  if (isBlocked(edge)) return ["dependency down", "bad"];
+  return edge.failures_per_second > 0 && [`${rate(edge.failures_per_second)} failing`, "bad"];
+}
 
 /** @param {FlowGroup} edge */
 export function groupTitle({ topic, group, push }) {
@@ -78,7 +80,7 @@ export function edgeView({ key, title, edge, tone, figures, from: [x0, y0], to: 
     h(
       "text.edge-figures",
       { x: middle, y: y - 9 },
-      h("tspan.edge-rate", perSecond > 0 ? rate(perSecond) : "idle"),
+      h("tspan.edge-rate", rateText(edge)),
       figures.map((figure) => figure && h("tspan", { dx: 9, class: figure[1] }, figure[0])),
     ),
     chipsView(edge.policies, middle, y + 7, x1 - x0 - 1.5 * bend),

@@ -7,7 +7,8 @@ import { groupTone, isHeldBack, producerName, producerTone } from "../traffic.js
 /**
  * @import { Flow, FlowGroup, FlowProducer, FlowTopic } from "../../api/types.js"
  * @typedef {{ topic: string, role: "split" | "shadow" | "split or shadow" | "dead letters" }} Origin
- * @typedef {{ topic: FlowTopic, origin?: Origin, producers: FlowProducer[], groups: FlowGroup[] }} Vertex
+ * @typedef {{ letters: number, hasMore: boolean }} Waiting The dead letters that are neither replayed nor discarded.
+ * @typedef {{ topic: FlowTopic, origin?: Origin, waiting?: Waiting, producers: FlowProducer[], groups: FlowGroup[] }} Vertex
  * @typedef {{ name: string, vertices: Vertex[] }} Lane Its own topic comes first.
  */
 
@@ -26,9 +27,10 @@ export function groupId({ group }) {
 
 /**
  * @param {Flow} flow
+ * @param {Map<string, Waiting>} [waiting] By topic; only the topics that have some.
  * @returns {Lane[]} By name.
  */
-export function toLanes(flow) {
+export function toLanes(flow, waiting) {
   const origins = findOrigins(flow);
   const producers = groupBy(flow.producers, ({ topic }) => topic);
   const groups = groupBy(flow.groups, ({ topic }) => topic);
@@ -38,7 +40,8 @@ export function toLanes(flow) {
       const origin = origins.get(topic.name);
       // Dead letters are published by the group's members, which the map already has.
       const publishers = origin?.role === "dead letters" ? [] : (producers.get(topic.name) ?? []);
-      return { topic, origin, producers: publishers, groups: groups.get(topic.name) ?? [] };
+      const readers = groups.get(topic.name) ?? [];
+      return { topic, origin, waiting: waiting?.get(topic.name), producers: publishers, groups: readers };
     });
   const derived = groupBy(vertices, ({ origin }) => origin?.topic);
   /** @type {(vertex: Vertex) => Vertex[]} */
@@ -103,13 +106,23 @@ function hasEdges({ producers, groups }) {
 }
 
 /** @param {Lane} lane */
-export function isInTrouble({ vertices }) {
-  return vertices.some(
-    ({ topic, producers, groups }) =>
-      topic.leaderless > 0 ||
-      isHeldBack(topic) ||
-      [...producers.map(producerTone), ...groups.map(groupTone)].some((tone) => tone !== "neutral"),
-  );
+function tones({ vertices }) {
+  return vertices.flatMap(({ topic, waiting, producers, groups }) => [
+    topic.leaderless > 0 ? "bad" : isHeldBack(topic) || waiting ? "warning" : "neutral",
+    ...producers.map(producerTone),
+    ...groups.map(groupTone),
+  ]);
+}
+
+/** @param {Lane} lane */
+export function isInTrouble(lane) {
+  return tones(lane).some((tone) => tone !== "neutral");
+}
+
+/** Higher is further up on the map: failures, other trouble, traffic, idle clients, and the rest. @param {Lane} lane */
+export function precedence(lane) {
+  if (isInTrouble(lane)) return tones(lane).includes("bad") ? 4 : 3;
+  return traffic(lane) > 0 ? 2 : Number(lane.vertices.some(hasEdges));
 }
 
 /** 2 for a lane in trouble, 1 for one in use, otherwise 0. @param {Lane} lane */
@@ -132,7 +145,7 @@ export function chooseLanes(lanes, limit, shown) {
   if (lanes.length <= limit) return new Set(lanes.map(({ name }) => name));
   const ranked = lanes.map((lane) => ({
     name: lane.name,
-    rank: urgency(lane),
+    rank: precedence(lane),
     weight: (1 + traffic(lane)) * (shown.has(lane.name) ? STAY_FACTOR : 1),
   }));
   ranked.sort((a, b) => b.rank - a.rank || b.weight - a.weight);

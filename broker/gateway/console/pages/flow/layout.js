@@ -1,10 +1,10 @@
 // Places lanes on a grid of rows. Each edge has a row of its own, so no two labels overlap. Neighbouring lanes that
 // share a producer or group form a block, which has one box for it; other blocks repeat the box, so no edge is long.
-// The order depends on names alone, so nothing moves when rates change.
+// Trouble comes first, then traffic. Within each class the order depends on names alone, so little moves with the rates.
 
 import { compareNames, groupBy, sum } from "../../lib/collections.js";
 import { groupTone, producerTone } from "../traffic.js";
-import { groupId, producerId } from "./graph.js";
+import { groupId, precedence, producerId } from "./graph.js";
 
 /**
  * @import { FlowGroup, FlowProducer } from "../../api/types.js"
@@ -34,8 +34,9 @@ const BLOCK_ROWS_MAX = 12;
  * @returns {Block[]}
  */
 export function layOut(lanes) {
-  const isConnected = (/** @type {Lane[]} */ block) => Number(block.flatMap(endpoints).length > 0);
-  const blocks = toBlocks(lanes).sort((a, b) => isConnected(b) - isConnected(a));
+  // A block has lanes of one class, or its calm lanes would push the next one in trouble down.
+  const classes = [...groupBy(lanes, precedence)].sort(([a], [b]) => b - a);
+  const blocks = classes.flatMap(([, own]) => toBlocks(own));
   return blocks.map((block) => {
     let rows = 0;
     const topics = block

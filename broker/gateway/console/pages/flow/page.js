@@ -15,6 +15,7 @@ import { chooseLanes, isInTrouble, searchLanes, toLanes, urgency } from "./graph
 import { layOut } from "./layout.js";
 import { mapView, WIDTH_MIN } from "./map.js";
 import { stackView } from "./stack.js";
+import { createCounter } from "./waiting.js";
 
 /**
  * @import { Flow } from "../../api/types.js"
@@ -26,9 +27,11 @@ const OTHERS_STEP = 120;
 
 /** @type {import("../index.js").PageFactory} */
 export function flowPage({ query }, signal) {
+  const countWaiting = createCounter(signal);
   const poll = new Poll(signal, 1000, async () => {
     const flow = await api.flow({}, signal);
-    return { flow, lanes: toLanes(flow) };
+    const waiting = countWaiting(flow);
+    return { flow, lanes: toLanes(flow, waiting?.value), countError: waiting?.error };
   });
   const state = { search: query.get("search") ?? "", scope: /** @type {"all" | "trouble"} */ ("all") };
   /** @type {import("./map.js").Highlight} */
@@ -51,7 +54,7 @@ export function flowPage({ query }, signal) {
         "div.card",
         state.search
           ? empty("search", "Nothing matches", "Search for a part of the name of a topic, producer or group.")
-          : empty("ok", "Nothing is in trouble", "No producer or group is failing, throttled or behind."),
+          : empty("ok", "Nothing is in trouble", "Nothing is failing, throttled or behind, and no dead letter waits."),
       );
     }
     shown = chooseLanes(lanes, LANES_MAX, shown);
@@ -75,7 +78,9 @@ export function flowPage({ query }, signal) {
       searchBox(state, "Find a topic, producer or group"),
       segmented("Show", { all: "All", trouble: "In trouble" }, state.scope, (scope) => (state.scope = scope)),
     ),
-    loaded(poll, ({ flow, lanes }) => (lanes.length === 0 ? noTopics() : [totals(flow), gaps(flow), lanesView(lanes)])),
+    loaded(poll, ({ flow, lanes, countError }) =>
+      lanes.length === 0 ? noTopics() : [totals(flow), gaps(flow, countError), lanesView(lanes)],
+    ),
   ];
   return { title: "Flow", view };
 }
@@ -119,9 +124,14 @@ function totals({ topics, producers, groups }) {
   ]);
 }
 
-/** What the figures lack. @param {Flow} flow */
-function gaps({ unreachable_nodes: nodes, omitted }) {
+/**
+ * What the figures lack.
+ * @param {Flow} flow
+ * @param {Error | undefined} countError
+ */
+function gaps({ unreachable_nodes: nodes, omitted }, countError) {
   return [
+    countError && notice("warning", `The waiting dead letters could not be counted: ${countError.message}`),
     nodes.length > 0 &&
       notice(
         "warning",

@@ -2,11 +2,11 @@
 
 import { visible } from "../../lib/bytes.js";
 import { h } from "../../lib/dom.js";
-import { plural, rate } from "../../lib/format.js";
+import { plural } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { icon } from "../../ui/icons.js";
 import { muted } from "../../ui/parts.js";
-import { policyBadges } from "../traffic.js";
+import { policyBadges, rateText } from "../traffic.js";
 import { groupBox, producerBox, topicBox } from "./boxes.js";
 import { groupFigures, producerFigures } from "./edge.js";
 
@@ -80,7 +80,7 @@ function edgeView(edge, kind) {
     h(
       "small.details",
       h("span", visible(box.note)),
-      h("span", edge.records_per_second > 0 ? rate(edge.records_per_second) : "idle"),
+      h("span", rateText(edge)),
       figures.map(([text, tone]) => h("span.toned", { class: tone }, text)),
       policyBadges(edge.policies),
     ),

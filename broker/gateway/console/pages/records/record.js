@@ -4,6 +4,7 @@ import { field, hex, hexDump, toArray, visible } from "../../lib/bytes.js";
 import { h } from "../../lib/dom.js";
 import { bytes, count, dateTime } from "../../lib/format.js";
 import { indent } from "../../lib/json.js";
+import { decodeProtobuf, isPlainText } from "../../lib/protobuf.js";
 import { openDialog } from "../../ui/dialog.js";
 import { badge, button, facts, muted, segmented } from "../../ui/parts.js";
 import { createWhy } from "./why.js";
@@ -72,14 +73,17 @@ function createValue(value, fileName) {
   if (value === null) return () => facts([["Value", [preview(null), muted(", a tombstone")]]]);
   const array = toArray(value);
   const json = typeof value === "string" && value.length <= VALUE_MAX ? indent(value) : null;
+  const message = json === null && array.length <= VALUE_MAX ? decodeProtobuf(array) : null;
+  const isText = typeof value === "string" && isPlainText(value);
   /** @type {Record<string, string>} */
   const texts = {
     ...(json !== null && { JSON: visible(json, { keepsLines: true }) }),
     ...(typeof value === "string" && { Text: visible(value.slice(0, VALUE_MAX), { keepsLines: true }) }),
+    ...(message !== null && { Protobuf: message }),
     Hex: hexDump(array.subarray(0, VALUE_MAX)),
   };
   const formats = Object.fromEntries(Object.keys(texts).map((name) => [name, name]));
-  let [format] = Object.keys(texts);
+  let format = message !== null && !isText ? "Protobuf" : Object.keys(texts)[0];
   return () => [
     h(
       "div.spread",

@@ -1,0 +1,63 @@
+// Counts the waiting dead letters for the Flow page. A count reads the topics, so it is repeated only after a change.
+
+import * as api from "../../api/calls.js";
+import { Poll } from "../../lib/poll.js";
+
+/**
+ * @import { Flow } from "../../api/types.js"
+ * @import { Waiting } from "./graph.js"
+ */
+
+const RECOUNT_AFTER_MS = 15_000;
+
+/**
+ * @param {AbortSignal} signal
+ * @returns {(flow: Flow) => Poll<Map<string, Waiting>> | undefined} The last count; none without dead-letter topics.
+ */
+export function createCounter(signal) {
+  /** @type {Poll<Map<string, Waiting>> | undefined} */
+  let poll;
+  let counted = { names: /** @type {string[]} */ ([]), sizes: "[]", at: -Infinity };
+
+  return (flow) => {
+    const chosen = new Set(flow.groups.map((group) => group.dead_letter_topic));
+    const names = flow.topics.map(({ name }) => name).filter((name) => name.endsWith(".dlq") || chosen.has(name));
+    // A replay or a discard makes the topic's journal grow, whose name begins with the topic's.
+    const related = flow.topics.filter((topic) => names.some((name) => topic.name.startsWith(name)));
+    const sizes = JSON.stringify(related.map(({ name, size }) => `${name} ${size?.local_bytes}`).sort());
+
+    const isOutdated = sizes !== counted.sizes || poll?.error !== undefined;
+    if (isOutdated && performance.now() - counted.at >= RECOUNT_AFTER_MS) {
+      counted = { names, sizes, at: performance.now() };
+      if (poll) void poll.refresh();
+      else poll = new Poll(signal, Infinity, () => count(counted.names, signal));
+    }
+    return poll;
+  };
+}
+
+/**
+ * @param {string[]} names
+ * @param {AbortSignal} signal
+ */
+async function count(names, signal) {
+  /** @type {Map<string, Waiting>} */
+  const waiting = new Map();
+  for (const { topic, letters, replayed, discarded, unread } of await api.deadLetterTopics(signal)) {
+    const left = letters - replayed - discarded;
+    if (left > 0) waiting.set(topic, { letters: left, hasMore: unread > 0 });
+  }
+
+  // That list has only the topics with the usual name.
+  for (const name of names.filter((name) => !name.endsWith(".dlq"))) {
+    const page = await api.deadLetters(name, { waiting: true, limit: 1 }, signal).catch(ignoreDenial);
+    if (page?.letters.length) waiting.set(name, { letters: 1, hasMore: page.next !== null });
+  }
+  return waiting;
+}
+
+/** The list leaves out the topics that the user may not read, too. @param {Error} error */
+function ignoreDenial(error) {
+  if (!("isDenial" in error && error.isDenial)) throw error;
+  return null;
+}
