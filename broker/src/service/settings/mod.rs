@@ -31,17 +31,19 @@ use busbar_proto::{
     Reason, Refusal,
     ops::{ApplySettingsRequest, ApplySettingsResponse, ExportSettingsResponse, PolicyChangeOptions, SettingsChange},
 };
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 
 pub use self::file::{FILE_BYTES_MAX, schema};
 use self::{
     file::SettingsFile,
-    plan::{Action, Plan},
+    plan::{Action, Plan, Step},
 };
 use super::{Broker, RequestContext, topic_configs::defaults::ALL_BROKERS};
 
 /// A request starts no step after this time, so that it responds within its deadline however long the file is.
 const STEPS_TIME_MAX: Duration = Duration::from_secs(10);
+/// How many topics are created together. A creation mostly waits, for the catalog and then for elections.
+pub const CREATIONS_AT_ONCE: usize = 64;
 /// A response counts the warnings beyond this number.
 const WARNINGS_MAX: usize = 100;
 
@@ -100,14 +102,37 @@ fn limited(mut warnings: Vec<String>) -> Vec<String> {
     warnings
 }
 
-/// Runs steps until one fails or the time is over. Each that succeeds passes from the plan to `done`.
+/// Runs steps until one fails or the time is over. Each that succeeds passes from the plan to `done`. The refusal is
+/// that of the plan's first step.
 async fn run_steps(plan: &mut Plan<'_>, end: Instant, done: &mut Vec<SettingsChange>) -> Result<(), Refusal> {
-    while plan.broker.clock().now() < end {
-        let Some(step) = plan.steps.front_mut() else { break };
-        run(plan.broker, plan.context, step.action.clone()).await?;
-        step.changes.iter_mut().for_each(|change| change.done = true);
-        done.append(&mut step.changes);
-        plan.steps.pop_front();
+    let broker = plan.broker;
+    let context = plan.context;
+    while !plan.steps.is_empty() && broker.clock().now() < end {
+        // The plan has decided what a new topic takes from another one, so creations need no order among themselves.
+        let is_creation = |step: &&Step| matches!(step.action, Action::CreateTopic(..));
+        let together = plan.steps.iter().take(CREATIONS_AT_ONCE).take_while(is_creation).count().max(1);
+        let steps: Vec<Step> = plan.steps.drain(..together).collect();
+        let runs: Vec<_> = steps.iter().map(|step| run(broker, context, step.action.clone())).collect();
+        let outcomes = join_all(runs).await;
+
+        let mut failed = Vec::new();
+        for (mut step, outcome) in steps.into_iter().zip(outcomes) {
+            if let Err(refusal) = outcome {
+                failed.push((step, refusal));
+            } else {
+                step.changes.iter_mut().for_each(|change| change.done = true);
+                done.append(&mut step.changes);
+            }
+        }
+
+        // A step that may have made its change comes first, so that no new plan hides it.
+        failed.sort_by_key(|(_, refusal)| refusal.reason != Reason::OutcomeUnknown);
+        let mut outcome = Ok(());
+        for (step, refusal) in failed.into_iter().rev() {
+            plan.steps.push_front(step);
+            outcome = Err(refusal);
+        }
+        outcome?;
     }
     Ok(())
 }
