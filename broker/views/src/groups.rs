@@ -70,16 +70,21 @@ pub struct GroupSummary {
     /// Whether a policy pauses the group; null if the coordinator has not reported the group.
     #[schema(required)]
     pub paused: Option<bool>,
+    /// How long the group has had no member and no other use; null if it has members, or the time is not known.
+    #[schema(required)]
+    pub idle_seconds: Option<f64>,
 }
 
 impl GroupSummary {
     pub fn list(groups: Vec<v1::list_groups_response::Summary>, types: ops::DescribeKafkaGroupsResponse) -> Vec<Self> {
         let queues = BTreeSet::from_iter(types.queues);
         let by_name: BTreeMap<&str, _> = types.groups.iter().map(|details| (details.group.as_str(), details)).collect();
+        let idle_ms: BTreeMap<&str, u64> = types.idle.iter().map(|idle| (idle.group.as_str(), idle.idle_ms)).collect();
         let summary = |v1::list_groups_response::Summary { group, shard, members, generation, topics }| {
             let kafka = by_name.get(group.as_str()).copied().map(KafkaGroup::new);
             Self {
                 queue: queues.contains(&group),
+                idle_seconds: idle_ms.get(group.as_str()).filter(|_| members == 0).map(|ms| *ms as f64 / 1e3),
                 group,
                 shard,
                 members,

@@ -156,6 +156,9 @@ pub struct Partition {
     /// Only in the description of a topic with remote storage, if the partition's leader responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemotePartition>,
+    /// The partition's size on its leader's disk. Only on request, and only if the leader reports it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -180,6 +183,7 @@ impl From<v1::PartitionState> for Partition {
             asleep: state.asleep,
             raft_group: None,
             remote: None,
+            local_bytes: None,
         }
     }
 }

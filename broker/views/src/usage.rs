@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::topics::Topic;
+use crate::topics::{Partition, Topic};
 
 /// What a topic holds. The sizes include deleted records until their segment is removed.
 #[derive(Debug, Default, Serialize, ToSchema)]
@@ -35,7 +35,7 @@ pub struct Usage {
 
 /// What the nodes store, by topic id and then by node.
 #[derive(Debug)]
-pub struct UsageReports(BTreeMap<Bytes, BTreeMap<u64, ops::TopicUsage>>);
+pub struct UsageReports(BTreeMap<Bytes, BTreeMap<u64, ops::StoredTopic>>);
 
 impl UsageReports {
     /// Asks all nodes at once about one topic, or about all topics. A node that is down does not hold up the result.
@@ -55,8 +55,8 @@ impl UsageReports {
         let mut reports = Self(BTreeMap::new());
         for response in responses {
             for topic in response.stored.unwrap_or_default().topics {
-                let by_node = reports.0.entry(topic.topic_id).or_default();
-                by_node.insert(response.node, topic.usage.unwrap_or_default());
+                let by_node = reports.0.entry(topic.topic_id.clone()).or_default();
+                by_node.insert(response.node, topic);
             }
         }
         Ok(reports)
@@ -75,9 +75,20 @@ impl UsageReports {
         self.sum(&topic.id, topic.partitions.len(), nodes)
     }
 
+    /// Sets the size of each partition whose leader has reported one. The reports must be of this topic alone.
+    pub fn attach_sizes(&self, topic_id: &Bytes, partitions: &mut [Partition]) {
+        let reports = self.0.get(topic_id).into_iter().flat_map(|by_node| by_node.values());
+        let sizes: BTreeMap<u32, u64> =
+            reports.flat_map(|report| &report.partitions).map(|size| (size.partition, size.bytes)).collect();
+        for partition in partitions {
+            partition.local_bytes = sizes.get(&partition.partition).copied();
+        }
+    }
+
     fn sum(&self, topic_id: &Bytes, partitions: usize, mut expected_nodes: BTreeSet<u64>) -> Usage {
         let mut total = Usage::default();
-        for (node, report) in self.0.get(topic_id).into_iter().flatten() {
+        for (node, stored) in self.0.get(topic_id).into_iter().flatten() {
+            let report = stored.usage.unwrap_or_default();
             expected_nodes.remove(node);
             total.local_bytes += report.led_bytes;
             total.replica_bytes += report.replica_bytes;

@@ -51,6 +51,7 @@ pub(crate) fn describe(
                     let all = groups.get_or_insert_default();
                     all.groups.extend(response.groups);
                     all.queues.extend(response.queues);
+                    all.idle.extend(response.idle);
                 }
                 // A permanent refusal replaces any earlier error, because the other nodes only say that they are not
                 // the coordinator.

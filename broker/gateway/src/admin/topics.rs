@@ -353,12 +353,13 @@ enum PartitionOrder {
 
 /// List a topic's partitions, as their leaders see them
 #[utoipa::path(get, path = "/v1/topics/{topic}/partitions", tag = "topics",
-    params(TopicPath, PartitionOptions, PageOrder, Paging),
+    params(TopicPath, PartitionOptions, UsageOption, PageOrder, Paging),
     responses((status = OK, description = "Partitions, by default by number.", body = PartitionList)))]
 async fn list_partitions(
     caller: Caller,
     Path(path): Path<TopicPath>,
     Query(options): Query<PartitionOptions>,
+    Query(option): Query<UsageOption>,
     Query(window): Query<PageOrder>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<PartitionList>, Problem> {
@@ -367,6 +368,10 @@ async fn list_partitions(
     let sets = admin.placement().partition_sets(path.topic).await?;
     let remote = admin.topic_configs().remote_status(&described).await?;
     let mut partitions = Partition::of_topic(described.partitions, &sets, &remote);
+    if option.usage == Some(true) {
+        let reports = UsageReports::gather(caller.client(), Some(&described.name)).await?;
+        reports.attach_sizes(&described.id, &mut partitions);
+    }
 
     if options.in_trouble == Some(true) {
         partitions.retain(|it| {

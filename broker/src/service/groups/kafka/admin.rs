@@ -219,7 +219,9 @@ pub async fn details(
 ) -> Result<ops::DescribeKafkaGroupsResponse, Refusal> {
     let mut response = ops::DescribeKafkaGroupsResponse::default();
     let Some(name) = name else {
+        let now_ms = groups.node.clock.unix_ms();
         let add = |name: &GroupName, group: &Group| {
+            response.idle.extend(idle_group(name, group, now_ms));
             response.groups.extend(group.kafka().map(|kafka| group_details(name, kafka, &[])));
             response.queues.extend(group.queue().map(|_| name.to_string()));
         };
@@ -232,6 +234,18 @@ pub async fn details(
     let group = shard.group(&led.name).ok_or_else(|| unknown_group(&led.name))?;
     response.groups.extend(group.kafka().map(|kafka| group_details(&led.name, kafka, &kafka.members(shard.topics()))));
     Ok(response)
+}
+
+/// `None` if the group is in use, or its time is not known: a reset leaves 0 or `i64::MAX` in place of a time.
+fn idle_group(name: &GroupName, group: &Group, now_ms: i64) -> Option<ops::IdleGroup> {
+    if !group.is_idle() || !(1..i64::MAX).contains(&group.idle_since_ms()) {
+        return None;
+    }
+
+    let mut idle = ops::IdleGroup::default();
+    idle.group = name.to_string();
+    idle.idle_ms = u64::try_from(now_ms.saturating_sub(group.idle_since_ms())).unwrap_or(0);
+    Some(idle)
 }
 
 fn group_details(name: &GroupName, group: &KafkaGroup, members: &[MemberView<'_>]) -> ops::KafkaGroup {

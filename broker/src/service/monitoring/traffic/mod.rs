@@ -190,7 +190,13 @@ impl TrafficHandler {
         if request.stored {
             let is_asked = |name: &str| request.topic.is_empty() || request.topic == name;
             let is_wanted = |name: &str| is_asked(name) && self.authorizer.allows(context, Access::DescribeTopic(name));
-            response.stored = Some(stored::list(&self.node, is_wanted));
+            let mut listed = stored::list(&self.node, is_wanted);
+            if !request.topic.is_empty()
+                && let Some(topic) = listed.topics.first_mut()
+            {
+                stored::add_partitions(&self.node, topic).await;
+            }
+            response.stored = Some(listed);
         }
         if request.flow {
             self.add_flow(context, request, history_from_ms, &mut response);

@@ -1,12 +1,16 @@
 //! What this node stores of each topic, and the partitions whose readers wait for an open transaction.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use busbar_proto::{PartitionId, TopicId, ops};
 use bytes::Bytes;
 
 use super::count;
 use crate::{cluster::LocalNode, partition::PartitionSet};
+
+/// How long a response waits for the indexes of shared Raft groups, which know the sizes of their partitions. A client
+/// gives up on a node that is 1.5 s slower than the first.
+const PARTITION_SIZES_WAIT: Duration = Duration::from_secs(1);
 
 /// The topics for which `is_wanted` holds, as far as this node has replicas of them.
 pub(in crate::service::monitoring) fn by_topic(
@@ -61,6 +65,24 @@ pub(super) fn list(node: &LocalNode, is_wanted: impl Fn(&str) -> bool) -> ops::S
         list.topics.push(topic);
     }
     list
+}
+
+/// Adds the size of each partition that this node leads. Those that are not known in time are left out.
+pub(super) async fn add_partitions(node: &LocalNode, topic: &mut ops::StoredTopic) {
+    let mut sets = node.replicas.sets();
+    sets.retain(|set| set.topic().as_bytes()[..] == topic.topic_id[..] && is_led(node, set));
+
+    let measure = async {
+        for set in sets {
+            for replica in set.replicas() {
+                let mut partition = ops::StoredPartition::default();
+                partition.partition = replica.partition().get();
+                partition.bytes = replica.size_bytes().await;
+                topic.partitions.push(partition);
+            }
+        }
+    };
+    let _ = tokio::time::timeout(PARTITION_SIZES_WAIT, measure).await;
 }
 
 /// A leader that is cut off does not count, because its successor reports the same partitions.
