@@ -195,6 +195,7 @@ async fn remove(RemoveArgs { principal, permissions, effect, id: mut ids, common
         Effect::Deny => AclEffect::Deny,
     });
 
+    common.server.name_cluster();
     let client = common.server.connect().await?;
     let acls = client.admin().acls();
     let removed = match &principal {

@@ -398,6 +398,7 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
 }
 
 async fn discard(args: DiscardArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let client = args.common.server.connect().await?;
     args.selection.check_position(&client).await?;
 

@@ -15,6 +15,7 @@ mod clients;
 mod cluster;
 mod completions;
 mod config_flags;
+mod confirmation;
 mod connection;
 mod context;
 mod credentials;
@@ -42,6 +43,7 @@ mod record;
 mod reply;
 mod request;
 mod restore;
+mod selection;
 mod serve;
 mod server;
 mod settings;
@@ -148,7 +150,7 @@ enum Command {
     /// Save clusters under names, and choose the one that commands use
     #[command(visible_alias = "ctx")]
     Context(context::Args),
-    /// Print a script that completes commands and flags in a shell
+    /// Print a script that completes commands, flags and names in a shell
     Completions(completions::Args),
 }
 

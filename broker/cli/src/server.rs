@@ -3,7 +3,7 @@
 pub(crate) use busbar_client::target::{CONTEXT_VARIABLE, SERVER_VARIABLE, Target};
 use busbar_client::{Client, EnvironmentError, target::Flags};
 
-use crate::{connection, credentials::CredentialArgs, dev};
+use crate::{connection, credentials::CredentialArgs, dev, output};
 
 /// The options of every command that connects to a cluster.
 // The variables are not left to clap, where `BUSBAR_SERVER` would be as strong as `--server`.
@@ -24,6 +24,17 @@ impl ServerArgs {
     pub(crate) fn target(&self) -> Result<Target, EnvironmentError> {
         let Self { server, context, credentials } = self.clone();
         Target::choose(Flags { server, context, credentials: credentials.into() }, dev::has_argument)
+    }
+
+    /// Says which cluster a command is about to destroy something in, if a context has chosen it. The current context
+    /// does not show on the command line, and is easily forgotten.
+    pub(crate) fn name_cluster(&self) {
+        // `connect` reports a wrong context.
+        if let Ok(target) = self.target()
+            && let Some(context) = target.context()
+        {
+            output::diagnose(format_args!("cluster: {context} ({})", target.servers));
+        }
     }
 
     pub(crate) async fn connect(&self) -> anyhow::Result<Client> {

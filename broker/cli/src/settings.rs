@@ -73,6 +73,9 @@ pub(crate) async fn apply(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     request.prune = args.prune;
     request.allow_data_loss = args.allow_data_loss;
 
+    if args.prune || args.allow_data_loss {
+        args.server.name_cluster();
+    }
     let admin = args.server.connect().await?.admin();
     let work = converge(&admin, &request, args.output.format);
     let say = |text: &str| output::diagnose(format_args!("{text}"));

@@ -64,6 +64,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
             common.output.print(&described, description)?;
         }
         Command::Abort(IdArgs { id, common }) => {
+            common.server.name_cluster();
             let aborted = common.transactions().await?.abort(&id).await?;
             common.output.print(&AbortedTransaction { id, aborted }, |view| {
                 if view.aborted {

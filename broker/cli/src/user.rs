@@ -83,6 +83,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
             access_warnings::after_creating_user(&client, &name).await;
         }
         Command::Rotate(RotateArgs { overlap, user: NameArgs { name, common } }) => {
+            common.server.name_cluster();
             let issued = common.users().await?.rotate_with_overlap(name, overlap.unwrap_or_default()).await?;
             print_token(issued, "replaced the token of user", common.output)?;
             if overlap.is_none() {
@@ -93,6 +94,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
         Command::List(common) => list(&common).await?,
         Command::Delete(NameArgs { name, common }) => {
+            common.server.name_cluster();
             let rules_removed = common.users().await?.delete(&name).await?.rules_removed;
             common.output.print(&DeletedUser { deleted: name, rules_removed }, |view| {
                 format!("deleted user {} and {}", view.deleted, count(view.rules_removed, "ACL rule"))

@@ -105,6 +105,11 @@ impl Target {
         Ok(target)
     }
 
+    /// The name of the context that the addresses come from, if any.
+    pub fn context(&self) -> Option<&str> {
+        if let Source::Context(name) = &self.source { Some(name) } else { None }
+    }
+
     /// The addresses, with the credentials of their context. The file of contexts is read only if it can matter.
     fn cluster(flags: &Flags, has_argument: fn(u32, &str) -> bool) -> Result<Self, EnvironmentError> {
         let bare = |servers, source| Self { servers, credentials: Credentials::default(), source };

@@ -50,7 +50,8 @@ fn failures_say_what_where_and_what_to_do() {
         (&["check-config", "--node.id", "0", "--cluster.name", "a b"], 2, &["node.id", "cluster.name", "2 errors"]),
         (&["topic", "create", "a b"], 2, &["a b", "a-z A-Z 0-9"]),
         (&["topic", "set", "t"], 2, &["--retention-bytes", "--retention-ms", "--max-batch-bytes"]),
-        (&["topic", "set", "t", "--replicas", "5"], 2, &["busbar cluster move TOPIC/PARTITION"]),
+        (&["topic", "delete", "*.eu"], 2, &["only at the end"]),
+        (&["group", "delete"], 2, &["GROUP", "--match"]),
         (&["topic", "set", "t", "--retention", "7"], 2, &["--retention", "such as 30s or 7d"]),
         (&["topic", "set", "t", "--retention-ms", "5", "--cleanup", "both"], 2, &["--set cleanup.policy="]),
         (&["sub", "t", "--from", "yesterday"], 2, &["earliest, latest, an offset, a time"]),
@@ -102,6 +103,14 @@ fn completions_know_the_commands_and_their_flags() {
     let output = Command::new("bash").args(["-c", complete]).arg(busbar_tests::node::busbar()).output();
     let output = output.expect("can't run bash");
     assert_eq!(text(&output.stdout), "--until\n", "{}", text(&output.stderr));
+
+    let config = tempfile::tempdir().unwrap();
+    let complete = r#""$0" context add prod --server 127.0.0.1:1 >/dev/null; source <("$0" completions bash)
+        COMP_LINE="busbar topic list --context p"; COMP_POINT=${#COMP_LINE}; _busbar "$0"; echo "${COMPREPLY[@]}""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", complete]).arg(busbar_tests::node::busbar()).env("XDG_CONFIG_HOME", config.path());
+    let output = bash.output().expect("can't run bash");
+    assert_eq!(text(&output.stdout), "prod\n", "{}", text(&output.stderr));
 }
 
 #[tokio::test]

@@ -104,6 +104,7 @@ mod retention;
 mod secure_commands;
 mod securing;
 mod seeds;
+mod selection;
 mod settings;
 mod shadow;
 mod shared_groups;

@@ -2,8 +2,6 @@
 //!
 //! A move puts a Raft group's replicas on other nodes. Several partitions of a topic can share one Raft group.
 
-use std::io::{self, IsTerminal as _, Write as _};
-
 use busbar_client::{Admin, Reason};
 use busbar_proto::{TopicName, v1};
 use serde::Serialize;
@@ -13,6 +11,7 @@ use super::{
     wait::{PROGRESS_HINT, State, WaitArgs},
 };
 use crate::{
+    confirmation,
     output::{self, count, list},
     view::partitions_text,
 };
@@ -52,6 +51,7 @@ struct Moved {
 
 pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     let (topic, partition) = args.partition;
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     if !args.cancel {
         confirm_fewer_replicas(&admin, &topic, partition, &args.to, args.yes).await?;
@@ -109,14 +109,9 @@ async fn confirm_fewer_replicas(
         list(&suggested[..state.replicas.len()])
     ));
 
-    if yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
+    if !yes && confirmation::can_ask() {
+        anyhow::ensure!(confirmation::ask("delete the other replicas?")?, "nothing was moved");
     }
-
-    write!(io::stderr(), "delete the other replicas? [y/N] ")?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    anyhow::ensure!(matches!(answer.trim(), "y" | "yes"), "nothing was moved");
     Ok(())
 }
 

@@ -135,6 +135,7 @@ struct Removed {
 }
 
 pub(super) async fn remove(args: NodeArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     let node = args.node.id(&admin).await?;
     admin.remove_node(node).await?;

@@ -25,6 +25,7 @@ struct Report {
 }
 
 pub(super) async fn run(args: TakeOverArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let restores = args.common.server.connect().await?.admin().restores();
     let other_history = if args.yes { restores.take_over().await? } else { restores.other_history().await? };
     let is_stopped = other_history.is_some() && !args.yes;

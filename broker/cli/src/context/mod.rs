@@ -7,7 +7,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::{Context as _, bail};
 use busbar_client::{
     Address, Client,
-    target::{Contexts, contexts_path, has_all},
+    target::{Contexts, Flags, Target, contexts_path, has_all},
 };
 use busbar_proto::TopicName;
 use clap::Subcommand;
@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::{
     credentials::{CredentialArgs, Credentials},
+    dev,
     output::{self, OutputArgs, Table},
     server::{CONTEXT_VARIABLE, SERVER_VARIABLE},
 };
@@ -77,7 +78,7 @@ struct UseArgs {
 
 #[derive(clap::Args)]
 struct ShowArgs {
-    /// The context's name [default: the current one]
+    /// The context's name [default: the one that commands use]
     name: Option<String>,
     #[command(flatten)]
     output: OutputArgs,
@@ -240,14 +241,25 @@ fn list(output: OutputArgs) -> anyhow::Result<()> {
 
 fn show(args: ShowArgs) -> anyhow::Result<()> {
     let file = Contexts::load()?;
-    let Some(name) = args.name.as_ref().or(file.current.as_ref()) else {
-        bail!("there is no current context; name one, or see `busbar context list`");
-    };
-    args.output.print(&ContextView::of(&file, name)?, |view| table(std::slice::from_ref(view)))?;
+    let name = args.name.clone().map_or_else(context_in_use, Ok)?;
+    args.output.print(&ContextView::of(&file, &name)?, |view| table(std::slice::from_ref(view)))?;
     if args.name.is_none() {
         warn_if_overridden();
     }
     Ok(())
+}
+
+/// The context of a command whose flags name no cluster.
+fn context_in_use() -> anyhow::Result<String> {
+    let target = Target::choose(Flags::default(), dev::has_argument)?;
+    if let Some(name) = target.context() {
+        return Ok(name.to_owned());
+    }
+
+    if std::env::var_os(SERVER_VARIABLE).is_some() {
+        bail!("commands use no context, because {SERVER_VARIABLE} sends them to {}", target.servers);
+    }
+    bail!("there is no current context; name one, or see `busbar context list`")
 }
 
 fn remove(args: RemoveArgs) -> anyhow::Result<()> {

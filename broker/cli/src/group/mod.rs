@@ -3,6 +3,7 @@
 mod offsets;
 mod pause;
 mod queue;
+mod select;
 mod settings;
 
 use std::{
@@ -10,7 +11,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use busbar_client::{ClientError, GroupProgress};
+use busbar_client::{Admin, Client, ClientError, GroupProgress};
 use busbar_proto::GroupName;
 use busbar_views::{
     group_figures,
@@ -20,9 +21,12 @@ use busbar_views::{
 use clap::Subcommand;
 use serde::Serialize;
 
+use self::select::{FilterArgs, SelectArgs};
 use crate::{
     canary,
+    confirmation::ConfirmArgs,
     output::{OutputArgs, Table, count, diagnose, list, printable},
+    selection::{self, Kind},
     server::ServerArgs,
     units::{age_text, duration_text},
 };
@@ -36,9 +40,9 @@ pub(crate) struct Args {
 #[derive(Subcommand)]
 enum Command {
     /// List the consumer groups
-    List(CommonArgs),
+    List(ListArgs),
     /// Show a group's members, partition assignment and lag, or a queue's workers and records
-    Describe(NameArgs),
+    Describe(DescribeArgs),
     /// Change a queue's settings and show them; the queue need not exist yet
     Set(Box<settings::Args>),
     /// Set a group's committed offsets
@@ -51,8 +55,8 @@ enum Command {
     Pause(NameArgs),
     /// End a group's pause
     Resume(NameArgs),
-    /// Permanently delete a group and its offsets; the group must have no members
-    Delete(NameArgs),
+    /// Permanently delete groups and their offsets; a group must have no members
+    Delete(DeleteArgs),
 }
 
 #[derive(clap::Args)]
@@ -68,6 +72,36 @@ struct NameArgs {
     /// The group
     #[arg(value_parser = GroupName::from_free_text)]
     group: GroupName,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(clap::Args)]
+struct ListArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    #[command(flatten)]
+    filter: FilterArgs,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(clap::Args)]
+#[command(group = SelectArgs::required())]
+struct DescribeArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(clap::Args)]
+#[command(group = SelectArgs::required())]
+struct DeleteArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -93,16 +127,20 @@ struct Groups {
     unanswered_shards: Vec<u32>,
 }
 
-async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
-    let client = args.server.connect().await?;
-    let response = client.admin().list_groups().await?;
+async fn list_groups(args: ListArgs) -> anyhow::Result<()> {
+    let selection = args.select.selection()?;
+    let client = args.common.server.connect().await?;
+    let mut response = client.admin().list_groups().await?;
+    selection.narrow(&mut response.groups, |group| group.group.as_str());
+
     let mut groups = GroupSummary::list(response.groups, or_warn(client.list_group_types().await));
     if let Err(error) = group_figures::add_to_list(&client, &mut groups).await {
         diagnose(format_args!("warning: the lag, the last commits and the pauses are not known: {error}"));
     }
+    args.filter.narrow(&mut groups);
     let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
 
-    args.output.print(&groups, |all| {
+    args.common.output.print(&groups, |all| {
         let mut table =
             Table::new(["group", "members", "topics", "shard", "protocol", "lag", "behind", "last commit", "paused"]);
         for group in &all.groups {
@@ -148,25 +186,31 @@ fn or_warn<T: Default>(details: Result<T, ClientError>) -> T {
     })
 }
 
-async fn describe(args: NameArgs) -> anyhow::Result<()> {
+async fn describe(args: DescribeArgs) -> anyhow::Result<()> {
     let client = args.common.server.connect().await?;
+    let names = args.select.resolve(&client.admin()).await?.into_names(Kind::Group)?;
+    let describe = |name| describe_one(&client, args.common.output, name, selection::gap_before(name, &names));
+    Kind::Group.for_each("describe", &names, describe).await
+}
+
+async fn describe_one(client: &Client, output: OutputArgs, name: &str, gap: &str) -> anyhow::Result<()> {
     let admin = client.admin();
-    let described = admin.describe_group(args.group.as_str()).await?;
+    let described = admin.describe_group(name).await?;
     let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
 
-    let versions = canary::describe(&admin, args.group.as_str()).await;
-    let kafka = or_warn(admin.describe_kafka_group(args.group.as_str()).await);
-    let queue = queues::describe(&client, args.group.as_str()).await.unwrap_or_else(|error| {
+    let versions = canary::describe(&admin, name).await;
+    let kafka = or_warn(admin.describe_kafka_group(name).await);
+    let queue = queues::describe(client, name).await.unwrap_or_else(|error| {
         diagnose(format_args!("warning: a queue may be shown as a consumer group: {error}"));
         None
     });
 
     let mut group = Group::new(described, versions, kafka.as_ref(), queue.as_ref());
-    if let Err(error) = group_figures::add_to_description(&client, &mut group).await {
+    if let Err(error) = group_figures::add_to_description(client, &mut group).await {
         diagnose(format_args!("warning: the age of the oldest unfinished record is not known: {error}"));
     }
 
-    args.common.output.print(&group, description_text)?;
+    output.print(&group, |group| format!("{gap}{}", description_text(group)))?;
     for removed in removed {
         diagnose(format_args!("warning: {removed}"));
     }
@@ -270,9 +314,16 @@ async fn lift_rollback(args: NameArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn delete(args: NameArgs) -> anyhow::Result<()> {
+async fn delete(args: DeleteArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
-    let deleted = DeletedGroup::delete(&admin, args.group.as_str()).await?;
+    let selected = args.select.resolve(&admin).await?;
+    let names = args.confirm.confirm(Kind::Group, "delete", selected)?;
+    Kind::Group.for_each("delete", &names, |name| delete_one(&admin, args.common.output, name)).await
+}
+
+async fn delete_one(admin: &Admin, output: OutputArgs, name: &str) -> anyhow::Result<()> {
+    let deleted = DeletedGroup::delete(admin, name).await?;
 
     if let Some(records) = deleted.unfinished {
         let records = count(records, "unfinished record");
@@ -287,6 +338,6 @@ async fn delete(args: NameArgs) -> anyhow::Result<()> {
         ));
     }
 
-    args.common.output.print(&deleted, |group| format!("deleted {}", group.deleted))?;
+    output.print(&deleted, |group| format!("deleted {}", group.deleted))?;
     Ok(())
 }

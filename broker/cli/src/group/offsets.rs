@@ -116,6 +116,7 @@ pub(super) async fn reset(args: ResetArgs) -> anyhow::Result<()> {
     let selection =
         Selection { topics: args.topic.iter().map(ToString::to_string).collect(), partition: args.partition };
 
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     let mut done = Reset::plan(&admin, args.group.as_str(), target, &selection).await?;
     done.warnings.iter().for_each(|warning| diagnose(format_args!("warning: {warning}")));
@@ -136,6 +137,7 @@ pub(super) async fn reset(args: ResetArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn skip(args: SkipArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     let Location { topic, partition, offset } = args.record;
     let options = SkipOptions { topic, partition, offset, force: args.force, dry_run: args.dry_run };

@@ -24,6 +24,7 @@ pub(super) async fn apply(path: &Path, args: &ChangeArgs) -> anyhow::Result<()> 
 }
 
 pub(super) async fn delete(name: &str, args: &ChangeArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let policies = policies(args).await?;
     print(policies.delete(name).await.context("can't delete the policy")?, &policies, args).await
 }

@@ -6,7 +6,9 @@ mod growth;
 mod offsets;
 mod reader;
 mod remote;
+mod replicas;
 mod retention;
+mod select;
 mod trim;
 mod usage;
 mod warnings;
@@ -14,6 +16,7 @@ mod warnings;
 use std::{collections::BTreeMap, convert::Infallible, process::ExitCode};
 
 use anyhow::Context;
+use busbar_broker::service::settings::CREATIONS_AT_ONCE;
 use busbar_client::{Admin, Cleanup, Client, ClientError, Durability, TopicChanges, TopicOptions};
 use busbar_proto::{TopicName, v1};
 use busbar_views::{
@@ -26,9 +29,11 @@ use serde::Serialize;
 use self::{
     remote::{RemoteArgs, limit_text, settings_line},
     retention::{Retention, warn_if_lowered},
+    select::TargetArgs,
 };
 use crate::{
     output::{self, OutputArgs, Table, count, list},
+    selection::{self, Kind, Selector},
     server::ServerArgs,
     units,
     view::{leader_text, replicas_with_lag, settings_text},
@@ -44,15 +49,15 @@ pub(crate) struct Args {
 enum Command {
     /// Create one or more topics
     Create(CreateArgs),
-    /// Change a topic's partition count, retention, batch size limit or remote storage while it is in use
+    /// Change the partition count, replicas, retention, batch size limit or remote storage of topics in use
     #[command(alias = "alter")]
     Set(SetArgs),
     /// Show or change all of a topic's settings, under the names of Kafka's topic configs
     Config(ConfigArgs),
     /// List the topics, with their size, records and last write
     List(usage::ListArgs),
-    /// Show a topic's partitions: leader, replicas, offsets, Raft group, uploads
-    Describe(NameArgs),
+    /// Show topics' partitions: leader, replicas, offsets, Raft group, size, uploads
+    Describe(DescribeArgs),
     /// Show each partition's offset for a time
     Offsets(offsets::Args),
     /// Read a topic, and show its hot partitions, its hot keys and the sizes of its records
@@ -74,18 +79,18 @@ struct CommonArgs {
 }
 
 #[derive(clap::Args)]
-struct NameArgs {
-    /// The topic
-    topic: TopicName,
+struct DescribeArgs {
+    /// The topics: names, patterns such as 'orders.*', and exclusions such as '!orders.test'
+    #[arg(required = true, value_name = "TOPIC", value_parser = Selector::of_topic)]
+    topics: Vec<Selector>,
     #[command(flatten)]
     common: CommonArgs,
 }
 
 #[derive(clap::Args)]
 struct DeleteArgs {
-    /// The topics
-    #[arg(required = true, value_name = "TOPIC")]
-    topics: Vec<TopicName>,
+    #[command(flatten)]
+    targets: TargetArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -161,8 +166,8 @@ fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
     .args(ChangeArgs::IDS).args(RemoteArgs::IDS))]
 struct SetArgs {
-    /// The topic
-    topic: TopicName,
+    #[command(flatten)]
+    targets: TargetArgs,
     #[command(flatten)]
     changes: ChangeArgs,
     #[command(flatten)]
@@ -170,6 +175,9 @@ struct SetArgs {
     /// Number of Raft groups that the new partitions share, as in `topic create`
     #[arg(long, value_name = "N", requires = "partitions", value_parser = clap::value_parser!(u32).range(1..))]
     raft_groups: Option<u32>,
+    /// Allow --replicas to lower the number, which deletes replicas
+    #[arg(long, requires = "replicas")]
+    allow_data_loss: bool,
     #[command(flatten)]
     _immutable: ImmutableArgs,
     #[command(flatten)]
@@ -182,6 +190,9 @@ struct ChangeArgs {
     /// Add partitions until there are N. It can't be undone, and many keys change their partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     partitions: Option<u32>,
+    /// Add or remove replicas until each partition has N; they move in the background. For administrators
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    replicas: Option<u32>,
     /// How long to retain records, such as 7d or 12h; 0 = forever
     #[arg(long, value_name = "TIME", value_parser = retention_ms)]
     retention: Option<u64>,
@@ -197,7 +208,8 @@ struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    const IDS: [&str; 5] = ["partitions", "retention", "retention_ms", "retention_bytes", "max_batch_bytes"];
+    const IDS: [&str; 6] =
+        ["partitions", "replicas", "retention", "retention_ms", "retention_bytes", "max_batch_bytes"];
 }
 
 /// Parses `--retention`. It rounds up, because 0 ms means forever.
@@ -208,16 +220,12 @@ fn retention_ms(text: &str) -> Result<u64, String> {
 /// Options of `create` that can't be changed. `set` parses them only to explain the alternative.
 #[derive(clap::Args)]
 struct ImmutableArgs {
-    #[arg(long = "replicas", value_name = "N", hide = true, value_parser = reject(REPLICAS_HINT))]
-    _replicas: Option<Infallible>,
     #[arg(long = "durability", value_name = "WHICH", hide = true, value_parser = reject(DURABILITY_HINT))]
     _durability: Option<Infallible>,
     #[arg(long = "cleanup", value_name = "WHICH", hide = true, value_parser = reject(CLEANUP_HINT))]
     _cleanup: Option<Infallible>,
 }
 
-const REPLICAS_HINT: &str = "replicas are changed per partition: name the target nodes with \
- `busbar cluster move TOPIC/PARTITION --to 1,2,3`";
 const DURABILITY_HINT: &str = "a topic keeps its durability: create another topic and publish there";
 const CLEANUP_HINT: &str = "the cleanup policy is a config: `busbar topic config TOPIC --set cleanup.policy=compact`";
 
@@ -276,39 +284,19 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Changes each topic, even after a failure, and fails if any change has failed.
-async fn change_each<F>(topics: &[TopicName], verb: &str, change: impl Fn(TopicName) -> F) -> anyhow::Result<()>
-where
-    F: Future<Output = anyhow::Result<()>>,
-{
-    if let [only] = topics {
-        return change(only.clone()).await;
-    }
-
-    let mut failed = Vec::new();
-    for topic in topics {
-        // With a closed stdout, the change is made and only the report is lost.
-        if let Err(error) = change(topic.clone()).await
-            && !output::is_closed(&error)
-        {
-            output::diagnose(format_args!("error: {topic}: {}", output::explain(&error)));
-            failed.push(topic);
-        }
-    }
-
-    anyhow::ensure!(failed.is_empty(), "can't {verb} {} of {} topics: {}", failed.len(), topics.len(), list(&failed));
-    Ok(())
-}
-
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let has_remote_storage = false;
     args.remote.check(has_remote_storage)?;
 
     let admin = args.common.server.connect().await?.admin();
-    change_each(&args.topics, "create", |name| create_one(&admin, &args, name)).await
+    let names: Vec<String> = args.topics.iter().map(ToString::to_string).collect();
+    let print = |created: TopicDetails| args.common.output.print(&created, created_text);
+    Kind::Topic
+        .for_each_at_once(CREATIONS_AT_ONCE, "create", &names, |name| create_one(&admin, &args, name), print)
+        .await
 }
 
-async fn create_one(admin: &Admin, args: &CreateArgs, name: TopicName) -> anyhow::Result<()> {
+async fn create_one(admin: &Admin, args: &CreateArgs, name: &str) -> anyhow::Result<TopicDetails> {
     let stated: Vec<String> = args.configs.iter().map(|(name, _)| name.clone()).collect();
     let flags = args.remote.of_new_topic();
     let configs: BTreeMap<_, _> = flags.chain(args.configs.iter().cloned()).collect();
@@ -324,18 +312,19 @@ async fn create_one(admin: &Admin, args: &CreateArgs, name: TopicName) -> anyhow
     };
 
     let groups = args.raft_groups.unwrap_or(0);
-    let created = admin.topic_configs().create_topic_with_defaults(name.as_str(), options, groups, configs).await;
+    let created = admin.topic_configs().create_topic_with_defaults(name, options, groups, configs).await;
     let created = created.map_err(advise_on_replicas)?;
     warnings::after_creation(admin, &created, &stated).await;
 
     // A caller may be allowed to create the topic but not to describe it. The topic exists, so an error is ignored.
     let storage = storage_of(admin, &created.id).await.unwrap_or_default();
-    args.common.output.print(&TopicDetails { topic: created.into(), storage }, |TopicDetails { topic, storage }| {
-        let remote = settings_line(storage.remote.as_ref());
-        let partitions = count(topic.partitions as u64, "partition");
-        format!("created {}: {partitions}, {}{remote}", topic.name, settings_text(&topic.settings))
-    })?;
-    Ok(())
+    Ok(TopicDetails { topic: created.into(), storage })
+}
+
+fn created_text(TopicDetails { topic, storage }: &TopicDetails) -> String {
+    let remote = settings_line(storage.remote.as_ref());
+    let partitions = count(topic.partitions as u64, "partition");
+    format!("created {}: {partitions}, {}{remote}", topic.name, settings_text(&topic.settings))
 }
 
 /// Names the flag that a cluster of one node needs. The refusal has no code of its own, so its text is matched.
@@ -356,13 +345,30 @@ const GROWTH_NOTE: &str = "note: a key's new records may go to another partition
  clients of release 0.1.0: they see new partitions only after a restart, and their outbox relays and dead-letter \
  replays can lose or repeat records if they restart across this change";
 
-/// Changes remote storage first, and then the other settings. These are separate requests, so an error says which part
-/// has taken effect.
 async fn set(args: SetArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let client = args.common.server.connect().await?;
+    let names = args.targets.confirmed(&client.admin(), "change").await?;
+    Kind::Topic.for_each("change", &names, |name| set_one(&client, &args, name)).await
+}
+
+/// Changes the replicas first, because a cluster often refuses that. These are separate requests, so an error says
+/// which part has taken effect.
+async fn set_one(client: &Client, args: &SetArgs, name: &str) -> anyhow::Result<()> {
+    let Some(wanted) = args.changes.replicas else {
+        let changed = set_settings(client, args, name).await?;
+        return Ok(args.common.output.print(&changed, changed_text)?);
+    };
+
+    replicas::set(&client.admin(), name, wanted, args.allow_data_loss).await?;
+    let changed = set_settings(client, args, name).await.context("the replicas are set, but not all other settings")?;
+    Ok(args.common.output.print(&changed, changed_text)?)
+}
+
+/// Changes remote storage first, and then the other settings but the replicas.
+async fn set_settings(client: &Client, args: &SetArgs, name: &str) -> anyhow::Result<TopicDetails> {
     let admin = client.admin();
-    let name = args.topic.as_str();
-    let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
+    let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes, .. } = args.changes;
     let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
     let sets_retention = changes.retention_ms.is_some() || changes.retention_bytes.is_some();
     let before = if sets_retention { Retention::read(&admin, name).await } else { None };
@@ -372,15 +378,14 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     } else {
         set_remote(&admin, name, &args.remote, partitions, &mut changes).await?
     };
-    let mut changed = set_others(&client, name, partitions, args.raft_groups, changes).await;
+    let mut changed = set_others(client, name, partitions, args.raft_groups, changes).await;
     // Warn even after an error, because `set_remote` may have lowered the retention already.
     warn_if_lowered(&admin, name, before).await;
     if storage.remote.is_some() {
         changed = changed.context("remote storage is set, but not all other settings");
     }
 
-    args.common.output.print(&TopicDetails { topic: changed?, storage }, changed_text)?;
-    Ok(())
+    Ok(TopicDetails { topic: changed?, storage })
 }
 
 fn changed_text(TopicDetails { topic, storage }: &TopicDetails) -> String {
@@ -456,6 +461,9 @@ async fn set_remote(
 }
 
 async fn config(args: ConfigArgs) -> anyhow::Result<()> {
+    if !args.set.is_empty() || !args.reset.is_empty() {
+        args.common.server.name_cluster();
+    }
     let admin = args.common.server.connect().await?.admin();
     let configs = admin.topic_configs();
     let name = args.topic.as_str();
@@ -516,13 +524,20 @@ struct Description {
     usage: Option<Usage>,
 }
 
-async fn describe(args: NameArgs) -> anyhow::Result<()> {
+async fn describe(args: DescribeArgs) -> anyhow::Result<()> {
     let client = args.common.server.connect().await?;
+    let names = select::resolve(&client.admin(), &args.topics).await?.into_names(Kind::Topic)?;
+    let describe = |name| describe_one(&client, args.common.output, name, selection::gap_before(name, &names));
+    Kind::Topic.for_each("describe", &names, describe).await
+}
+
+async fn describe_one(client: &Client, output: OutputArgs, name: &str, gap: &str) -> anyhow::Result<()> {
     let admin = client.admin();
-    let topic = admin.describe_topic(args.topic.as_str()).await?;
-    let sets = admin.placement().partition_sets(args.topic.as_str()).await?;
+    let topic = admin.describe_topic(name).await?;
+    let sets = admin.placement().partition_sets(name).await?;
     let remote = admin.topic_configs().remote_status(&topic).await?;
-    let usage = usage::of_topic(&client, &topic).await;
+    let mut partitions = Partition::of_topic(topic.partitions.clone(), &sets, &remote);
+    let usage = usage::of_topic(client, &topic, &mut partitions).await;
 
     let description = Description {
         usage,
@@ -530,10 +545,10 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
         name: topic.name,
         settings: topic.config.unwrap_or_default().into(),
         storage: (&remote).into(),
-        partitions: Partition::of_topic(topic.partitions, &sets, &remote),
+        partitions,
     };
 
-    args.common.output.print(&description, |topic| {
+    output.print(&description, |topic| {
         let is_shared = topic.partitions.iter().any(|partition| partition.raft_group.is_some());
         let group_head = if is_shared { "raft group" } else { "" };
         let mut table = Table::new([
@@ -545,6 +560,7 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
             "high watermark",
             "moving to",
             group_head,
+            "size",
         ]);
         for partition in &topic.partitions {
             table.row([
@@ -556,10 +572,11 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
                 partition.high_watermark.to_string(),
                 list(&partition.moving_to),
                 partition.raft_group.map(|group| group.to_string()).unwrap_or_default(),
+                partition.local_bytes.map_or_else(|| "?".to_owned(), usage::size_field),
             ]);
         }
 
-        let mut text = format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings));
+        let mut text = format!("{gap}{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings));
         if let Some(settings) = &topic.storage.remote {
             text += &format!("\n{}\n{}", settings_line(Some(settings)), remote::status_text(&topic.partitions));
         }
@@ -575,12 +592,14 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
 }
 
 async fn delete(args: DeleteArgs) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
-    change_each(&args.topics, "delete", |name| delete_one(&admin, args.common.output, name)).await
+    let names = args.targets.confirmed(&admin, "delete").await?;
+    Kind::Topic.for_each("delete", &names, |name| delete_one(&admin, args.common.output, name)).await
 }
 
-async fn delete_one(admin: &Admin, output: OutputArgs, name: TopicName) -> anyhow::Result<()> {
-    admin.delete_topic(name.as_str()).await?;
-    output.print(&Deleted { deleted: name.to_string() }, |topic| format!("deleted {}", topic.deleted))?;
+async fn delete_one(admin: &Admin, output: OutputArgs, name: &str) -> anyhow::Result<()> {
+    admin.delete_topic(name).await?;
+    output.print(&Deleted { deleted: name.to_owned() }, |topic| format!("deleted {}", topic.deleted))?;
     Ok(())
 }

@@ -31,6 +31,7 @@ pub(super) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
+    args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     let trim =
         Trim { topic: args.topic.as_str(), before: args.before, partition: args.partition, dry_run: args.dry_run };

@@ -6,7 +6,7 @@ use busbar_client::Client;
 use busbar_proto::v1;
 use busbar_views::{
     policies::time_text,
-    topics::Topic,
+    topics::{Partition, Topic},
     usage::{Usage, UsageReports},
 };
 use serde::Serialize;
@@ -14,11 +14,15 @@ use serde::Serialize;
 use super::CommonArgs;
 use crate::{
     output::{self, Table, count, list},
+    selection::{Kind, Selection, Selector},
     units::rounded_size_text,
 };
 
 #[derive(clap::Args)]
 pub(super) struct ListArgs {
+    /// Only these topics: names, patterns such as 'orders.*', and exclusions such as '!orders.test'
+    #[arg(value_name = "TOPIC", value_parser = Selector::of_topic)]
+    topics: Vec<Selector>,
     /// The order; the largest topic comes first, or the one that has gone longest without a write
     #[arg(long, value_enum, default_value_t, value_name = "BY")]
     sort: Order,
@@ -41,8 +45,11 @@ struct Topics {
 }
 
 pub(super) async fn list_topics(args: ListArgs) -> anyhow::Result<()> {
+    let selection = Selection::new(Kind::Topic, args.topics)?;
     let client = args.common.server.connect().await?;
-    let listed = client.admin().list_topics().await?;
+    let mut listed = client.admin().list_topics().await?;
+    selection.narrow(&mut listed, |topic| topic.name.as_str());
+
     let mut topics: Vec<Topic> = match gather(&client, None).await {
         Some(reports) => listed.into_iter().map(|topic| reports.attach_to(topic)).collect(),
         None => listed.into_iter().map(Topic::from).collect(),
@@ -80,9 +87,16 @@ fn table(all: &Topics) -> String {
     table.to_string()
 }
 
-/// The usage of one topic. Warns if the usage is incomplete or unknown.
-pub(super) async fn of_topic(client: &Client, topic: &v1::DescribeTopicResponse) -> Option<Usage> {
-    let usage = gather(client, Some(&topic.name)).await?.of(topic);
+/// The usage of one topic. Also sets the sizes of its `partitions`. Warns if the usage is incomplete or unknown.
+pub(super) async fn of_topic(
+    client: &Client,
+    topic: &v1::DescribeTopicResponse,
+    partitions: &mut [Partition],
+) -> Option<Usage> {
+    let reports = gather(client, Some(&topic.name)).await?;
+    reports.attach_sizes(&topic.id, partitions);
+
+    let usage = reports.of(topic);
     warn_if_incomplete(std::iter::once(&usage));
     Some(usage)
 }
@@ -102,10 +116,13 @@ async fn gather(client: &Client, topic: Option<&str>) -> Option<UsageReports> {
     reports.ok()
 }
 
+/// A size without a space, so that it is one field for `awk`.
+pub(super) fn size_field(bytes: u64) -> String {
+    rounded_size_text(bytes as f64).replace(' ', "")
+}
+
 /// The size, the size on all nodes, the records and the last write. An incomplete figure ends with `?`.
 fn figures(usage: &Usage, partitions: usize) -> [String; 4] {
-    // Without the space, a size is one field for `awk`.
-    let size = |bytes: u64| rounded_size_text(bytes as f64).replace(' ', "");
     let from_leaders = |figure: String| match usage.reported_partitions {
         0 => "?".to_owned(),
         reported if reported == partitions => figure,
@@ -114,8 +131,8 @@ fn figures(usage: &Usage, partitions: usize) -> [String; 4] {
     let replicas_mark = if usage.missing_nodes.is_empty() { "" } else { "?" };
 
     [
-        from_leaders(size(usage.local_bytes)),
-        size(usage.replica_bytes) + replicas_mark,
+        from_leaders(size_field(usage.local_bytes)),
+        size_field(usage.replica_bytes) + replicas_mark,
         from_leaders(usage.records.to_string()),
         from_leaders(usage.last_write_ms.map_or_else(|| "-".to_owned(), time_text)),
     ]
