@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
+    contact::ContactMonitor,
     credit::Credit,
     cursor::Cursor,
     followers,
@@ -107,6 +108,7 @@ pub struct FetchHandler {
     subscriptions: Arc<Semaphore>,
     throttle: Arc<ReadThrottle>,
     read_ahead: ReadAheadBuffer,
+    contacts: Arc<ContactMonitor>,
 }
 
 impl FetchHandler {
@@ -114,7 +116,15 @@ impl FetchHandler {
         let read_ahead =
             ReadAheadBuffer::new(node.config.limits.untaken_bytes.as_usize() / READ_AHEAD_DIVISOR, READ_AHEAD_TIMEOUT);
         let subscriptions = Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX));
-        Self { throttle: Arc::new(ReadThrottle::new(node.clone())), node, authorizer, subscriptions, read_ahead }
+        let contacts = ContactMonitor::start(&node);
+        Self {
+            throttle: Arc::new(ReadThrottle::new(node.clone())),
+            node,
+            authorizer,
+            subscriptions,
+            read_ahead,
+            contacts,
+        }
     }
 
     /// Counts a subscription against the node's limit until the permit is dropped.
@@ -205,9 +215,10 @@ impl FetchHandler {
         }
 
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
-        let Self { node, throttle, read_ahead, .. } = self;
+        let Self { node, throttle, read_ahead, contacts, .. } = self;
         let counters = &*node.metrics.topic(topic);
-        let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, counters, any_replica };
+        let subscription =
+            Subscription { node, context, throttle, read_ahead, contacts, credit, sink, counters, any_replica };
         let reader =
             reader.filtered(filter).reading_thinned(support.batches.thinned).reading_large(support.batches.large);
         subscription.run(reader, &replica, support.log_starts).await

@@ -7,6 +7,7 @@
 //! credit, which must then rise above zero again. A slow consumer costs its credit, the capacity of its sink and a part
 //! of the read-ahead buffer. Nothing is read for a connection that does not receive.
 
+mod contact;
 mod credit;
 mod cursor;
 mod followers;

@@ -3,12 +3,13 @@
 //! A read needs credit and a slot (a place in the send queue, the sink). The read returns runs. Holding an oversized
 //! batch also needs a node-wide turn. Whatever can't be sent is dropped, and the reader rewinds to read it again.
 
-use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use busbar_proto::{Offset, Reason, Refusal, limits};
 use futures::FutureExt as _;
 
 use super::{
+    contact::{ContactMonitor, require_contact},
     credit::Credit,
     cursor::CONTACT_CHECK_INTERVAL,
     followers::require_not_lagging,
@@ -20,11 +21,10 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
-    env::clock::deadline_after,
     partition::{
         Replica,
         reader::{Reader, Run},
-        sequencer::{no_leader, not_leader},
+        sequencer::not_leader,
     },
     raft::LeadershipWatch,
     service::RequestContext,
@@ -43,6 +43,7 @@ pub(super) struct Subscription<'a, S> {
     pub(super) context: &'a RequestContext,
     pub(super) throttle: &'a ReadThrottle,
     pub(super) read_ahead: &'a ReadAheadBuffer,
+    pub(super) contacts: &'a ContactMonitor,
     pub(super) credit: &'a Credit,
     pub(super) sink: &'a S,
     pub(super) counters: &'a TopicCounters,
@@ -130,8 +131,7 @@ impl<S: FetchSink> Subscription<'_, S> {
         // The client is told only once each time that it reaches the end.
         let mut has_reported_end = false;
         let mut awaited_turn: Option<S::Turn> = None;
-        // Postponing a timer is cheaper than creating one.
-        let mut contact_check = pin!(tokio::time::sleep(CONTACT_CHECK_INTERVAL));
+        let contact = self.contacts.watch(reader.replica().group().watch_leadership());
         loop {
             let (bytes, slot) = self.ready(pacer).await?;
             // A download from the object store may take long, so the slot is given back meanwhile.
@@ -195,11 +195,11 @@ impl<S: FetchSink> Subscription<'_, S> {
 
             // At the end of the log, wait for new records. If none come, check that this replica can still get any.
             has_reported_end = true;
-            contact_check.as_mut().reset(deadline_after(CONTACT_CHECK_INTERVAL));
             tokio::select! {
                 biased;
                 readable = reader.readable() => readable?,
-                () = &mut contact_check => require_contact(self.node, &reader.replica().group().watch_leadership())?,
+                Err(refusal) = self.credit.available() => return Err(refusal),
+                () = contact.check_due() => require_contact(self.node, &contact.leadership)?,
             }
         }
     }
@@ -322,13 +322,6 @@ async fn lagging(node: &LocalNode, replica: &Replica) -> Refusal {
             checked => has_lagged = checked.is_err(),
         }
     }
-}
-
-/// A follower without a leader, or a leader without a quorum, receives no new records. Its subscribers should move to
-/// another replica.
-fn require_contact(local: &LocalNode, leadership: &LeadershipWatch) -> Result<(), Refusal> {
-    let is_alive = |node| local.leaders.is_alive(node, local.clock.now());
-    if leadership.receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
 }
 
 fn replica_stopped() -> Refusal {
