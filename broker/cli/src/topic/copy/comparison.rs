@@ -20,6 +20,8 @@ pub(super) struct Comparison {
     pub(super) missing: u64,
     /// Records of the target that are doubles, differ from their original, or are no copies of selected records.
     pub(super) unexpected: u64,
+    /// Copies whose original the source has lost since.
+    pub(super) orphans: u64,
     /// Records that their timestamp leaves out, although they lie between selected ones.
     pub(super) out_of_order: u64,
 }
@@ -88,14 +90,15 @@ impl Comparison {
             previous_origin = Some(origin);
             groups.iter_mut().for_each(|group| group.pass(copy.partition(), origin, copy.offset()));
 
-            // If no original has this offset, the source has lost the record since it was copied.
-            while let Some(passed) = original.take_if(|original| original.offset() <= origin) {
-                if passed.offset() < origin {
-                    self.missing += 1;
-                } else if !has_same_content(&passed, &copy) {
-                    self.unexpected += 1;
-                }
+            while original.as_ref().is_some_and(|original| original.offset() < origin) {
+                self.missing += 1;
                 original = originals.next().await?;
+            }
+            if let Some(paired) = original.take_if(|original| original.offset() == origin) {
+                self.unexpected += u64::from(!has_same_content(&paired, &copy));
+                original = originals.next().await?;
+            } else {
+                self.orphans += 1;
             }
         }
 

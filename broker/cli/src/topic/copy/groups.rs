@@ -4,8 +4,8 @@
 //! behind the copies of the records before its committed offset. It repeats what it had finished out of order.
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Admin, Reason, v1};
-use busbar_proto::GroupName;
+use busbar_client::{Admin, GroupProgress, Reason, v1};
+use busbar_proto::{GroupName, replay_topic::ReplayTopic};
 use serde::Serialize;
 
 use crate::output::{diagnose, list, printable};
@@ -15,6 +15,9 @@ pub(super) struct Group {
     pub(super) group: String,
     /// One for each partition, in order.
     partitions: Vec<Position>,
+    /// Whether dead letters of the source were replayed to the group, and are not finished.
+    #[serde(skip)]
+    has_replays: bool,
 }
 
 #[derive(Serialize)]
@@ -35,6 +38,11 @@ impl Group {
         let mut groups = Vec::new();
         for name in names {
             let mut states = admin.describe_group(name.as_str()).await?.partitions;
+            let has_replays = states.iter().any(|state| {
+                let is_replay =
+                    ReplayTopic::origin_for(&state.topic, name.as_str()).is_some_and(|origin| origin == source.name);
+                is_replay && GroupProgress::of(state).lag != Some(0)
+            });
             states.retain(|state| state.topic_id == source.id);
             ensure!(!states.is_empty(), "group {name} does not read {}", source.name);
 
@@ -44,7 +52,7 @@ impl Group {
                 Position { partition, from: committed.map_or(0, |committed| committed.offset), to: 0 }
             };
             let partitions = (0..source.partitions.len() as u32).map(position).collect();
-            groups.push(Self { group: name.to_string(), partitions });
+            groups.push(Self { group: name.to_string(), partitions, has_replays });
         }
         Ok(groups)
     }
@@ -60,6 +68,11 @@ impl Group {
     /// Sets the group's offsets in the target. Those in other topics stay.
     pub(super) async fn store(&self, admin: &Admin, target: &v1::DescribeTopicResponse) -> anyhow::Result<()> {
         let name = self.group.as_str();
+        if self.has_replays {
+            diagnose(format_args!(
+                "warning: group {name} has unfinished replays of dead letters, which are not copied"
+            ));
+        }
         match admin.describe_group(name).await {
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => admin.create_group(name).await?,
             described => drop(described?),

@@ -9,6 +9,9 @@
 mod comparison;
 mod groups;
 mod settings;
+mod watch;
+
+use std::time::SystemTime;
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, CopyScope, Reason, ShadowStats, target::Contexts, v1};
@@ -62,6 +65,7 @@ pub(super) struct Args {
 struct Plan {
     source_id: String,
     target_id: String,
+    started_ms: u64,
     /// An age is resolved once, or each run would select other records.
     part: Part,
 }
@@ -157,10 +161,13 @@ impl<'a> Topics<'a> {
 
     async fn copy(&self, plan: &Plan, scope: &CopyScope) -> anyhow::Result<ShadowStats> {
         let Self { from, to, .. } = self;
-        let scope = CopyScope { note: serde_json::to_string(plan)?, ..scope.clone() };
-        let follower = self.target.copy_from(&self.source, from, to, scope).build().await?;
+        let noted = CopyScope { note: serde_json::to_string(plan)?, ..scope.clone() };
+        let follower = self.target.copy_from(&self.source, from, to, noted).build().await?;
         diagnose(format_args!("copying {from} to {to}; after an interruption, the same command continues"));
-        Ok(follower.run(std::future::pending()).await?)
+        tokio::select! {
+            stats = follower.run(std::future::pending()) => Ok(stats?),
+            never = watch::watch(self, scope) => match never {},
+        }
     }
 }
 
@@ -179,7 +186,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     check_pair(&source.topic, &target.topic)?;
 
     let [source_id, target_id] = [&source, &target].map(|stored| topic_id_text(&stored.topic.id));
-    let plan = topics.plan(Plan { source_id, target_id, part: part.clone() }, &target).await?;
+    let plan = topics.plan(Plan { source_id, target_id, started_ms: now_ms(), part: part.clone() }, &target).await?;
     let part = plan.as_ref().map_or(&part, |plan| &plan.part);
     let scope = part.scope(source.offsets_of(&topics.source, part).await?);
     let stats = match &plan {
@@ -198,6 +205,15 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
          choose another name, or delete {to}",
         count(copies, "record")
     );
+
+    // Compaction may have removed a tombstone before it was read, after an earlier value of its key had been copied.
+    let duration_ms = plan.as_ref().map_or(0, |plan| now_ms().saturating_sub(plan.started_ms));
+    if comparison.orphans > 0 && settings.may_drop_tombstones_within(duration_ms) {
+        diagnose(format_args!(
+            "warning: the copy has taken longer than {from} keeps tombstones, so {to} may have keys that were deleted \
+             meanwhile; raise delete.retention.ms, and copy again"
+        ));
+    }
 
     for group in &groups {
         group.store(&target_admin, &target.topic).await?;
@@ -225,6 +241,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     Ok(args.common.output.print(&result, text)?)
 }
 
+fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
 fn check_pair(source: &v1::DescribeTopicResponse, target: &v1::DescribeTopicResponse) -> anyhow::Result<()> {
     if source.id == target.id {
         return Err(UsageError::new("FROM and TO are the same topic: choose another name, or --to-context").into());
@@ -250,9 +270,8 @@ fn warn_of_omissions(source: &Stored, part: &Part, comparison: &Comparison, stat
         diagnose(format_args!("warning: left out {records} with a timestamp outside the range, between copied ones"));
     }
 
-    let cleanup = source.topic.config.unwrap_or_default().cleanup();
     let has_end = part.until.offset.is_some() || part.until.time_ms.is_some();
-    if has_end && matches!(cleanup, v1::Cleanup::Compact | v1::Cleanup::Both) {
+    if has_end && source.topic.config.as_ref().is_some_and(settings::is_compacted) {
         diagnose(
             "warning: the source is compacted, so a key that has changed since --until may lack its earlier value",
         );
@@ -294,9 +313,10 @@ mod tests {
     fn the_stored_form_of_a_plan_does_not_change() {
         let from = Bound { text: "7".to_owned(), offset: Some(7), time_ms: None };
         let until = Bound { text: "1h".to_owned(), offset: None, time_ms: Some(9) };
-        let plan = Plan { source_id: "a".to_owned(), target_id: "b".to_owned(), part: Part { from, until } };
+        let plan =
+            Plan { source_id: "a".to_owned(), target_id: "b".to_owned(), started_ms: 5, part: Part { from, until } };
         let stored = concat!(
-            r#"{"source_id":"a","target_id":"b","part":{"from":{"text":"7","offset":7,"time_ms":null},"#,
+            r#"{"source_id":"a","target_id":"b","started_ms":5,"part":{"from":{"text":"7","offset":7,"time_ms":null},"#,
             r#""until":{"text":"1h","offset":null,"time_ms":9}}}"#
         );
         assert_eq!(serde_json::to_string(&plan).unwrap(), stored);

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use busbar_broker::service::topic_configs::{
     IGNORED_CONFIGS,
-    keys::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, UPLOAD_WITHIN_MS},
+    keys::{
+        DELETE_RETENTION_MS, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES, REMOTE_STORAGE,
+        UPLOAD_WITHIN_MS,
+    },
 };
 use busbar_client::{Admin, Cleanup, Durability, TopicOptions, v1};
 use busbar_proto::limits::LARGE_BATCH_BYTES_MAX;
@@ -25,19 +28,26 @@ pub(super) struct Settings {
     config: v1::TopicConfig,
     remote: BTreeMap<String, String>,
     deferred: BTreeMap<String, String>,
+    tombstone_retention_ms: u64,
 }
 
 impl Settings {
     pub(super) async fn read(admin: &Admin, source: &v1::DescribeTopicResponse) -> anyhow::Result<Self> {
         let config = source.config.unwrap_or_default();
         let mut entries = admin.topic_configs().describe(source.name.as_str()).await?;
+        let tombstone_retention = entries.iter().find(|entry| entry.name == DELETE_RETENTION_MS);
+        let tombstone_retention_ms = tombstone_retention.and_then(|entry| entry.value.parse().ok()).unwrap_or(0);
         entries.retain(|entry| !entry.is_default && entry.name != IGNORED_CONFIGS && entry.name != MIN_INSYNC_REPLICAS);
 
         let configs = entries.into_iter().map(|entry| (entry.name, entry.value));
         let (remote, mut deferred): (BTreeMap<_, _>, BTreeMap<_, _>) =
             configs.partition(|(name, _)| REMOTE_CONFIGS.contains(&name.as_str()));
         deferred.insert(MAX_MESSAGE_BYTES.to_owned(), config.max_batch_bytes.to_string());
-        Ok(Self { partitions: source.partitions.len() as u32, config, remote, deferred })
+        Ok(Self { partitions: source.partitions.len() as u32, config, remote, deferred, tombstone_retention_ms })
+    }
+
+    pub(super) fn may_drop_tombstones_within(&self, duration_ms: u64) -> bool {
+        is_compacted(&self.config) && duration_ms > self.tombstone_retention_ms
     }
 
     /// Creates an open target. Another cluster may have fewer nodes and no bucket, so it decides on both.
@@ -81,10 +91,13 @@ impl Settings {
     }
 }
 
+pub(super) fn is_compacted(config: &v1::TopicConfig) -> bool {
+    matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both)
+}
+
 pub(super) fn is_open(target: &v1::DescribeTopicResponse) -> bool {
     target.config.is_some_and(|config| {
-        let is_compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
         let has_retention = config.retention_bytes > 0 || config.retention_ms > 0;
-        config.max_batch_bytes == LARGE_BATCH_BYTES_MAX && !is_compacted && !has_retention
+        config.max_batch_bytes == LARGE_BATCH_BYTES_MAX && !is_compacted(&config) && !has_retention
     })
 }
