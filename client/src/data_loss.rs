@@ -49,6 +49,15 @@ pub enum LossWarning<'a> {
         /// The number of such records so far.
         records: u64,
     },
+    /// Records have a time in early 1970, which is probably a number of seconds.
+    TimeInSeconds {
+        /// The records' topic.
+        topic: &'a str,
+        /// `timestamp`, or the name of the header with the time.
+        field: &'a str,
+        /// The number of such records so far.
+        records: u64,
+    },
     /// A topic's retention time or size was lowered.
     LowerRetention {
         /// The topic.
@@ -105,6 +114,11 @@ impl fmt::Display for LossWarning<'_> {
                 f,
                 "groups and queues ignore the header {header} of a record of topic {topic}, because it is not a number \
                  of Unix milliseconds ({records} so far); `busbar pub --deliver-at` and `--ttl` write valid times"
+            ),
+            Self::TimeInSeconds { topic, field, records } => write!(
+                f,
+                "the {field} of a record of topic {topic} is in 1970, so it has long passed ({records} so far); it looks \
+                 like Unix seconds, but must be milliseconds"
             ),
             Self::LowerRetention { topic } => write!(
                 f,

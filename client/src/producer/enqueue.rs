@@ -48,7 +48,7 @@ const STICKY_BATCHES: u64 = 3;
 const SPLIT_BACKLOG_BYTES: u64 = 512 << 10;
 const SPLIT_LINGER: Duration = Duration::from_millis(20);
 
-/// Counts and logs a record that is removed or expires before it is due, or whose times can't be parsed.
+/// Counts and logs a record that is removed or expires before it is due, or whose times are malformed.
 pub(super) fn check_delay(core: &Core, record: &Record) {
     // Shadow copies may be lost by design.
     if core.options.role == Role::Shadow {
@@ -61,6 +61,11 @@ pub(super) fn check_delay(core: &Core, record: &Record) {
             header,
             records,
         });
+    }
+
+    if let Some(field) = record.time_in_seconds() {
+        let topic = &core.topic.name;
+        core.counters.times_in_seconds.add(|records| LossWarning::TimeInSeconds { topic, field, records });
     }
 
     if let Some(delay) = record.delay(|| core.cluster.time_ms_unless_wrong()) {

@@ -80,6 +80,7 @@ pub(crate) struct Counters {
     pub(super) long_delays: LongDelays,
     pub(super) early_expiries: LossCounter,
     pub(super) malformed_times: LossCounter,
+    pub(super) times_in_seconds: LossCounter,
 }
 
 impl Counters {

@@ -220,6 +220,19 @@ impl Record {
         None
     }
 
+    /// The name of a time that has ten digits. As seconds it is after 2001, and as milliseconds in early 1970.
+    pub(crate) fn time_in_seconds(&self) -> Option<&'static str> {
+        let has_ten_digits = |time: i64| (1_000_000_000..10_000_000_000).contains(&time);
+        for (header, field) in [(DELIVER_AT, self.deliver_at), (EXPIRES_AT, self.expires_at)] {
+            if let Some(ScheduleTime::AtMs(time)) = field.or_else(|| self.time_header(header))
+                && has_ten_digits(time)
+            {
+                return Some(header);
+            }
+        }
+        self.timestamp_ms.is_some_and(has_ten_digits).then_some("timestamp")
+    }
+
     fn time_header(&self, header: &str) -> Option<ScheduleTime> {
         let (_, text) = self.headers.iter().rfind(|(name, _)| name == header)?;
         times::parse(text).map(ScheduleTime::AtMs)
