@@ -6,7 +6,6 @@ use std::{
 };
 
 use busbar_client::{Client, ClientError, Staleness, v1};
-use busbar_proto::TopicName;
 
 use crate::output::list;
 
@@ -19,15 +18,22 @@ pub(crate) fn outage_text(error: &impl Display) -> String {
 }
 
 /// What keeps the topic from being used; `None` if all its partitions have a leader within reach.
-pub(crate) async fn problem(client: &Client, topic: &TopicName) -> Option<String> {
+pub(crate) async fn problem(client: &Client, topic: &str) -> Option<String> {
     // `Staleness::allow` lets a node respond without asking a quorum, which may be what is missing.
-    match Staleness::allow(client.admin().describe_topic(topic.as_str())).await {
+    match Staleness::allow(client.admin().describe_topic(topic)).await {
         Ok(topic) => match leaderless(&topic.partitions) {
             None => unreachable_leader(client, &topic.partitions).await,
             problem => problem,
         },
         Err(error) => Some(outage_text(&error)),
     }
+}
+
+/// Like [`problem`], for a reader that has asked the leaders for these `states`. A leader that did not respond is missing
+/// there, and only the cluster's view tells whether it is down or out of this client's reach.
+pub(crate) async fn problem_in(client: &Client, topic: &str, states: &[v1::PartitionState]) -> Option<String> {
+    let unanswered = leaderless(states)?;
+    Some(problem(client, topic).await.unwrap_or(unanswered))
 }
 
 /// Names a leader that the cluster reaches, and this client does not.
@@ -48,7 +54,7 @@ async fn unreachable_leader(client: &Client, states: &[v1::PartitionState]) -> O
 }
 
 /// Names the partitions without a leader, if there are any.
-pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
+fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
     let partitions: Vec<_> = states.iter().filter(|state| state.leader == 0).map(|state| state.partition).collect();
     let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
     (!partitions.is_empty()).then(|| {

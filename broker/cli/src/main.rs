@@ -36,6 +36,7 @@ mod output;
 mod policy;
 mod private_file;
 mod progress;
+mod protobuf;
 mod publish;
 mod push;
 mod rack;

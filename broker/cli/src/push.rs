@@ -159,6 +159,7 @@ fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let options = args.options().map_err(|error| UsageError::new(error.to_string()))?;
+    subscribe::check_start(args.from);
     logging::start(args.log_format)?;
 
     // One thread, because passing a request between threads costs more than making it.

@@ -62,6 +62,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     output::report_data_loss();
+    subscribe::check_start(args.from);
     let mut signals = ShutdownSignals::listen()?;
     let mut responder = tokio::select! {
         biased;

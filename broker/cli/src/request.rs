@@ -1,13 +1,20 @@
 //! `busbar request`: publishes one request and prints its reply.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    io::{self, IsTerminal as _},
+    process::ExitCode,
+    time::Duration,
+};
 
+use anyhow::{Context as _, ensure};
 use busbar_client::{Record, RequestError};
-use busbar_proto::TopicName;
+use busbar_proto::{TopicName, limits};
 use bytes::Bytes;
+use tokio::io::AsyncReadExt as _;
 
 use crate::{
-    output::{self, OutputArgs},
+    output::{self, OutputArgs, UsageError},
+    protobuf::ProtoArgs,
     publish,
     record::PrintArgs,
     server::ServerArgs,
@@ -19,8 +26,8 @@ use crate::{
 pub(crate) struct Args {
     /// The topic
     topic: TopicName,
-    /// The request's value
-    message: String,
+    /// The request's value [default: all of stdin]
+    message: Option<String>,
     /// How long to wait for the reply
     #[arg(long, default_value = "2s", value_name = "TIME", value_parser = units::duration)]
     timeout: Duration,
@@ -36,6 +43,11 @@ pub(crate) struct Args {
     /// Topic for the reply, which must exist [default: TOPIC.replies, created if missing]
     #[arg(long, value_name = "TOPIC")]
     reply_topic: Option<TopicName>,
+    #[command(flatten)]
+    protobuf: ProtoArgs,
+    /// The reply's Protobuf message, which is printed as JSON [default: print the reply as it is]
+    #[arg(long, value_name = "NAME", requires = "proto")]
+    reply_message: Option<String>,
     #[command(flatten)]
     printing: PrintArgs,
     #[command(flatten)]
@@ -55,7 +67,21 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn request(args: Args) -> anyhow::Result<ExitCode> {
-    let Args { topic, message, timeout, key, headers, partition, reply_topic, printing, server, output } = args;
+    let request_schema = args.protobuf.schema()?;
+    let reply_schema = match &args.reply_message {
+        Some(name) => args.protobuf.schema_of(Some(name))?,
+        None => None,
+    };
+
+    let Args { topic, message, timeout, key, headers, partition, reply_topic, printing, server, output, .. } = args;
+    let mut value = match message {
+        Some(message) => Bytes::from(message),
+        None => read_stdin().await?,
+    };
+    if let Some(schema) = request_schema {
+        value = schema.encode(&value, None)?;
+    }
+
     let client = server.connect().await?;
     let mut builder = client.requester(topic.as_str());
     if let Some(reply_topic) = reply_topic {
@@ -66,7 +92,7 @@ async fn request(args: Args) -> anyhow::Result<ExitCode> {
     let record = Record {
         partition,
         key: key.map(Bytes::from),
-        value: message.into(),
+        value,
         headers: headers.into_iter().map(|(name, value)| (name, Bytes::from(value))).collect(),
         ..Record::default()
     };
@@ -79,6 +105,26 @@ async fn request(args: Args) -> anyhow::Result<ExitCode> {
         }
         Err(error) => return Err(error.into()),
     };
-    printing.print(&reply, output)?;
+    match reply_schema.filter(|_| !reply.is_null()) {
+        Some(schema) => {
+            let json = schema.decode(reply.value()).context("can't decode the reply")?;
+            printing.print_decoded(&reply, &json, output)?;
+        }
+        None => printing.print(&reply, output)?,
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The exact bytes of stdin.
+async fn read_stdin() -> anyhow::Result<Bytes> {
+    let missing = || UsageError::new("give the request's value as an argument or on stdin; '' is an empty one");
+    ensure!(!io::stdin().is_terminal(), missing());
+
+    let limit = limits::LARGE_BATCH_BYTES_MAX as u64;
+    let mut value = Vec::new();
+    tokio::io::stdin().take(limit + 1).read_to_end(&mut value).await.context("can't read stdin")?;
+    ensure!(value.len() as u64 <= limit, "stdin has more than {}, the limit for one record", units::size_text(limit));
+    // A script that forgot the value, or whose pipe failed, must not send a request.
+    ensure!(!value.is_empty(), missing());
+    Ok(value.into())
 }

@@ -20,6 +20,18 @@ pub fn time_hint(offset: u64) -> Option<String> {
     })
 }
 
+/// Whether a time in Unix milliseconds has not come yet.
+pub fn is_future(time_ms: i64) -> bool {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u128::try_from(time_ms).is_ok_and(|time_ms| time_ms > now.as_millis())
+}
+
+/// The warning for a start in the future, which is usually a local time without its zone.
+pub fn future_warning(start: StartAt) -> Option<&'static str> {
+    matches!(start, StartAt::Time(time_ms) if is_future(time_ms))
+        .then_some("the time is in the future, so it means latest; check the time zone")
+}
+
 fn parse_relative_to(text: &str, now: SystemTime) -> Result<StartAt, String> {
     let at = |time: SystemTime| match time.duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => Ok(StartAt::Time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))),

@@ -1,9 +1,6 @@
 //! Plans and applies a reset of a group's offsets: to a position, to another group's offsets, or to saved offsets.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_client::{Admin, ClientError, GroupProgress, LossWarning, StartAt};
 use busbar_proto::{
@@ -15,7 +12,10 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{position::time_hint, topics::topic_id_text};
+use super::{
+    position::{future_warning, time_hint},
+    topics::topic_id_text,
+};
 
 /// How many partitions are asked for their offsets at once.
 const LOOKUPS_MAX: usize = 16;
@@ -165,16 +165,12 @@ impl Reset {
         let lookups: Vec<_> = current.iter().map(|state| resolve(admin, to, state.clone())).collect();
         self.offsets = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
 
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         match to {
             StartAt::Offset(offset) if offset > 0 && current.len() > 1 => self.warnings.push(format!(
                 "offset {offset} is a different record in each of {} partitions; name one partition, or a time",
                 current.len()
             )),
-            StartAt::Time(time_ms) if u128::try_from(time_ms).is_ok_and(|time_ms| time_ms > now_ms) => {
-                self.warnings.push("the time is in the future, so it means latest; check the time zone".into());
-            }
-            _ => {}
+            _ => self.warnings.extend(future_warning(to).map(str::to_owned)),
         }
         Ok(())
     }

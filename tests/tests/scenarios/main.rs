@@ -90,6 +90,7 @@ mod readiness;
 mod recipes;
 mod reclaim;
 mod record_commands;
+mod record_search;
 mod released;
 mod released_buckets;
 mod released_interface;

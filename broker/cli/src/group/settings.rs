@@ -202,6 +202,9 @@ async fn start_of_topics(client: &Client, args: &Args) -> anyhow::Result<StartAt
 async fn warn_of_likely_mistakes(client: &Client, args: &Args) {
     let group = args.name.group.as_str();
     let changes = args.changes();
+    if let Some(Start::Time(time_ms)) = args.from {
+        crate::subscribe::check_start(StartAt::Time(time_ms));
+    }
     if changes.is_empty() && args.from.is_none() {
         return;
     }

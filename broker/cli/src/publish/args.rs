@@ -9,9 +9,12 @@ use bytes::Bytes;
 use super::{
     format::{Content, RecordParser, separator},
     lines::{Split, Splitter},
+    pace::{self, Pace},
+    positions::Positions,
 };
 use crate::{
     output::{OutputArgs, UsageError},
+    protobuf::ProtoArgs,
     server::ServerArgs,
     units,
 };
@@ -92,6 +95,17 @@ pub(crate) struct Args {
     /// Publish under this producer name, which fences any earlier producer of that name
     #[arg(long, value_name = "NAME", value_parser = producer_name)]
     producer_name: Option<String>,
+    /// Publish at most this many records per second, such as 100 or 0.5
+    #[arg(long = "rate", value_name = "N", value_parser = pace::interval)]
+    interval: Option<Duration>,
+    /// Print TOPIC/PARTITION/OFFSET for each stored record, as `busbar why` takes it
+    #[arg(long)]
+    pub(super) positions: bool,
+    #[command(flatten)]
+    protobuf: ProtoArgs,
+    /// Write Confluent's framing, with this id of the schema in the registry
+    #[arg(long, value_name = "ID", requires = "proto")]
+    schema_id: Option<u32>,
     #[command(flatten)]
     pub(super) server: ServerArgs,
     #[command(flatten)]
@@ -128,7 +142,15 @@ impl Args {
         }
     }
 
-    pub(super) fn parser(&self) -> RecordParser {
+    pub(super) fn pace(&self) -> Pace {
+        Pace::new(self.interval)
+    }
+
+    pub(super) fn positions(&self) -> Positions {
+        Positions::new(self.positions.then_some(self.output.format))
+    }
+
+    pub(super) fn parser(&self) -> Result<RecordParser, UsageError> {
         let content = match self.input {
             InputFormat::Json => Content::Json { keep_partitions: self.keep_partitions },
             _ => self.key_separator.clone().map_or(Content::Value, Content::KeyAndValue),
@@ -147,7 +169,12 @@ impl Args {
         let mut parser = RecordParser::new(content, template);
         // Warn of input that looks like another format, but only if it is read in the default way.
         parser.checks_format = self.input == InputFormat::Lines && self.delimiter.is_none() && self.messages.is_empty();
-        parser
+        parser.schema = self.protobuf.schema()?;
+        parser.schema_id = self.schema_id;
+        // Between JSON documents, a blank line means nothing. An empty argument or file is a mistake.
+        let has_lines = self.input == InputFormat::Lines && self.messages.is_empty() && !self.tombstone;
+        parser.skips_blank_lines = has_lines && parser.schema.is_some();
+        Ok(parser)
     }
 
     pub(super) fn producer(&self, client: &Client) -> ProducerBuilder {

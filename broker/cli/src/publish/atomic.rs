@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow};
-use busbar_client::{Client, Transaction, TransactionOutcome, TransactionalProducer};
+use anyhow::{Context, anyhow, ensure};
+use busbar_client::{Client, Delivery, Transaction, TransactionOutcome, TransactionalProducer};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Args, input::Input};
+use super::{Args, format::RecordParser, input::Input};
 use crate::{
     availability::outage_text,
     output::{self, Format, count},
@@ -23,6 +23,8 @@ use crate::{
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long the command waits for its abort. The transaction's timeout aborts it otherwise.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most records whose positions are held until the commit.
+const POSITIONS_MAX: usize = 1_000_000;
 
 #[derive(Default, Serialize)]
 struct Summary {
@@ -44,19 +46,22 @@ enum Outcome {
 struct Run<'a> {
     args: &'a Args,
     input: Input,
+    parser: RecordParser,
     partitions: u32,
+    /// With `--positions`: each line's number and its record.
+    deliveries: Vec<(u64, Delivery)>,
     summary: Summary,
 }
 
 pub(super) async fn run(
     client: &Client,
     args: &Args,
-    (input, partitions): (Input, u32),
+    (input, parser, partitions): (Input, RecordParser, u32),
     mut signals: ShutdownSignals,
 ) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     let mut producer = None;
-    let mut run = Run { args, input, partitions, summary: Summary::default() };
+    let mut run = Run { args, input, parser, partitions, deliveries: Vec::new(), summary: Summary::default() };
     let published = tokio::select! {
         biased;
         () = signals.next() => Err(anyhow!("interrupted by a signal")),
@@ -68,6 +73,14 @@ pub(super) async fn run(
     }
     if let Err(error) = &published {
         output::diagnose(format_args!("error: {}", outage_text(&output::explain(error))));
+    }
+
+    // The records of an aborted transaction have positions too, but no reader sees them.
+    let mut positions = args.positions();
+    if published.is_ok() {
+        for (line, delivery) in run.deliveries {
+            positions.print(line, &delivery.await?);
+        }
     }
 
     let summary = Summary { seconds: started.elapsed().as_secs_f64(), ..run.summary };
@@ -83,6 +96,7 @@ pub(super) async fn run(
             "either all of {name} was published or none of it; read the topic before you publish it again"
         )),
     }
+    positions.finish()?;
     Ok(if published.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -121,12 +135,20 @@ impl Run<'_> {
     }
 
     async fn send_all(&mut self, transaction: &mut Transaction<'_>) -> anyhow::Result<()> {
-        let mut parser = self.args.parser();
+        let mut pace = self.args.pace();
         while let Some(line) = self.input.peek().await? {
             let place = || format!("{}, line {}", self.input.name, line.number);
-            if let Some(record) = parser.parse(&line, || self.partitions).with_context(place)? {
+            if let Some(record) = self.parser.parse(&line, || self.partitions).with_context(place)? {
+                pace.wait().await;
                 // The commit waits for the delivery.
-                drop(transaction.send(self.args.topic.as_str(), record).await.with_context(place)?);
+                let delivery = transaction.send(self.args.topic.as_str(), record).await.with_context(place)?;
+                if self.args.positions {
+                    ensure!(
+                        self.deliveries.len() < POSITIONS_MAX,
+                        "--positions takes {POSITIONS_MAX} records with --atomic"
+                    );
+                    self.deliveries.push((line.number, delivery));
+                }
                 self.summary.records += 1;
             }
             self.input.advance();

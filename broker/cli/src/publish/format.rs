@@ -7,7 +7,7 @@ use busbar_client::Record;
 use bytes::Bytes;
 
 use super::{json, lines::Line, mistakes};
-use crate::{output, record::line_of};
+use crate::{output, protobuf::Schema, record::line_of};
 
 /// How many different unknown JSON keys are reported.
 const UNKNOWN_KEYS_MAX: usize = 16;
@@ -32,15 +32,35 @@ pub(super) struct RecordParser {
     unknown_keys: BTreeSet<String>,
     /// Whether to warn of a line that suggests another `--input`. The first warning turns this off.
     pub(super) checks_format: bool,
+    /// The Protobuf message that each value is converted to from JSON, and the id for Confluent's framing.
+    pub(super) schema: Option<Schema>,
+    pub(super) schema_id: Option<u32>,
+    pub(super) skips_blank_lines: bool,
 }
 
 impl RecordParser {
     pub(super) fn new(content: Content, template: Record) -> Self {
-        Self { content, template, unknown_keys: BTreeSet::new(), checks_format: false }
+        Self {
+            content,
+            template,
+            unknown_keys: BTreeSet::new(),
+            checks_format: false,
+            schema: None,
+            schema_id: None,
+            skips_blank_lines: false,
+        }
     }
 
     /// The line's record, for a topic with this many partitions. `None` for a blank line that is skipped.
     pub(super) fn parse(&mut self, line: &Line, partitions: impl FnOnce() -> u32) -> anyhow::Result<Option<Record>> {
+        let Some(mut record) = self.parse_line(line, partitions)? else { return Ok(None) };
+        if let Some(schema) = self.schema.as_ref().filter(|_| !record.tombstone) {
+            record.value = schema.encode(&record.value, self.schema_id)?;
+        }
+        Ok(Some(record))
+    }
+
+    fn parse_line(&mut self, line: &Line, partitions: impl FnOnce() -> u32) -> anyhow::Result<Option<Record>> {
         let Line { number, bytes } = line;
         if self.checks_format
             && let Some(warning) = mistakes::wrong_format(line)
@@ -50,6 +70,7 @@ impl RecordParser {
         }
 
         match &self.content {
+            Content::Value if self.skips_blank_lines && bytes.trim_ascii().is_empty() => Ok(None),
             Content::Value => Ok(Some(Record { value: bytes.clone(), ..self.template.clone() })),
             Content::KeyAndValue(_) if bytes.is_empty() => Ok(None),
             Content::KeyAndValue(separator) => {

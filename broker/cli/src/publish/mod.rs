@@ -5,6 +5,7 @@
 //! | `args` | the flags |
 //! | `input` | reading, with backpressure |
 //! | `encoding`, `lines`, `format`, `json` | from bytes to text, lines and records |
+//! | `pace`, `positions` | `--rate`; `--positions` |
 //! | `mistakes` | warnings about likely mistakes |
 //! | `publisher` | sending, and stopping early |
 //! | `atomic` | sending in one transaction |
@@ -23,6 +24,8 @@ mod json;
 mod lines;
 mod mistakes;
 mod outage;
+mod pace;
+mod positions;
 mod publisher;
 mod tally;
 
@@ -46,6 +49,7 @@ use crate::{
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     args.check()?;
+    let parser = args.parser()?;
     output::report_data_loss();
 
     let has_source = args.messages.is_empty() && !args.tombstone;
@@ -64,14 +68,20 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     // A transaction opens its own producer. The one above has only served to check the topic and count its partitions.
     if args.atomic {
-        return atomic::run(&client, &args, (input, producer.partitions()), signals).await;
+        return atomic::run(&client, &args, (input, parser, producer.partitions()), signals).await;
     }
 
     let tally = RefCell::new(Tally::new(args.skip));
-    let publisher = Publisher { producer, input: &mut input, parser: args.parser(), skip: args.skip, tally: &tally };
-    let sent = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut signals).await;
+    let publisher =
+        Publisher { producer, input: &mut input, parser, pace: args.pace(), skip: args.skip, tally: &tally };
+    let mut positions = args.positions();
+    let sent = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut positions, &mut signals).await;
 
-    finish(tally.into_inner(), sent, started, &input.name, args.output.format)
+    let code = finish(tally.into_inner(), sent, started, &input.name, args.output.format)?;
+    if code == ExitCode::SUCCESS {
+        positions.finish()?;
+    }
+    Ok(code)
 }
 
 /// Prints the summary, and how to resume if lines were not published. `sent` has the reason if the run stopped early.

@@ -70,7 +70,7 @@ impl<'a> OutageWatch<'a> {
         }
 
         loop {
-            let cause = availability::problem(self.client, self.topic).await;
+            let cause = availability::problem(self.client, self.topic.as_str()).await;
             let cause = cause.unwrap_or_else(|| NO_VISIBLE_CAUSE.to_owned());
             if self.reported_cause.as_ref() != Some(&cause) {
                 diagnose(format_args!("waiting for {}: {cause}", self.topic));

@@ -20,6 +20,8 @@ use super::{
     format::RecordParser,
     input::Input,
     outage::OutageWatch,
+    pace::Pace,
+    positions::Positions,
     tally::{Failure, Tally},
 };
 use crate::{availability, output, progress::Progress, signals::ShutdownSignals, units::duration_text};
@@ -48,6 +50,7 @@ pub(super) struct Publisher<'a> {
     pub(super) producer: Producer,
     pub(super) input: &'a mut Input,
     pub(super) parser: RecordParser,
+    pub(super) pace: Pace,
     /// The lines to leave out at the start.
     pub(super) skip: u64,
     pub(super) tally: &'a RefCell<Tally>,
@@ -59,7 +62,12 @@ impl Publisher<'_> {
     /// Sending and collecting run concurrently. Once sending stops, closing the producer waits for the records in
     /// flight. In an outage that wait could be endless, so after a signal the records are abandoned at a deadline, and
     /// count as failed.
-    pub(super) async fn run(mut self, outage: OutageWatch<'_>, signals: &mut ShutdownSignals) -> anyhow::Result<()> {
+    pub(super) async fn run(
+        mut self,
+        outage: OutageWatch<'_>,
+        positions: &mut Positions,
+        signals: &mut ShutdownSignals,
+    ) -> anyhow::Result<()> {
         let tally = self.tally;
         let (in_flight, oldest_first) = mpsc::channel(IN_FLIGHT_MAX);
         let is_abandoned = &Cell::new(false);
@@ -82,7 +90,7 @@ impl Publisher<'_> {
         };
 
         tokio::select! {
-            (sent, ()) = async { tokio::join!(sending, collector.run(oldest_first, outage)) } => sent,
+            (sent, ()) = async { tokio::join!(sending, collector.run(oldest_first, outage, positions)) } => sent,
             never = report_periodically(tally) => match never {},
         }
     }
@@ -140,6 +148,7 @@ impl Publisher<'_> {
                 Ok(None)
             };
             if let Some(record) = record.with_context(|| format!("{}, line {}", self.input.name, line.number))? {
+                self.pace.wait().await;
                 // The place is reserved first, so that no cancellation falls between sending a record and tracking it.
                 let place = in_flight.reserve().await?;
                 match self.producer.send(record).await {
@@ -184,13 +193,19 @@ struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    async fn run(&self, mut in_flight: mpsc::Receiver<InFlight>, mut outage: OutageWatch<'_>) {
+    async fn run(
+        &self,
+        mut in_flight: mpsc::Receiver<InFlight>,
+        mut outage: OutageWatch<'_>,
+        positions: &mut Positions,
+    ) {
         while let Some((line, delivery)) = in_flight.recv().await {
             let outcome = outage.outcome(line, delivery).await;
             let mut tally = self.tally.borrow_mut();
             match outcome {
                 Ok(delivered) => {
                     tally.acknowledged(line, delivered.duplicate);
+                    positions.print(line, &delivered);
                     if delivered.topic() != self.topic {
                         tally.summary.count_split(delivered.topic());
                     }

@@ -25,7 +25,13 @@ pub(crate) struct PrintArgs {
 impl PrintArgs {
     /// Prints the record on stdout, in the chosen format.
     pub(crate) fn print(&self, record: &ConsumedRecord, output: OutputArgs) -> io::Result<()> {
-        let view = RecordView::of(record);
+        self.print_decoded(record, record.value(), output)
+    }
+
+    /// Prints the record with `value` in place of its own. A tombstone stays one.
+    pub(crate) fn print_decoded(&self, record: &ConsumedRecord, value: &[u8], output: OutputArgs) -> io::Result<()> {
+        let mut view = RecordView::of(record);
+        view.value = view.value.map(|_| value);
         if output.format == Format::Json {
             return output::json(&view);
         }
@@ -36,10 +42,15 @@ impl PrintArgs {
         match &self.template {
             Some(template) if self.raw => output::bytes(&template.render(&view, |field| field)),
             Some(template) => output::bytes(&template.render(&view, |field| line_with_notice(&field).into_bytes())),
-            None if self.raw => output::bytes(record.value()),
-            None => output::line(line_with_notice(record.value())),
+            None if self.raw => output::bytes(value),
+            None => output::line(line_with_notice(value)),
         }
     }
+}
+
+/// The record's position, as `why` takes it.
+pub(crate) fn place_of(record: &ConsumedRecord) -> String {
+    format!("{}/{}/{}", record.topic(), record.partition(), record.offset())
 }
 
 /// Points out the command's first tombstone, which text can't tell from an empty value.
@@ -47,7 +58,7 @@ fn report_tombstone(record: &ConsumedRecord) {
     static REPORTED: Once = Once::new();
 
     REPORTED.call_once(|| {
-        let place = format!("{}/{}/{}", record.topic(), record.partition(), record.offset());
+        let place = place_of(record);
         output::diagnose(format_args!(
             "notice: {place} is a tombstone, printed as an empty value; -o json prints null"
         ));

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     pin::pin,
     time::Duration,
 };
@@ -22,8 +21,12 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{
     Args,
+    current::CurrentValues,
+    decoder::Decoder,
     idle::IdleCheck,
+    idle_limit::IdleLimit,
     last, matched, mistakes,
+    selector::Selector,
     until::{Limit, POSITION_INTERVAL},
 };
 use crate::{
@@ -34,20 +37,25 @@ use crate::{
 /// How often skipped records are reported, if `--until` does not check more often.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<()> {
+pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSignals) -> anyhow::Result<()> {
+    let selector = Selector::new(&args, decoder);
     tokio::select! {
         biased;
-        () = signals.next() => args.interrupted(),
-        printed = print_records(&args) => printed,
+        () = signals.next() => args.interrupted()?,
+        printed = print_records(&selector) => printed?,
     }
+    selector.finish()
 }
 
-async fn print_records(args: &Args) -> anyhow::Result<()> {
+async fn print_records(selector: &Selector<'_>) -> anyhow::Result<()> {
+    let args = selector.args;
     mistakes::check_without_group(args);
     let client = args.connect().await?;
 
-    let mut printer = Printer { args, printed: 0, key_partitions: BTreeSet::new() };
-    if let Some(count) = args.last {
+    let idle_limit = &IdleLimit::new(args.idle);
+    let current = args.current.then(CurrentValues::default);
+    let mut printer = Printer { args, selector, idle_limit, current, printed: 0, key_partitions: BTreeSet::new() };
+    if let Some(count) = args.last.filter(|_| !args.current) {
         let ends = print_last(&client, &mut printer, count as usize).await?;
         if args.follow {
             print_stream(&client, &mut printer, ends).await?;
@@ -56,6 +64,14 @@ async fn print_records(args: &Args) -> anyhow::Result<()> {
         matched::print(&client, &mut printer).await?;
     } else {
         print_stream(&client, &mut printer, BTreeMap::new()).await?;
+    }
+
+    if let Some(current) = printer.current.take() {
+        let mut records = current.finish(args.filter.as_ref());
+        if let Some(count) = args.last {
+            records = last::of_current(selector, records, count as usize).await?;
+        }
+        printer.offer_all(&records).await?;
     }
 
     if printer.printed == 0 {
@@ -76,7 +92,8 @@ async fn print_last(client: &Client, printer: &mut Printer<'_>, count: usize) ->
     }
 
     let mut idle = IdleCheck::new(client, &args.topic, 1, None);
-    let mut finding = pin!(last::find(client, args, ends.clone(), count));
+    let selector = printer.selector;
+    let mut finding = pin!(last::find(client, selector, ends.clone(), count));
     let records = loop {
         tokio::select! {
             found = &mut finding => break found?,
@@ -84,11 +101,7 @@ async fn print_last(client: &Client, printer: &mut Printer<'_>, count: usize) ->
         }
     };
 
-    for record in &records {
-        if printer.wants_more() {
-            printer.print(record)?;
-        }
-    }
+    printer.offer_all(&records).await?;
     Ok(ends)
 }
 
@@ -100,15 +113,13 @@ async fn print_stream(client: &Client, printer: &mut Printer<'_>, starts: BTreeM
     // `SelectAll` takes the topics in turn, so a backlog in one does not hold up the others.
     let mut records = SelectAll::new();
     for limit in &limits {
-        let reader = TopicReader::open(client, args, limit, &starts, limits.len()).await?;
+        let reader = TopicReader::open(client, args, limit, printer.idle_limit, &starts, limits.len()).await?;
         records.push(stream::try_unfold(reader, TopicReader::advance).boxed_local());
     }
 
     while printer.wants_more() {
         let Some(record) = records.try_next().await? else { break };
-        if args.matches_key(&record) {
-            printer.print(&record)?;
-        }
+        printer.offer(&record).await?;
     }
     Ok(())
 }
@@ -126,21 +137,23 @@ impl<'a> TopicReader<'a> {
         client: &'a Client,
         args: &Args,
         limit: &'a Limit<'a>,
+        idle_limit: &'a IdleLimit,
         starts: &BTreeMap<u32, u64>,
         topics: usize,
     ) -> anyhow::Result<Self> {
         let mut builder = args.consumer(client, limit.topic);
-        if let Some(filter) = &args.filter {
+        if let Some(filter) = args.consumer_filter() {
             builder = builder.filter(filter.as_str());
         }
         for (&partition, &offset) in starts {
             builder = builder.from_in(partition, StartAt::Offset(offset));
         }
 
-        let mut check = tokio::time::interval(if args.until.is_some() { POSITION_INTERVAL } else { REPORT_INTERVAL });
+        let has_end = args.until.is_some() || args.idle.is_some();
+        let mut check = tokio::time::interval(if has_end { POSITION_INTERVAL } else { REPORT_INTERVAL });
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
-            reader: Reader { consumer: builder.build().await?, limit, check, reported_skipped: 0 },
+            reader: Reader { consumer: builder.build().await?, limit, idle_limit, check, reported_skipped: 0 },
             idle: IdleCheck::new(client, limit.topic, topics, None),
             resolving: limit.resolve().boxed_local().fuse(),
         })
@@ -160,9 +173,13 @@ impl<'a> TopicReader<'a> {
     }
 }
 
-/// Prints records, and counts them for `--count`.
+/// Prints the selected records, and counts them for `--count`.
 pub(super) struct Printer<'a> {
     pub(super) args: &'a Args,
+    selector: &'a Selector<'a>,
+    pub(super) idle_limit: &'a IdleLimit,
+    /// With `--current`, holds the records back until all are read.
+    current: Option<CurrentValues>,
     printed: u64,
     /// The partitions in which the key of `--key` was found.
     key_partitions: BTreeSet<u32>,
@@ -173,7 +190,22 @@ impl Printer<'_> {
         self.args.count.is_none_or(|count| self.printed < count)
     }
 
-    pub(super) fn print(&mut self, record: &ConsumedRecord) -> io::Result<()> {
+    async fn offer_all(&mut self, records: &[ConsumedRecord]) -> anyhow::Result<()> {
+        for record in records {
+            if self.wants_more() {
+                self.offer(record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the record if it is selected.
+    pub(super) async fn offer(&mut self, record: &ConsumedRecord) -> anyhow::Result<()> {
+        if let Some(current) = &mut self.current {
+            return if self.selector.matches_key(record) { current.insert(record) } else { Ok(()) };
+        }
+        let Some(value) = self.selector.select(record).await? else { return Ok(()) };
+
         if self.args.key.is_some() && self.args.other_topics.is_empty() && !self.args.has_patterns() {
             let is_new_partition = self.key_partitions.insert(record.partition());
             if is_new_partition && self.key_partitions.len() == 2 {
@@ -182,7 +214,9 @@ impl Printer<'_> {
         }
 
         self.printed += 1;
-        self.args.printing.print(record, self.args.output)
+        self.args.printing.print_decoded(record, &value, self.args.output)?;
+        self.idle_limit.restart();
+        Ok(())
     }
 }
 
@@ -190,6 +224,7 @@ impl Printer<'_> {
 struct Reader<'a> {
     consumer: Consumer,
     limit: &'a Limit<'a>,
+    idle_limit: &'a IdleLimit,
     check: Interval,
     reported_skipped: u64,
 }
@@ -202,7 +237,7 @@ impl Reader<'_> {
                 biased;
                 _ = self.check.tick() => {
                     self.report_skipped();
-                    if self.limit.is_reached_by(&self.consumer) {
+                    if self.limit.is_reached_by(&self.consumer) || self.idle_limit.ends(|| self.consumer.known_lag()) {
                         return Ok(None);
                     }
                 }

@@ -2,17 +2,31 @@
 //! command has succeeded. On a signal the member finishes the current record, commits and leaves the group. A second
 //! signal kills the command.
 
-use std::{process::ExitCode, sync::OnceLock, time::Duration};
+use std::{
+    future::pending,
+    pin::pin,
+    process::ExitCode,
+    sync::OnceLock,
+    time::{Duration, Instant},
+};
 
 use anyhow::Context;
-use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, RemovedRecords, Worker};
+use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupHandle, RemovedRecords, Worker};
 use busbar_proto::TopicName;
 use busbar_views::groups::Removed;
 use clap::value_parser;
 use futures::future::join_all;
 use serde::Serialize;
 
-use super::{Args, handler::Handler, idle::IdleCheck, matched, mistakes, notices::Notices, until::Limit};
+use super::{
+    Args,
+    decoder::Decoder,
+    handler::Handler,
+    idle::{IdleCheck, has_trouble},
+    matched, mistakes,
+    notices::Notices,
+    until::Limit,
+};
 use crate::{
     output::{Format, OutputArgs, UsageError, diagnose},
     signals::ShutdownSignals,
@@ -23,6 +37,8 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(30);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often `--idle` is checked.
+const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The value of `max_deliveries` that sets no limit.
 const UNLIMITED_DELIVERIES: u32 = 0;
@@ -56,7 +72,7 @@ pub(super) struct GroupArgs {
     dead_letter: Option<TopicName>,
     /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*
     /// variables. Exit code 0 acknowledges the record; by default, any other causes a redelivery
-    #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with_all = ["raw", "template"])]
+    #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with_all = ["raw", "template", "proto", "decode"])]
     pub(super) exec: Option<String>,
     /// Exit codes with which the command says that a dependency is down: the record waits, and uses up no delivery
     #[arg(long, value_name = "CODES", requires = "exec", value_delimiter = ',', value_parser = value_parser!(i32).range(1..=255))]
@@ -124,7 +140,7 @@ fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
 }
 
 /// Joins the group, and handles records until `--count`, `--until`, a signal or an error.
-pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSignals) -> anyhow::Result<ExitCode> {
     let group = args.group.group.as_ref().context("--group is missing")?;
     if let Some(code) = args.group.reject_exit_code.iter().find(|code| args.group.unavailable_exit_code.contains(code))
     {
@@ -156,17 +172,20 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         joined = joining => joined?,
     };
 
-    let handler = Handler::new(&args, consumer.handle());
+    let handler = Handler::new(&args, decoder, consumer.handle());
+    let member = consumer.handle();
     let topics = args.topics();
     let check = |topic| IdleCheck::new(&client, topic, topics.len(), Some(consumer.handle()));
     let mut idle: Vec<_> = topics.iter().copied().map(check).collect();
     // The handler stops by itself at `--count`. This future stops it once the group has reached all limits.
     // Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
+        let mut idling = pin!(wait_until_idle(&client, &member, &handler, args.idle));
         let stopped = loop {
             let reaching = Limit::reached_by_group(&client, &limits, group.as_str());
             tokio::select! {
                 biased;
+                () = &mut idling => break Ok(()),
                 // Each record restarts the two branches below, so they make requests only while no records arrive.
                 () = handler.next_record() => {}
                 reached = reaching, if args.until.is_some() => break reached,
@@ -189,6 +208,20 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         mistakes::check_filter(&client, &args).await;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits until the member has had no record for the time of `--idle`. The time in which it can't read does not count.
+async fn wait_until_idle(client: &Client, member: &GroupHandle, handler: &Handler<'_>, idle: Option<Duration>) {
+    let Some(idle) = idle else { return pending().await };
+    let mut readable_since = Instant::now();
+    loop {
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        if has_trouble(client, Some(member)) {
+            readable_since = Instant::now();
+        } else if handler.idle_since().is_some_and(|since| since.max(readable_since).elapsed() >= idle) {
+            return;
+        }
+    }
 }
 
 /// The JSON form of the warning about removed records.

@@ -6,16 +6,17 @@ use std::{
         Mutex, Once, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use busbar_client::{ConsumeError, GroupHandle, LeaseEnd, Received, Runner};
 use tokio::sync::Notify;
 
-use super::{Args, group::GroupArgs};
+use super::{Args, decoder::Decoder, group::GroupArgs};
 use crate::{
     exec::Exec,
     output::{self, diagnose},
+    record::place_of,
     signals::ShutdownSignals,
 };
 
@@ -24,11 +25,14 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Handler<'a> {
     args: &'a Args,
+    decoder: Decoder,
     exec: Option<Exec>,
     worker: GroupHandle,
     /// The records that count for `--count`.
     done: AtomicU64,
     started: Notify,
+    /// When the last record was settled; `None` while one is handled.
+    idle_since: Mutex<Option<Instant>>,
     /// The record whose command is running.
     running: Mutex<Option<String>>,
     kill: Notify,
@@ -38,17 +42,19 @@ pub(super) struct Handler<'a> {
 }
 
 impl<'a> Handler<'a> {
-    pub(super) fn new(args: &'a Args, worker: GroupHandle) -> Self {
+    pub(super) fn new(args: &'a Args, decoder: Decoder, worker: GroupHandle) -> Self {
         if args.count == Some(0) {
             worker.stop();
         }
         let exec = args.group.exec.clone().map(Exec::new);
         Self {
             args,
+            decoder,
             exec,
             worker,
             done: AtomicU64::new(0),
             started: Notify::new(),
+            idle_since: Mutex::new(Some(Instant::now())),
             running: Mutex::default(),
             kill: Notify::new(),
             count_notice: Once::new(),
@@ -59,6 +65,15 @@ impl<'a> Handler<'a> {
     /// Waits until a record is taken. Cancel safe.
     pub(super) async fn next_record(&self) {
         self.started.notified().await;
+    }
+
+    /// Since when the member has had no record; `None` while it has one.
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        *self.idle_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_idle_since(&self, since: Option<Instant>) {
+        *self.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
     pub(super) fn stop(&self, result: anyhow::Result<()>) {
@@ -148,7 +163,9 @@ impl<'a> Handler<'a> {
 
     async fn print_or_run(&self, record: &Received) -> anyhow::Result<Outcome> {
         let Some(exec) = &self.exec else {
-            self.args.printing.print(record, self.args.output)?;
+            // A failure stops the command, because a record that was not printed must not be acknowledged.
+            let value = self.decoder.value(record).await?;
+            self.args.printing.print_decoded(record, &value, self.args.output)?;
             return Ok(Outcome::Succeeded);
         };
 
@@ -183,7 +200,11 @@ impl Runner for Handler<'_> {
 
     async fn handle(&self, record: Received) {
         self.started.notify_one();
-        match self.process(record).await {
+        self.set_idle_since(None);
+        let processed = self.process(record).await;
+        self.set_idle_since(Some(Instant::now()));
+
+        match processed {
             Ok(true) => {
                 let done = self.done.fetch_add(1, Ordering::Relaxed) + 1;
                 if self.args.count == Some(done) {
@@ -199,10 +220,6 @@ impl Runner for Handler<'_> {
     fn is_fatal(&self, _: &ConsumeError) -> bool {
         true
     }
-}
-
-fn place_of(record: &Received) -> String {
-    format!("{}/{}/{}", record.topic(), record.partition(), record.offset())
 }
 
 enum Outcome {

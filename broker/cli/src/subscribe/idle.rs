@@ -66,7 +66,7 @@ impl<'a> IdleCheck<'a> {
                 let found = availability::held_back(self.topic, &described.partitions, &stable);
                 let still_held_back = if found == self.held_back { found.clone() } else { None };
                 self.held_back = found;
-                availability::leaderless(&described.partitions).or(still_held_back)
+                availability::problem_in(self.client, self.topic, &described.partitions).await.or(still_held_back)
             }
             Err(error) => Some(availability::outage_text(&error)),
         };
@@ -83,7 +83,7 @@ impl<'a> IdleCheck<'a> {
 }
 
 /// Whether the client knows, without a request, that it may be unable to read.
-fn has_trouble(client: &Client, member: Option<&GroupHandle>) -> bool {
+pub(super) fn has_trouble(client: &Client, member: Option<&GroupHandle>) -> bool {
     let Some(member) = member else { return !client.connection().is_connected() };
     let health = member.health();
     !health.has_assignment() || health.status == HealthStatus::Unreadable

@@ -1,36 +1,148 @@
 //! `sub --last N`: finds the newest records of a topic.
+//!
+//! The client searches by key and filter. For a key's prefix or a text, which may need a decoding command, this module
+//! asks the client for pages of a partition's records, going backwards, and selects among them.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::bail;
-use busbar_client::{Client, ConsumedRecord, LookupError};
+use anyhow::{anyhow, ensure};
+use busbar_client::{Client, ConsumedRecord, LastRecords, LookupError};
+use futures::{StreamExt as _, stream};
 
-use super::Args;
+use super::{Args, selector::Selector};
 use crate::units;
 
-/// The newest `count` records that `args` selects, oldest first. `ends` has each partition's exclusive end offset.
+/// The limit for the records that are held before they are printed.
+pub(super) const KEPT_BYTES_MAX: usize = 256 << 20;
+/// What a held record takes beside its key, value and headers.
+const RECORD_OVERHEAD_BYTES: usize = 256;
+/// Pages grow by [`PAGE_GROWTH`] from the first length to the last, so that a recent match is found soon.
+const PAGE_RECORDS_FIRST: usize = 64;
+const PAGE_RECORDS_MAX: usize = 32 << 10;
+const PAGE_GROWTH: usize = 8;
+const CONCURRENT_PARTITIONS: usize = 4;
+
+pub(super) fn kept_bytes(record: &ConsumedRecord) -> usize {
+    record.payload_bytes() + RECORD_OVERHEAD_BYTES
+}
+
+/// The newest `count` selected records, oldest first. `ends` has each partition's exclusive end offset.
 pub(super) async fn find(
     client: &Client,
-    args: &Args,
+    selector: &Selector<'_>,
     ends: BTreeMap<u32, u64>,
     count: usize,
 ) -> anyhow::Result<Vec<ConsumedRecord>> {
+    let args = selector.args;
+    if args.key_prefix.is_none() && args.contains.is_none() {
+        return match search(client, args, args.partition, count).before(ends).read().await {
+            Err(LookupError::TooLarge { .. }) => Err(too_large()),
+            found => Ok(found?),
+        };
+    }
+
+    let searches = ends.into_iter().map(|(partition, end)| find_in(client, selector, partition, end, count));
+    let mut searches = stream::iter(searches).buffer_unordered(CONCURRENT_PARTITIONS);
+    let mut newest = BTreeMap::new();
+    while let Some(records) = searches.next().await {
+        // Timestamps may go back. Sorting by the highest one so far keeps a partition's order.
+        let mut time_ms = i64::MIN;
+        for record in records?.into_iter().rev() {
+            time_ms = time_ms.max(record.timestamp_ms());
+            newest.insert((time_ms, record.partition(), record.offset()), record);
+            if newest.len() > count {
+                newest.pop_first();
+            }
+        }
+        ensure!(newest.values().map(kept_bytes).sum::<usize>() <= KEPT_BYTES_MAX, too_large());
+    }
+    Ok(newest.into_values().collect())
+}
+
+/// The last `count` selected records of a partition before `end`, newest first.
+async fn find_in(
+    client: &Client,
+    selector: &Selector<'_>,
+    partition: u32,
+    mut end: u64,
+    count: usize,
+) -> anyhow::Result<Vec<ConsumedRecord>> {
+    let mut found = Vec::new();
+    let mut found_bytes = 0;
+    let mut length = PAGE_RECORDS_FIRST;
+    let mut length_max = PAGE_RECORDS_MAX;
+    loop {
+        let page = search(client, selector.args, Some(partition), length).before(BTreeMap::from([(partition, end)]));
+        let page = match page.read().await {
+            Err(LookupError::TooLarge { .. }) if length > 1 => {
+                length = length.div_ceil(PAGE_GROWTH);
+                length_max = length;
+                continue;
+            }
+            page => page?,
+        };
+
+        let has_reached_start = page.len() < length;
+        for record in page.into_iter().rev() {
+            end = record.offset();
+            if selector.select(&record).await?.is_some() {
+                found_bytes += kept_bytes(&record);
+                found.push(record);
+            }
+            ensure!(found_bytes <= KEPT_BYTES_MAX, too_large());
+            if found.len() == count {
+                return Ok(found);
+            }
+        }
+
+        if has_reached_start {
+            return Ok(found);
+        }
+        length = length_max.min(length * PAGE_GROWTH);
+    }
+}
+
+/// The `count` selected records of `--current` with the newest timestamps, oldest first.
+pub(super) async fn of_current(
+    selector: &Selector<'_>,
+    mut records: Vec<ConsumedRecord>,
+    count: usize,
+) -> anyhow::Result<Vec<ConsumedRecord>> {
+    records.sort_by_key(|record| (record.timestamp_ms(), record.partition(), record.offset()));
+
+    let mut found = Vec::new();
+    while found.len() < count
+        && let Some(record) = records.pop()
+    {
+        if selector.select(&record).await?.is_some() {
+            found.push(record);
+        }
+    }
+    found.reverse();
+    Ok(found)
+}
+
+/// The client's search by `--key` and `--filter`, in one partition or all.
+fn search(client: &Client, args: &Args, partition: Option<u32>, count: usize) -> LastRecords {
     let mut builder = args.consumer(client, &args.topic);
+    if let Some(partition) = partition {
+        builder = builder.partitions([partition]);
+    }
     if let Some(filter) = &args.filter {
         builder = builder.filter(filter.as_str());
     }
 
     // The command waits through an outage, and says why.
-    let mut search = builder.last(count).before(ends).timeout(Duration::MAX);
-    if let Some(key) = &args.key {
-        search = search.key(key);
+    let search = builder.last(count).timeout(Duration::MAX);
+    match &args.key {
+        Some(key) => search.key(key),
+        None => search,
     }
+}
 
-    match search.read().await {
-        Err(LookupError::TooLarge { limit }) => bail!(
-            "--last would keep more than {} of records in memory; ask for fewer, or use --from with an age such as 15m",
-            units::size_text(limit as u64)
-        ),
-        found => Ok(found?),
-    }
+fn too_large() -> anyhow::Error {
+    anyhow!(
+        "--last would keep more than {} of records in memory; ask for fewer, or use --from with an age such as 15m",
+        units::size_text(KEPT_BYTES_MAX as u64)
+    )
 }

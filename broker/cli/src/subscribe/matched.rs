@@ -45,15 +45,16 @@ pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow:
             resolved = &mut resolving => drop(resolved?),
             _ = check.tick() => {
                 reader.report_skipped();
-                if args.until.is_some() && reader.has_reached(&limits) {
+                let is_idle = printer.idle_limit.ends(|| reader.consumer.known_lag());
+                if is_idle || (args.until.is_some() && reader.has_reached(&limits)) {
                     break;
                 }
             }
             next = reader.consumer.next() => {
                 let Some(record) = next? else { break };
                 let is_included = by_topic.get(record.topic()).map_or(args.until.is_none(), |limit| limit.includes(&record));
-                if is_included && args.matches_key(&record) {
-                    printer.print(&record)?;
+                if is_included {
+                    printer.offer(&record).await?;
                 }
             }
         }
@@ -66,7 +67,7 @@ async fn open(client: &Client, args: &Args) -> anyhow::Result<MultiConsumer> {
     if let Some(read_from) = args.read_from {
         builder = builder.read_from(read_from);
     }
-    if let Some(filter) = &args.filter {
+    if let Some(filter) = args.consumer_filter() {
         builder = builder.filter(filter.as_str());
     }
     Ok(builder.build().await?)

@@ -2,28 +2,35 @@
 //! The `group` module reads with `--group`, and `consumer` without, or `matched` if there is a pattern.
 
 mod consumer;
+mod current;
+mod decoder;
 mod group;
 mod handler;
 mod idle;
+mod idle_limit;
 mod last;
 mod matched;
 mod mistakes;
 mod notices;
+mod selector;
 mod until;
 
-use std::{collections::BTreeSet, process::ExitCode};
+use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
-use busbar_client::{Client, ConsumedRecord, ConsumerBuilder, Filter, FilterError, ReadFrom, StartAt};
+use busbar_client::{Client, ConsumerBuilder, Filter, FilterError, ReadFrom, StartAt};
 use busbar_proto::{TopicName, TopicSelection};
 pub(crate) use busbar_views::position::parse as start_at;
 
-pub(crate) use self::mistakes::check_group_start;
+use self::decoder::Decoder;
+pub(crate) use self::mistakes::{check_group_start, check_start};
 use crate::{
     output::{OutputArgs, UsageError},
+    protobuf::ProtoArgs,
     rack::RackArgs,
     record::PrintArgs,
     server::ServerArgs,
     signals::ShutdownSignals,
+    units,
 };
 
 #[derive(clap::Args)]
@@ -49,6 +56,19 @@ pub(crate) struct Args {
     /// Only records with this key; with --last 1, the key's current value
     #[arg(long, short = 'k', value_name = "KEY", conflicts_with = "GroupArgs")]
     key: Option<String>,
+    /// Only records whose key starts with this text
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "GroupArgs"])]
+    key_prefix: Option<String>,
+    /// Only records whose value contains this text, after any decoding
+    #[arg(long, value_name = "TEXT", conflicts_with = "GroupArgs", allow_hyphen_values = true)]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    contains: Option<String>,
+    /// Print the newest record of each key that is not deleted, sorted by key, and exit
+    #[arg(long, conflicts_with_all = ["follow", "idle", "GroupArgs"])]
+    current: bool,
+    /// Exit with 0 once no record has come for this long, such as 5s
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    idle: Option<Duration>,
     /// Exit with 0 at this point, which is not included: end (of what is stored now), an offset, a time or an age
     #[arg(long, value_name = "WHERE", value_parser = until::parse)]
     until: Option<until::Until>,
@@ -67,6 +87,11 @@ pub(crate) struct Args {
     /// Exit with 0 after N records; with --exec, after N successes [default: run until Ctrl-C]
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
+    /// Print the output of this shell command in place of each value, which it gets on stdin
+    #[arg(long, value_name = "COMMAND", conflicts_with = "proto")]
+    decode: Option<String>,
+    #[command(flatten)]
+    protobuf: ProtoArgs,
     #[command(flatten)]
     printing: PrintArgs,
     #[command(flatten)]
@@ -129,29 +154,34 @@ impl Args {
         builder
     }
 
-    /// Whether the record has the key of `--key`. True without that flag.
-    fn matches_key(&self, record: &ConsumedRecord) -> bool {
-        self.key.as_ref().is_none_or(|wanted| record.key().map(|key| &key[..]) == Some(wanted.as_bytes()))
+    /// The filter for a consumer. `--current` must see every record, and applies the filter itself.
+    fn consumer_filter(&self) -> Option<&Filter> {
+        self.filter.as_ref().filter(|_| !self.current)
     }
 
     /// The result after a signal. With `--until` or `--last` the output is incomplete, and a script must not take it for
     /// whole.
     fn interrupted(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(!self.current, "interrupted by a signal before --current had read all records");
         anyhow::ensure!(self.until.is_none(), "interrupted by a signal before --until was reached");
         anyhow::ensure!(self.last.is_none() || self.follow, "interrupted by a signal before --last found its records");
         Ok(())
     }
 }
 
-pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    mistakes::check_offsets(&args);
+pub(crate) async fn run(mut args: Args) -> anyhow::Result<ExitCode> {
+    mistakes::check_positions(&args);
     args.check_topics()?;
+    let decoder = Decoder::new(&args)?;
+    if args.current {
+        args.until.get_or_insert(until::Until::End);
+    }
 
     let signals = ShutdownSignals::listen()?;
     notices::report_retries();
     match args.group.group {
-        Some(_) => group::run(args, signals).await,
-        None => consumer::run(args, signals).await.map(|()| ExitCode::SUCCESS),
+        Some(_) => group::run(args, decoder, signals).await,
+        None => consumer::run(args, decoder, signals).await.map(|()| ExitCode::SUCCESS),
     }
 }
 

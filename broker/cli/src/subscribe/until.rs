@@ -15,7 +15,7 @@ use busbar_client::{
 };
 use busbar_proto::replay_topic::ReplayTopic;
 
-use super::{Args, start_at};
+use super::{Args, mistakes, start_at};
 use crate::{availability, output::diagnose};
 
 /// How often positions are checked. They also advance without a record: past filtered, compacted or expired ones.
@@ -236,7 +236,7 @@ impl<'a> Limit<'a> {
                     let is_read = |partition: u32| self.partition.is_none_or(|only| only == partition);
                     states.retain(|state| is_read(state.partition));
                     stable.retain(|partition, _| is_read(*partition));
-                    match availability::leaderless(&states) {
+                    match availability::problem_in(self.client, self.topic, &states).await {
                         Some(problem) => problem,
                         None => break (states, stable),
                     }
@@ -270,7 +270,8 @@ impl<'a> Limit<'a> {
     /// Brokers resolve a time only to a batch, so a temporary consumer starts at that time, and its first record in
     /// each partition is the end. A partition without such a record ends at its last stable offset.
     async fn ends_at_time(&self, time_ms: i64) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let mut ends = self.stable_offsets().await?;
+        let stable = self.stable_offsets().await?;
+        let mut ends = stable.clone();
         let mut undecided: BTreeSet<u32> = ends.keys().copied().collect();
         let partitions: Vec<u32> = match self.partition {
             Some(only) => vec![only],
@@ -301,6 +302,8 @@ impl<'a> Limit<'a> {
                 }
             }
         }
+
+        mistakes::check_time_order(self.client, self.topic, time_ms, &ends, &stable).await;
         Ok(ends)
     }
 }
