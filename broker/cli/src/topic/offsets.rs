@@ -52,6 +52,7 @@ struct Found {
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let topic = args.topic.as_str();
     let part = Part { from: Bound { time_ms: Some(args.at), ..Bound::default() }, until: Bound::default() };
+    part.from.warn_of_mistakes("--at");
     let client = args.common.server.connect().await?;
     let stored = Stored::find(&client, topic).await?;
     stored.warn_if_held_back();

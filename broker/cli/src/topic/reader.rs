@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, ConsumedRecord, Consumer, CopyScope, StartAt, TopicId, v1};
-use busbar_views::position::time_hint;
+use busbar_views::position::{future_warning, time_hint};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,9 +40,8 @@ impl PartArgs {
             return Err(UsageError::new("--from must be before --until"));
         }
 
-        for hint in [from, until].into_iter().filter_map(|bound| time_hint(bound.offset?)) {
-            diagnose(format_args!("warning: {hint}"));
-        }
+        from.warn_of_mistakes("--from");
+        until.warn_of_mistakes("--until");
         Ok(Part { from: from.clone(), until: until.clone() })
     }
 }
@@ -71,6 +70,13 @@ pub(super) struct Bound {
 }
 
 impl Bound {
+    pub(super) fn warn_of_mistakes(&self, flag: &str) {
+        let future = self.time_ms.map(StartAt::Time).and_then(future_warning).map(str::to_owned);
+        if let Some(warning) = future.or_else(|| time_hint(self.offset?)) {
+            diagnose(format_args!("warning: {flag}: {warning}"));
+        }
+    }
+
     fn parse(text: &str, unbounded: &str) -> Result<Self, String> {
         let bound = Self { text: text.to_owned(), ..Self::default() };
         match start_at(text) {
@@ -105,7 +111,7 @@ impl Stored {
         let deadline = Instant::now() + STALL_LIMIT;
         loop {
             let (topic, stable) = client.admin().transactions().describe_stable(name).await?;
-            if let Some(problem) = availability::leaderless(&topic.partitions) {
+            if let Some(problem) = availability::problem_in(client, name, &topic.partitions).await {
                 ensure!(Instant::now() < deadline, "can't read {name}: {problem}");
                 sleep(LEADER_INTERVAL).await;
                 continue;
