@@ -97,6 +97,7 @@ impl Controllers {
         tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());
+        tasks.spawn("endings", cluster::endings::run(node.clone()));
         tasks.spawn("tables", tables::sweep(node.clone()));
         tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
         tasks.spawn("overdue transactions", overdue_transactions::abort_overdue(node.clone()));

@@ -7,6 +7,7 @@
 //!   session timeout, changed topic ─────────┘
 //! ```
 
+pub(crate) mod bans;
 pub mod canary;
 pub mod consumer_times;
 mod deliveries;

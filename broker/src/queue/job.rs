@@ -79,6 +79,8 @@ pub(super) struct Lease {
     pub(super) is_committed: bool,
     /// The worker gets no other record from this node meanwhile, so that a crash can be blamed on this record.
     pub(super) is_alone: bool,
+    /// The worker was evicted. The lease can't be extended, and uses up no delivery however it ends.
+    pub(super) is_evicted: bool,
     /// `None` for the lease of an earlier leader, until its worker extends or settles it.
     pub(super) lessee: Option<Lessee>,
     /// The worker's limit and backoff, for the case that the lease is lost.
@@ -170,6 +172,7 @@ impl Job {
                 until: end(until_ms, CLOCK_MARGIN),
                 is_committed: true,
                 is_alone,
+                is_evicted: false,
                 lessee: None,
                 deliveries_max: Some(deliveries_max).filter(|max| *max > 0),
                 backoff: None,

@@ -47,6 +47,7 @@ const WHOLE_REASONS_MAX: usize = 2_000;
 const SHORT_REASON_BYTES: usize = 64;
 /// How long a job that a canary may not give up waits for its next delivery.
 const WITHHELD_PAUSE: Duration = Duration::from_secs(30);
+const EVICTED: &str = "its worker was evicted";
 
 #[derive(Debug)]
 pub(crate) struct QueuePartition {
@@ -222,6 +223,7 @@ impl QueuePartition {
             // A Kafka worker can't settle at the next leader. Under key order it may still be at work, though.
             is_committed: want.kind == WorkerKind::Native || self.backlog.settings.by_key,
             is_alone,
+            is_evicted: false,
             lessee: Some(Lessee {
                 worker: want.worker,
                 version: want.version.clone(),
@@ -306,6 +308,7 @@ impl QueuePartition {
         let is_held = |job: &Job| {
             job.holder == Some(lease_id.unwrap_or(own_id))
                 && (job.lease().is_some() || may_be_late && !job.is_given_up())
+                && !(is_evicted(job) && matches!(action, Action::Extend { .. }))
         };
         let held = self.backlog.jobs.within(offsets.clone()).filter(|(_, job)| is_held(job));
         let held: Vec<Offset> = held.map(|(offset, _)| offset).collect();
@@ -325,6 +328,9 @@ impl QueuePartition {
     /// Applies a worker's settlement to one job that the worker holds. Each action but an extension ends the lease.
     fn apply(&mut self, offset: Offset, action: &Action, workers: &mut Workers, clock: &Clock) {
         let Some(job) = self.backlog.jobs.get(offset) else { return };
+        if is_evicted(job) && matches!(action, Action::Nack { .. } | Action::Reject { .. }) {
+            return self.revoke(offset, EVICTED.into(), workers, clock);
+        }
         if !matches!(action, Action::Extend { .. }) {
             workers.count_isolation(job, clock.now);
             free_worker(job, workers);
@@ -409,6 +415,9 @@ impl QueuePartition {
         let Some((job, lease)) = self.backlog.jobs.get(offset).and_then(|job| Some((job, job.lease()?))) else {
             return;
         };
+        if lease.is_evicted {
+            return self.revoke(offset, EVICTED.into(), workers, clock);
+        }
 
         workers.count_isolation(job, clock.now);
         free_worker(job, workers);
@@ -554,6 +563,25 @@ impl QueuePartition {
         }
     }
 
+    /// Takes the leases from evicted workers, and returns whether they had any. Under key order a lease runs to its end,
+    /// or two workers could process one key at once.
+    pub(crate) fn evict(&mut self, evicted: &[u64], workers: &mut Workers, clock: &Clock) -> bool {
+        let own = self.leased().filter(|(_, job)| job.lessee().is_some_and(|lessee| evicted.contains(&lessee.worker)));
+        let offsets: Vec<Offset> = own.map(|(offset, _)| offset).collect();
+        for &offset in &offsets {
+            if self.backlog.settings.by_key {
+                self.backlog.jobs.update(offset, |job| {
+                    if let Phase::Leased(lease) = &mut job.phase {
+                        lease.is_evicted = true;
+                    }
+                });
+            } else {
+                self.revoke(offset, EVICTED.into(), workers, clock);
+            }
+        }
+        !offsets.is_empty()
+    }
+
     pub(super) fn leased(&self) -> impl Iterator<Item = (Offset, &Job)> {
         let jobs = &self.backlog.jobs;
         jobs.index().leases.iter().filter_map(|(_, offset)| Some((*offset, jobs.get(*offset)?)))
@@ -613,4 +641,8 @@ fn free_worker(job: &Job, workers: &mut Workers) {
     if let Some(worker) = job.lease().and_then(|lease| lease.worker) {
         workers.remove_one(worker, job);
     }
+}
+
+fn is_evicted(job: &Job) -> bool {
+    job.lease().is_some_and(|lease| lease.is_evicted)
 }

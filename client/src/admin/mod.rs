@@ -529,6 +529,34 @@ impl Admin {
         group_offsets::create(&self.cluster, group.into()).await
     }
 
+    /// Deletes a group's offsets in one topic, and keeps the others.
+    ///
+    /// # Errors
+    /// The group has no offset in the topic, a member reads the topic, or the group is a queue with workers.
+    pub async fn forget_topic(&self, request: busbar_proto::ops::ForgetTopicRequest) -> Result<(), ClientError> {
+        group_offsets::forget_topic(&self.cluster, request).await
+    }
+
+    /// Takes the records from a group's member or a queue's worker, and keeps it out for a time. The records that it
+    /// holds use up no delivery.
+    ///
+    /// # Errors
+    /// The group has no such member or is a Kafka consumer group, or the cluster is below feature level 13.
+    pub async fn evict_member(
+        &self,
+        request: busbar_proto::ops::EvictMemberRequest,
+    ) -> Result<busbar_proto::ops::EvictMemberResponse, ClientError> {
+        group_offsets::evict(&self.cluster, request).await
+    }
+
+    /// Lets all evicted members of a group return. Returns false if none was kept out.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn lift_evictions(&self, group: impl Into<String>) -> Result<bool, ClientError> {
+        group_offsets::lift_evictions(&self.cluster, group.into()).await
+    }
+
     /// Deletes a consumer group without members, with its offsets and the replays that wait for it.
     ///
     /// # Errors

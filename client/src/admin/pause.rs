@@ -10,29 +10,36 @@ use super::Policies;
 use crate::error::ClientError;
 
 /// See [`Policies::pause_group`].
-pub(super) fn pause(policies: &Policies, group: String) -> BoxFuture<'_, Result<bool, ClientError>> {
+pub(super) fn pause(
+    policies: &Policies,
+    group: String,
+    until_ms: Option<u64>,
+) -> BoxFuture<'_, Result<bool, ClientError>> {
     Box::pin(async move {
-        let Some(pause) = Policy::group_pause(&group) else {
+        let Some(mut pause) = Policy::group_pause(&group) else {
             let message =
                 format!("no policy can name the group {group:?}: use a prefix in a policy with `paused: true`");
             return Err(ClientError::Refused(Refusal::new(Reason::InvalidArgument, message)));
         };
+        pause.paused_until_ms = until_ms;
         let document = pause.to_json();
 
+        // Version 0 means that no policy of this name may be in force.
+        let mut version = 0_u64;
         let listed = policies.list().await?.policies;
         if let Some(existing) = listed.iter().find(|stored| stored.name == pause.name) {
             if existing.document == document {
                 return Ok(false);
             }
-            return Err(precondition(format!(
-                "the pause needs the name of policy '{}': rename that policy",
-                pause.name
-            )));
+            if !Policy::from_json(&existing.document).is_ok_and(|policy| policy.is_group_pause()) {
+                let name = pause.name;
+                return Err(precondition(format!("the pause needs the name of policy '{name}': rename that policy")));
+            }
+            version = existing.version;
         }
 
-        // Version 0 means that no policy of this name may be in force.
-        let creation = policies.clone().expect_version(0_u64);
-        creation.apply(document).await.map_err(explain_old_broker)?;
+        let change = policies.clone().expect_version(version);
+        change.apply(document).await.map_err(explain_old_broker)?;
         Ok(true)
     })
 }
@@ -59,10 +66,10 @@ pub(super) fn resume(policies: &Policies, group: String) -> BoxFuture<'_, Result
     })
 }
 
-/// A broker before version 0.5 refuses `paused` as an unknown key.
+/// A broker before version 0.5 refuses `paused` as an unknown key, and one before 0.6 `paused_until_ms`.
 fn explain_old_broker(error: ClientError) -> ClientError {
     if error.reason() == Some(Reason::InvalidArgument) && error.to_string().contains("paused") {
-        return precondition("the broker's version is too old to pause a group: upgrade all nodes".to_owned());
+        return precondition("the broker's version is too old for this pause: upgrade all nodes".to_owned());
     }
     error
 }

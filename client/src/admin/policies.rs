@@ -135,7 +135,16 @@ impl Policies {
     /// [`Reason::FailedPrecondition`](crate::Reason::FailedPrecondition): a node is too old, or another policy has the
     /// name of the pause.
     pub async fn pause_group(&self, group: impl Into<String>) -> Result<bool, ClientError> {
-        super::pause::pause(self, group.into()).await
+        super::pause::pause(self, group.into(), None).await
+    }
+
+    /// Like [`Self::pause_group`], but the cluster resumes the group at `until_ms`, in milliseconds since the Unix epoch.
+    /// Each of the two calls replaces the end of a pause that is in force.
+    ///
+    /// # Errors
+    /// As for [`Self::pause_group`]. An end needs feature level 13.
+    pub async fn pause_group_until(&self, group: impl Into<String>, until_ms: u64) -> Result<bool, ClientError> {
+        super::pause::pause(self, group.into(), Some(until_ms)).await
     }
 
     /// Ends the pause that [`Self::pause_group`] began. Returns false if the group is not paused.

@@ -74,6 +74,9 @@ rpcs! {
         skip_record(ops::SkipRecordRequest) -> ops::SkipRecordResponse;
         create_group(ops::CreateGroupRequest) -> ops::CreateGroupResponse;
         prepare_replay(ops::PrepareReplayRequest) -> ops::PrepareReplayResponse;
+        forget_topic(ops::ForgetTopicRequest) -> ops::ForgetTopicResponse;
+        evict_member(ops::EvictMemberRequest) -> ops::EvictMemberResponse;
+        lift_evictions(ops::LiftEvictionsRequest) -> ops::LiftEvictionsResponse;
     }
     ops::diagnostics_client::DiagnosticsClient::new {
         list_clients(ops::ListClientsRequest) -> ops::ListClientsResponse;

@@ -1,6 +1,6 @@
 //! What a group has left to do in a partition, computed from its description. Pure.
 
-use busbar_delivery::{state::State, window::Truncated};
+use busbar_delivery::{mark::Mark, state::State, window::Truncated};
 use busbar_proto::{Offset, PartitionId, v1::describe_group_response::Partition};
 
 use super::removed::RemovedRecords;
@@ -22,6 +22,9 @@ pub struct GroupProgress {
     pub lag: Option<u64>,
     /// The records that were not done when retention removed them. A member reports them and moves on.
     pub removed: Option<RemovedRecords>,
+    /// Whether the last commit is from a member that takes its offsets from the application's database. A reset is
+    /// refused then.
+    pub has_stored_offsets: bool,
 }
 
 impl GroupProgress {
@@ -35,7 +38,7 @@ impl GroupProgress {
         let state = committed.and_then(|committed| State::decode(offset, &committed.state).ok()).unwrap_or_default();
         let first_stored = offset.max(Offset::new(partition.log_start.unwrap_or(0)));
 
-        let mut progress = Self::default();
+        let mut progress = Self { has_stored_offsets: Mark::read(&state).is_some(), ..Self::default() };
         let removed_records = state.unfinished_within(offset, first_stored);
         if removed_records > 0 {
             let truncated = Truncated { offsets: offset..first_stored, records: removed_records };

@@ -54,6 +54,9 @@ pub struct Policy {
     /// Stops all deliveries to the selected groups.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// When the cluster deletes the pause of `busbar group pause`, in milliseconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_until_ms: Option<u64>,
 }
 
 impl Policy {

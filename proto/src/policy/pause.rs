@@ -24,9 +24,10 @@ impl Policy {
         Some(Self { name, groups: vec![selector], paused: true, ..Self::default() })
     }
 
-    /// Whether this policy is one that [`Self::group_pause`] returns.
+    /// Whether this policy is one that [`Self::group_pause`] returns, with or without an end.
     pub fn is_group_pause(&self) -> bool {
-        self.groups.first().and_then(|group| Self::group_pause(group.as_str())).is_some_and(|pause| pause == *self)
+        let pause = self.groups.first().and_then(|group| Self::group_pause(group.as_str()));
+        pause.is_some_and(|pause| Self { paused_until_ms: self.paused_until_ms, ..pause } == *self)
     }
 
     /// Whether this policy pauses `group`.
@@ -52,6 +53,13 @@ mod tests {
         let pause = Policy::group_pause("billing").expect("a policy");
         assert_eq!(pause.to_json(), r#"{"name":"pause.billing","groups":["billing"],"paused":true}"#);
         assert_eq!(Policy { paused: false, ..pause }.to_json(), r#"{"name":"pause.billing","groups":["billing"]}"#);
+    }
+
+    #[test]
+    fn a_pause_with_an_end_is_still_the_groups_pause() {
+        let pause = Policy { paused_until_ms: Some(7), ..Policy::group_pause("g").expect("a policy") };
+        assert_eq!(pause.to_json(), r#"{"name":"pause.g","groups":["g"],"paused":true,"paused_until_ms":7}"#);
+        assert!(pause.is_group_pause());
     }
 
     #[test]

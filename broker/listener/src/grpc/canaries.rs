@@ -86,6 +86,7 @@ impl Canaries for CanariesService {
 
         let mut response = self.broker.canaries.describe(&context, &group).await?;
         response.pause = self.broker.inspections.describe_pause(&context, &group).await?;
+        response.bans = self.broker.evictions.describe(&group);
         Ok(Response::new(response))
     }
 }

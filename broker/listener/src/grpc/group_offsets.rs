@@ -1,14 +1,19 @@
 //! The `GroupOffsets` service.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use busbar_broker::service::{Broker, groups::edits::SkipRecord, validate};
+use busbar_broker::service::{
+    Broker,
+    groups::{edits::SkipRecord, evictions::EvictMember},
+    validate,
+};
 use busbar_macros::grpc_service;
 use busbar_proto::{
     Offset, PartitionId,
     ops::{
-        CreateGroupRequest, CreateGroupResponse, PrepareReplayRequest, PrepareReplayResponse, SkipRecordRequest,
-        SkipRecordResponse,
+        CreateGroupRequest, CreateGroupResponse, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest,
+        ForgetTopicResponse, LiftEvictionsRequest, LiftEvictionsResponse, PrepareReplayRequest, PrepareReplayResponse,
+        SkipRecordRequest, SkipRecordResponse,
         group_offsets_server::{GroupOffsets, GroupOffsetsServer},
     },
 };
@@ -48,6 +53,41 @@ impl GroupOffsets for GroupOffsetsService {
         let (context, request) = convert::split(request);
         self.broker.group_edits.create(&context, &validate::group_name(&request.group)?).await?;
         Ok(Response::new(CreateGroupResponse::default()))
+    }
+
+    async fn forget_topic(
+        &self,
+        request: Request<ForgetTopicRequest>,
+    ) -> Result<Response<ForgetTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let group = validate::group_name(&request.group)?;
+        let topic = validate::topic_name(&request.topic)?;
+        self.broker.forgetting.forget(&context, &group, &topic, request.dry_run).await?;
+        Ok(Response::new(ForgetTopicResponse::default()))
+    }
+
+    async fn evict_member(
+        &self,
+        request: Request<EvictMemberRequest>,
+    ) -> Result<Response<EvictMemberResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let eviction = EvictMember {
+            group: validate::group_name(&request.group)?,
+            member: request.member,
+            duration: Duration::from_millis(request.duration_ms),
+            dry_run: request.dry_run,
+        };
+        Ok(Response::new(self.broker.evictions.evict(&context, &eviction).await?))
+    }
+
+    async fn lift_evictions(
+        &self,
+        request: Request<LiftEvictionsRequest>,
+    ) -> Result<Response<LiftEvictionsResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = LiftEvictionsResponse::default();
+        response.lifted = self.broker.evictions.lift(&context, &validate::group_name(&request.group)?).await?;
+        Ok(Response::new(response))
     }
 
     async fn prepare_replay(

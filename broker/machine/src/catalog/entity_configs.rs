@@ -74,6 +74,11 @@ impl EntityConfigs {
         self.entities[self.position(entity).ok()?].1.get(name).copied()
     }
 
+    /// All values of an entity, if it has any.
+    pub fn values(&self, entity: &Entity) -> Option<&EntityValues> {
+        Some(&self.entities[self.position(entity).ok()?].1)
+    }
+
     /// The settings of the groups' queues, by group.
     pub fn queues(&self) -> &BTreeMap<String, QueueTexts> {
         &self.queues

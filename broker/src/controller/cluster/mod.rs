@@ -13,11 +13,13 @@
 //! | `storage_quotas` | measures the replicas for storage quotas, and tells the other nodes | |
 //! | `racks` | reports this node's rack | |
 //! | `tables` | frees room in the catalog's tables, and warns of full ones | |
+//! | `endings` | deletes the pauses and bans of groups whose time is over | |
 //! | `catalog_voters` | maintains the catalog's Raft membership | |
 
 pub(super) mod catalog_voters;
 pub mod discovery;
 pub(super) mod disk_stall;
+pub(super) mod endings;
 pub(super) mod feature_level;
 pub(super) mod isolation;
 pub(super) mod leader_report;

@@ -213,3 +213,30 @@ fn settings_are_checked_and_their_defaults_are_valid() {
         assert_eq!(check(name, invalid), None, "{invalid}");
     }
 }
+
+#[test]
+fn an_evicted_workers_records_go_to_others_and_use_up_no_delivery() {
+    let mut queue = Fixture::plain(2);
+    queue.rules.deliveries_max = 1;
+    assert_eq!(queue.lease(1, 1), [0]);
+    assert_eq!(queue.lease(2, 1), [1]);
+
+    assert!(queue.partition.evict(&[1], &mut queue.workers, &queue.clock));
+    assert_eq!(queue.settle(1, 0, &nack()), Settled::NotHeld);
+    assert_eq!(queue.lease(3, 9), [0]);
+    assert_eq!(queue.partition.backlog.jobs.get(Offset::new(0)).unwrap().attempts, 1);
+}
+
+#[test]
+fn under_key_order_an_evicted_workers_lease_runs_to_its_end() {
+    let mut queue = Fixture::new([Some(7), Some(7)], true);
+    assert_eq!(queue.lease(1, 9), [0]);
+
+    assert!(queue.partition.evict(&[1], &mut queue.workers, &queue.clock));
+    assert_eq!(queue.settle(1, 0, &Action::Extend { by: None }), Settled::NotHeld);
+    assert!(queue.lease(2, 9).is_empty());
+
+    queue.advance(queue.rules.lease);
+    assert_eq!(queue.lease(2, 9), [0]);
+    assert_eq!(queue.partition.backlog.jobs.get(Offset::new(0)).unwrap().attempts, 1);
+}

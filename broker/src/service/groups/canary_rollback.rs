@@ -127,6 +127,8 @@ impl Rollbacks {
         let mut changes = shard.watch_changes(&group);
         let instance = membership.instance.clone();
         let has_left = membership.has_left.clone();
+        let router = membership.router.clone();
+        let subject = membership.subject.clone();
         let Ok(term) = shard.require_leading() else { return };
         let member = VersionedMember { shard, group, id: membership.member, joins: membership.joins, version, context };
 
@@ -140,7 +142,10 @@ impl Rollbacks {
                 }
 
                 let Some((joins, is_same_process)) = current else {
-                    // The session has expired.
+                    if router.ban(&member.group, &subject).is_some() {
+                        return;
+                    }
+                    // The member was not evicted, so its session has expired.
                     return rollbacks.roll_back(&member, Cause::Crash).await;
                 };
                 if joins != member.joins {

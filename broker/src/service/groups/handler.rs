@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, read_barrier::ReadWait, shard_topics::topic_updates},
-    groups::shard::no_leader,
+    groups::{bans::Subject, shard::no_leader},
     service::queues::coordinator,
     service::{
         RequestContext,
@@ -159,6 +159,8 @@ impl GroupHandler {
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
         coordinator::require_no_workers(&self.node, &shard, &group)?;
+        let subject = Subject::of_member(&name, &instance);
+        self.require_no_ban(&group, &subject, member)?;
         match member {
             None => self.require_topics(context, &topics).await?,
             // The join fails without a quorum, but it counts as a heartbeat, so that the member is not expired later.
@@ -172,7 +174,6 @@ impl GroupHandler {
             None => self.node.config.groups.session_timeout_ms.get(),
             Some(wanted) => wanted.clamp(limits::SESSION_TIMEOUT_MS_MIN, limits::SESSION_TIMEOUT_MS_MAX),
         };
-        let is_named = !name.is_empty();
         let join = Join {
             group: group.clone(),
             member,
@@ -218,7 +219,7 @@ impl GroupHandler {
             member,
             joins,
             instance,
-            is_named,
+            subject,
             has_left: Arc::default(),
             is_version_pending,
             session_timeout_ms,
@@ -230,6 +231,13 @@ impl GroupHandler {
             self.rollbacks.watch(context, &membership, version);
         }
         Ok(membership)
+    }
+
+    /// Refuses an evicted member. `UNKNOWN_MEMBER` makes it drop its partitions and its id, and it retries the other
+    /// refusal until the ban has ended.
+    fn require_no_ban(&self, group: &GroupName, subject: &Subject, id: Option<MemberId>) -> Result<(), Refusal> {
+        let reason = if id.is_some() { Reason::UnknownMember } else { Reason::FailedPrecondition };
+        self.router.ban(group, subject).map_or(Ok(()), |ban| Err(ban.refusal(reason, group)))
     }
 
     /// Checks that a new member's topics exist, waiting briefly for them.

@@ -159,6 +159,7 @@ impl InspectionHandler {
         pause.policy = active.id.name.to_string();
         pause.policy_version = active.id.version;
         pause.since_ms = active.applied_at_ms;
+        pause.until_ms = active.policy.paused_until_ms.map(|end_ms| i64::try_from(end_ms).unwrap_or(i64::MAX));
 
         // A queue's workers need not confirm, because the brokers lease them nothing.
         let shard = self.router.led_shard(name)?;

@@ -1,7 +1,7 @@
 //! One member's session on its coordinator: heartbeats, assignments, releases and leaving.
 //!
-//! Invariant: a membership ends when another stream joins with its id, when its session expires, or when this node
-//! stops leading the shard. The error tells the member which.
+//! Invariant: a membership ends when another stream joins with its id, when its session expires, when the member is
+//! evicted, or when this node stops leading the shard. The error tells the member which.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{router::ShardRouter, subscription::Subscription};
 use crate::{
-    groups::{MemberWatch, Shard},
+    groups::{MemberWatch, Shard, bans::Subject},
     raft::LeadershipWatch,
 };
 
@@ -30,7 +30,8 @@ pub struct Membership {
     /// The member's join count. A later join on another stream increments it.
     pub(super) joins: u64,
     pub(super) instance: Bytes,
-    pub(super) is_named: bool,
+    /// The member's name or, without one, its process.
+    pub(super) subject: Subject,
     /// The member has sent `Leave`, so the end of its session is no crash.
     pub(super) has_left: Arc<AtomicBool>,
     /// The member names a version, and the feature level was too low to record it.
@@ -129,6 +130,9 @@ impl Membership {
     /// Checks that this stream still holds the membership, and otherwise says who or what has ended it.
     fn check(&self) -> Result<(), Refusal> {
         self.shard.require_leading()?;
+        if let Some(ban) = self.router.ban(&self.group, &self.subject) {
+            return Err(ban.refusal(Reason::UnknownMember, &self.group));
+        }
 
         let machine = self.shard.read();
         let member = machine.group(&self.group).and_then(|group| group.members().get(&self.member));
@@ -195,7 +199,7 @@ impl Membership {
     /// This node does not lead the shard.
     pub async fn leave(&self, now_ms: i64) -> Result<(), Refusal> {
         self.has_left.store(true, Ordering::Release);
-        if self.is_named {
+        if matches!(self.subject, Subject::Name(_)) {
             return Ok(());
         }
 

@@ -14,6 +14,8 @@
 //! | `record_times` | looks up the timestamps of unfinished records |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `edits` | skips one record, and creates an empty group |
+//! | `evictions` | takes one member out of a group or a queue for a time |
+//! | `forgetting` | deletes a group's offsets in one topic |
 //! | `replays` | prepares the topic for the replays to one group |
 //! | `inspection` | passes questions about single records to the members that own them |
 //! | `kafka` | the requests of Kafka clients |
@@ -26,6 +28,8 @@ pub(crate) mod authorized_admin;
 pub(crate) mod canaries;
 pub(crate) mod canary_rollback;
 pub mod edits;
+pub mod evictions;
+pub mod forgetting;
 pub mod handler;
 pub mod inspection;
 pub mod kafka;

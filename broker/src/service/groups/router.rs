@@ -12,6 +12,7 @@ use crate::{
     },
     groups::{
         Shard,
+        bans::{self, Ban, Subject},
         shard::{no_leader, shard_of_text},
     },
     raft::network::rpc_client::Callee,
@@ -61,6 +62,12 @@ impl ShardRouter {
     pub(crate) fn require_quorum(&self, shard: &Shard) -> Result<(), Refusal> {
         let is_alive = |node| self.node.leaders.is_alive(node, self.node.clock.now());
         if shard.group().watch_leadership().receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
+    }
+
+    /// The ban that keeps a member out of its group. The caller must not have locked a shard.
+    pub(crate) fn ban(&self, group: &GroupName, member: &Subject) -> Option<Ban> {
+        let now_ms = self.node.clock.unix_ms();
+        self.node.catalog.read(|catalog| bans::find(catalog.entity_configs(), group, member, now_ms))
     }
 
     /// The shard of a group, if this node leads it.

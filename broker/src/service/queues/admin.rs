@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, shards::locate},
+    groups::bans::Subject,
     queue::settings::{
         self, DEAD_LETTER_APPROVAL, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, Key, Settings,
     },
@@ -124,6 +125,8 @@ impl QueueAdmin {
         }
 
         name.truncate(name.floor_char_boundary(TEXT_BYTES_MAX));
+        self.require_no_ban(group, &id, &name)?;
+
         // Without the port, so that a new connection is no change.
         let address = context.remote_address.as_deref().unwrap_or_default();
         let client = Client { id: name, host: address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned() };
@@ -145,6 +148,18 @@ impl QueueAdmin {
             })
         });
         Ok(Membership { epoch, assignment: assignment.collect(), heartbeat_interval })
+    }
+
+    /// Refuses a new process with the name of an evicted worker. The evicted process itself stays listed, so that it
+    /// needs no restart, and the partitions' leaders give it no records.
+    fn require_no_ban(&self, group: &GroupName, id: &str, name: &str) -> Result<(), Refusal> {
+        let router = ShardRouter::new(self.node.clone());
+        match router.ban(group, &Subject::Name(name.to_owned())) {
+            Some(ban) if router.ban(group, &Subject::Process(id.to_owned())).is_none() => {
+                Err(ban.refusal(Reason::FailedPrecondition, group))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Removes a worker from the list. Its leases go on.

@@ -32,7 +32,10 @@ use super::{
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id, shards::RETRY_DELAY},
     env::clock::deadline_after,
-    groups::queue_canary::worker_number,
+    groups::{
+        bans::{self, Subject},
+        queue_canary::worker_number,
+    },
     partition::remote::within_download_time,
     queue::{
         Action, Grant, Handle, LeasedRecord, Lessee, LocalQueue, RuleSources, Settled, Settlement, Version, Want,
@@ -56,6 +59,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Even a request that does not wait gets this long for the records that the log has already.
 const READ_WAIT: Duration = Duration::from_millis(250);
+/// The request of an evicted worker returns empty after this long, so that the worker soon notices the end of its ban.
+const BAN_WAIT: Duration = Duration::from_secs(1);
 /// A lease that has lost more than this fraction of its time before it is sent starts anew.
 const LEASE_LOSS_DIVISOR: u32 = 10;
 
@@ -326,6 +331,11 @@ impl QueueHandler {
 
         let queue = request.queue.clone();
         loop {
+            if self.is_evicted(request.worker) {
+                tokio::time::sleep_until(deadline.min(deadline_after(BAN_WAIT))).await;
+                break;
+            }
+
             let want = self.prepare(request, exchange, &mut results).await;
             let has_errors = !results.is_empty();
             let has_unread_records =
@@ -362,6 +372,13 @@ impl QueueHandler {
             request.rules.clear();
         }
         results
+    }
+
+    fn is_evicted(&self, worker: &Worker) -> bool {
+        let node = &self.shared.node;
+        let process = Subject::Process(worker.id.to_string());
+        let now_ms = node.clock.unix_ms();
+        node.catalog.read(|catalog| bans::find(catalog.entity_configs(), &worker.group, &process, now_ms)).is_some()
     }
 
     /// Waits until `unsent` has grants, the time is up, or the rules change. Fails if the worker loses its rights.

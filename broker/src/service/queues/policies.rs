@@ -14,7 +14,11 @@ use busbar_proto::{GroupName, Refusal, policy::Scope};
 use super::{calls, clock};
 use crate::{
     cluster::{LocalNode, shards::locate},
-    groups::canary,
+    groups::{
+        bans::{self, Subject},
+        canary,
+        queue_canary::worker_number,
+    },
     queue::{LocalQueue, RuleSources, adopt_rules, end_lapsed_faults, settings::Settings, survey_canary},
 };
 
@@ -31,6 +35,7 @@ pub(super) async fn follow(node: Arc<LocalNode>) {
             if has_changed {
                 replace_rules(&node, &queue, &sources);
             }
+            evict(&node, &queue, &sources);
             survey(&node, queue, &sources);
             tokio::task::coop::consume_budget().await;
         }
@@ -64,6 +69,29 @@ fn replace_rules(node: &LocalNode, queue: &LocalQueue, sources: &RuleSources) {
             settings.rules(&sources.policies, scope, old.kind)
         });
         slot.handle.wake.notify_one();
+    }
+}
+
+/// Takes the leases from the queue's evicted workers. This runs without a change too, because a request may get leases
+/// just after its worker's eviction, and the holder of an earlier leader's lease is known only once it extends it.
+fn evict(node: &LocalNode, queue: &LocalQueue, sources: &RuleSources) {
+    let mut evicted = Vec::new();
+    for ban in bans::in_force(&sources.configs, &queue.name, node.clock.unix_ms()) {
+        if let Subject::Process(id) = &ban.subject {
+            evicted.push(worker_number(id));
+        }
+    }
+    if evicted.is_empty() {
+        return;
+    }
+
+    let clock = clock(node);
+    let mut state = queue.state.lock();
+    let (partitions, workers) = state.open_partitions();
+    for (handle, partition) in partitions {
+        if partition.evict(&evicted, workers, &clock) {
+            handle.wake.notify_one();
+        }
     }
 }
 

@@ -3,8 +3,9 @@
 use busbar_proto::{
     Reason, Refusal,
     ops::{
-        CreateGroupRequest, CreateGroupResponse, LeaseRequest, PrepareReplayRequest, PrepareReplayResponse,
-        SkipRecordRequest, SkipRecordResponse, group_offsets_server::GroupOffsets,
+        CreateGroupRequest, CreateGroupResponse, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest,
+        ForgetTopicResponse, LeaseRequest, LiftEvictionsRequest, LiftEvictionsResponse, PrepareReplayRequest,
+        PrepareReplayResponse, SkipRecordRequest, SkipRecordResponse, group_offsets_server::GroupOffsets,
     },
     replay_topic::ReplayTopic,
     v1::TopicConfig,
@@ -91,5 +92,20 @@ impl GroupOffsets for Service {
 
     async fn create_group(&self, _: Request<CreateGroupRequest>) -> Result<Response<CreateGroupResponse>, Status> {
         Err(unsupported("creating an empty group").into())
+    }
+
+    async fn forget_topic(&self, _: Request<ForgetTopicRequest>) -> Result<Response<ForgetTopicResponse>, Status> {
+        Err(unsupported("deleting a group's offsets in one topic").into())
+    }
+
+    async fn evict_member(&self, _: Request<EvictMemberRequest>) -> Result<Response<EvictMemberResponse>, Status> {
+        Err(unsupported("evicting a member").into())
+    }
+
+    async fn lift_evictions(
+        &self,
+        _: Request<LiftEvictionsRequest>,
+    ) -> Result<Response<LiftEvictionsResponse>, Status> {
+        Err(unsupported("evicting a member").into())
     }
 }

@@ -106,6 +106,10 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "GroupOffsets/SkipRecord", "group g, subscribe t", SkipRecordRequest { group: "g".into(), topic: "t".into() };
         "GroupOffsets/PrepareReplay", "publish t",
             PrepareReplayRequest { group: "g".into(), topic: "t".into(), dry_run: true };
+        "GroupOffsets/ForgetTopic", "group g, subscribe t",
+            ForgetTopicRequest { group: "g".into(), topic: "t".into(), dry_run: true };
+        "GroupOffsets/EvictMember", "group g", EvictMemberRequest { group: "g".into(), dry_run: true };
+        "GroupOffsets/LiftEvictions", "group g", LiftEvictionsRequest { group: "g".into() };
         "GroupOffsets/CreateGroup", "group h", CreateGroupRequest { group: "h".into() };
         "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
         "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };

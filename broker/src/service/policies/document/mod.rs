@@ -72,6 +72,9 @@ pub(super) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> 
     if policy.storage_quota.is_some() {
         return Some(FeatureLevel::V13);
     }
+    if policy.paused_until_ms.is_some() {
+        return Some(FeatureLevel::V13);
+    }
     if policy.paused {
         return Some(FeatureLevel::V12);
     }

@@ -109,7 +109,11 @@ fn check_selectors(policy: &Policy) -> Checked {
 fn check_pause(policy: &Policy) -> Checked {
     let selects_whole_groups = !policy.groups.is_empty() && policy.topics.is_empty() && policy.principals.is_empty();
     let rule = "a pause holds for whole groups: set `groups`, and neither `topics` nor `principals`";
-    require(!policy.paused || selects_whole_groups, "paused", rule)
+    require(!policy.paused || selects_whole_groups, "paused", rule)?;
+
+    // The end deletes the whole policy.
+    let rule = "only the pause of one group can have an end: use `busbar group pause GROUP --for DURATION`";
+    require(policy.paused_until_ms.is_none() || policy.is_group_pause(), "paused_until_ms", rule)
 }
 
 fn check_period(path: &str, period: Option<Period>, min: Duration, max: Duration) -> Checked {
