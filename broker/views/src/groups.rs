@@ -12,6 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{
+    eviction::GroupBan,
     pause::GroupPause,
     queues::{Queue, QueueCounts},
     some_unless_empty, some_unless_zero,
@@ -163,6 +164,8 @@ pub struct Group {
     /// Null unless a policy pauses the group.
     #[schema(required)]
     pub pause: Option<GroupPause>,
+    /// Who is kept out after an eviction.
+    pub bans: Vec<GroupBan>,
     /// Null unless records wait because their handlers have reported a dependency as unavailable.
     #[schema(required)]
     pub unavailable: Option<Unavailable>,
@@ -293,6 +296,7 @@ impl Group {
             removed_records: removed.fold(0, |sum, gone| gone.records.saturating_add(sum)),
             canary: versions.canary.map(|status| Canary::new(&wire.group, status)),
             pause: versions.pause.map(|pause| GroupPause::new(pause, kafka)),
+            bans: versions.bans.into_iter().map(GroupBan::new).collect(),
             kafka: kafka.map(KafkaGroup::new),
             queue: queue.map(|queue| Queue::new(queue, now_ms)),
             group: wire.group,

@@ -2,7 +2,10 @@
 //!
 //! A pause is a policy, which the members' client library obeys. Kafka's consumers know no policies, and read on.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use busbar_client::{Admin, ClientError};
 use busbar_proto::{Reason, ops};
@@ -22,6 +25,9 @@ pub struct GroupPause {
     pub policy: String,
     pub policy_version: u64,
     pub since_ms: i64,
+    /// When the pause ends by itself; null if it does not.
+    #[schema(required)]
+    pub until_ms: Option<i64>,
     /// The ids of the members that may still get records: Kafka consumers, and members that did not confirm the pause.
     pub unreached_members: Vec<u64>,
     /// Why the pause does not reach these members, and what to do, for people.
@@ -51,6 +57,7 @@ impl GroupPause {
             policy: pause.policy,
             policy_version: pause.policy_version,
             since_ms: pause.since_ms,
+            until_ms: pause.until_ms,
             unreached_members,
             warning,
         }
@@ -67,9 +74,10 @@ fn list_text(names: &[String]) -> Option<String> {
 
 impl fmt::Display for GroupPause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let end = self.until_ms.map(|end_ms| format!(" until {}", time_text(end_ms))).unwrap_or_default();
         write!(
             f,
-            "paused since {} (policy {} version {})",
+            "paused since {}{end} (policy {} version {})",
             time_text(self.since_ms),
             self.policy,
             self.policy_version
@@ -85,8 +93,30 @@ pub struct PauseChange {
     pub paused: bool,
     /// False if the group was in this state already.
     pub changed: bool,
+    /// When the pause ends by itself. Absent if it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until_ms: Option<i64>,
     /// Why records may still be delivered, for people.
     pub warnings: Vec<String>,
+}
+
+/// Parses the end of a pause, which is a time or a duration from now, into milliseconds since the Unix epoch.
+///
+/// # Errors
+/// The text has neither form, or the time is in the past.
+pub fn parse_end(text: &str) -> Result<i64, String> {
+    if let Ok(duration) = busbar_proto::duration::parse(text) {
+        return Ok(now_ms().saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)));
+    }
+    match crate::time::parse_ms(text) {
+        Some(end_ms) if end_ms > now_ms() => Ok(end_ms),
+        Some(_) => Err("the time is in the past; check the time zone".to_owned()),
+        None => Err("write a duration such as 30m, or a time such as 2026-11-20T12:00Z".to_owned()),
+    }
+}
+
+fn now_ms() -> i64 {
+    i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }
 
 impl PauseChange {
@@ -94,18 +124,24 @@ impl PauseChange {
     ///
     /// # Errors
     /// The errors of [`busbar_client::Policies::pause_group`].
-    pub async fn pause(admin: &Admin, group: &str) -> Result<Self, ClientError> {
-        let changed = admin.policies().pause_group(group).await?;
+    pub async fn pause(admin: &Admin, group: &str, until_ms: Option<i64>) -> Result<Self, ClientError> {
+        let changed = match until_ms {
+            Some(end_ms) => admin.policies().pause_group_until(group, end_ms.unsigned_abs()).await?,
+            None => admin.policies().pause_group(group).await?,
+        };
 
         let warning = match confirm(admin, group).await {
             Ok(Some(pause)) => pause.warning,
+            Ok(None) if until_ms.is_some_and(|end_ms| end_ms <= now_ms()) => {
+                Some("the pause has ended already".to_owned())
+            }
             Ok(None) => Some("the group's coordinator does not have the pause: see `busbar group describe`".to_owned()),
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => {
                 Some(format!("group {group} does not exist, and would start paused: if the name is wrong, resume it"))
             }
             Err(error) => Some(format!("the members were not asked to confirm the pause: {error}")),
         };
-        Ok(Self { group: group.to_owned(), paused: true, changed, warnings: Vec::from_iter(warning) })
+        Ok(Self { group: group.to_owned(), paused: true, changed, until_ms, warnings: Vec::from_iter(warning) })
     }
 
     /// Ends the group's pause.
@@ -114,7 +150,7 @@ impl PauseChange {
     /// The errors of [`busbar_client::Policies::resume_group`].
     pub async fn resume(admin: &Admin, group: &str) -> Result<Self, ClientError> {
         let changed = admin.policies().resume_group(group).await?;
-        Ok(Self { group: group.to_owned(), paused: false, changed, warnings: Vec::new() })
+        Ok(Self { group: group.to_owned(), paused: false, changed, until_ms: None, warnings: Vec::new() })
     }
 }
 

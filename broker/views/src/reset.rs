@@ -106,23 +106,34 @@ impl Reset {
     ///
     /// # Errors
     /// No partition is selected, one does not have the offset, or its leader does not respond. For a position, the
-    /// group must exist.
+    /// group must exist unless the selection names topics.
     pub async fn plan(admin: &Admin, group: &str, to: Target, selection: &Selection) -> Result<Self, ClientError> {
         let mut reset = Self { group: group.to_owned(), dry_run: true, ..Self::default() };
         let mut current = match admin.describe_group(group).await {
-            Err(error) if error.reason() == Some(Reason::UnknownGroup) && !matches!(to, Target::Position(_)) => {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => {
+                if matches!(to, Target::Position(_)) && selection.topics.is_empty() {
+                    let message = format!("there is no consumer group '{group}': to create it, name its topics");
+                    return Err(Refusal::new(Reason::UnknownGroup, message).into());
+                }
                 reset.new_group = true;
                 Vec::new()
             }
             described => described?.partitions,
         };
+        let mut added = Vec::new();
+        if let Target::Position(position) = &to {
+            added = reset.new_partitions(admin, *position, &current, selection).await?;
+        }
         current.retain(|state| selection.has(&state.topic, state.partition));
         if matches!(to, Target::Position(StartAt::Offset(_))) {
             reset.leave_out_unread(admin, &mut current).await?;
         }
 
         match to {
-            Target::Position(position) => reset.plan_position(admin, position, &current).await?,
+            Target::Position(position) => {
+                let partitions = [current.as_slice(), added.as_slice()].concat();
+                reset.plan_position(admin, position, &partitions).await?;
+            }
             Target::Saved(saved) => reset.plan_saved(admin, saved, selection).await?,
             Target::Group(source) => {
                 let described = admin.describe_group(source).await?;
@@ -131,8 +142,63 @@ impl Reset {
             }
         }
 
+        reset.require_resettable(&current)?;
         reset.compare(&current, selection);
         Ok(reset)
+    }
+
+    /// The selected partitions of the named topics that the group does not have yet.
+    async fn new_partitions(
+        &mut self,
+        admin: &Admin,
+        to: StartAt,
+        current: &[Partition],
+        selection: &Selection,
+    ) -> Result<Vec<Partition>, ClientError> {
+        let mut added = Vec::new();
+        for topic in &selection.topics {
+            let described = match admin.describe_topic(topic.as_str()).await {
+                // For a group that exists, `compare` warns of the name.
+                Err(error) if error.reason() == Some(Reason::UnknownTopic) && !self.new_group => continue,
+                described => described?,
+            };
+            let known: BTreeSet<u32> = current.iter().filter(|it| it.topic == *topic).map(|it| it.partition).collect();
+            // An explicit offset is meant for the partitions that the group reads, as in `leave_out_unread`.
+            if matches!(to, StartAt::Offset(_)) && !known.is_empty() && selection.partition.is_none() {
+                continue;
+            }
+            if known.is_empty() && !self.new_group {
+                self.warnings.push(format!(
+                    "the group had no offset in topic {topic}, and now gets one in each selected partition"
+                ));
+            }
+
+            let numbers = described.partitions.iter().map(|state| state.partition);
+            let missing: Vec<u32> = numbers.filter(|it| !known.contains(it) && selection.has(topic, *it)).collect();
+            let id = parse_topic_id(&described.id)?;
+            let lookups: Vec<_> =
+                missing.into_iter().map(|number| unread_partition(admin, topic, id, number)).collect();
+            let partitions: Vec<Partition> = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
+            added.extend(partitions);
+        }
+        Ok(added)
+    }
+
+    /// Refuses what the coordinator would refuse, so that a dry run does not promise it.
+    fn require_resettable(&self, current: &[Partition]) -> Result<(), Refusal> {
+        let is_planned = |state: &Partition| {
+            self.offsets.iter().any(|to| to.partition == state.partition && to.topic == state.topic)
+        };
+        if current.iter().any(|state| GroupProgress::of(state).has_stored_offsets && is_planned(state)) {
+            let message = format!(
+                "group '{}' takes its offsets from the application's database, so a reset would have no effect: stop \
+                 the members, and change the offsets there. If the group no longer uses the database, delete the group \
+                 first",
+                self.group
+            );
+            return Err(Refusal::new(Reason::FailedPrecondition, message));
+        }
+        Ok(())
     }
 
     /// Removes the partitions in which a Kafka group has neither an offset nor a member, unless no others are selected.
@@ -307,6 +373,19 @@ fn check_saved(saved: &[SavedOffset]) -> Result<(), Refusal> {
 
 fn parse_topic_id(bytes: &[u8]) -> Result<TopicId, ClientError> {
     TopicId::from_slice(bytes).ok_or_else(|| ClientError::Protocol("the response has no valid topic id".to_owned()))
+}
+
+/// Describes a partition in which the group has no offset.
+async fn unread_partition(admin: &Admin, topic: &str, id: TopicId, partition: u32) -> Result<Partition, ClientError> {
+    let bounds = admin.transactions().stable_offsets(id, partition, None).await?;
+    Ok(Partition {
+        topic_id: bytes::Bytes::copy_from_slice(id.as_bytes()),
+        topic: topic.to_owned(),
+        partition,
+        log_start: Some(bounds.log_start),
+        high_watermark: Some(bounds.high_watermark),
+        ..Partition::default()
+    })
 }
 
 /// Raises a saved offset to the log's start. An offset beyond the end is refused, because it would skip future records.

@@ -33,6 +33,7 @@ mod feature_level;
 mod filters;
 mod full_disk;
 mod group_command;
+mod group_control;
 mod group_offsets;
 mod group_replay;
 mod groups;

@@ -70,6 +70,8 @@ async fn stored_offsets_follow_a_skip_a_restore_and_growth_and_refuse_a_reset() 
     drop(stuck);
     member.commit().await?;
 
+    let planned = run("group reset g --to earliest --dry-run").await?;
+    assert!(planned.stderr.contains("change the offsets there"), "{planned:?}");
     let reset = run("group reset g --to earliest --force").await?;
     assert_ne!(reset.code, Some(0));
     assert!(reset.stderr.contains("change the offsets there"), "{}", reset.stderr);

@@ -1,10 +1,13 @@
-//! `busbar group list | describe | set | reset | skip | lift-rollback | delete`.
+//! `busbar group list | describe | set | reset | skip | wait | evict | pause | resume | lift-rollback | delete`.
 
+mod evict;
+mod forget;
 mod offsets;
 mod pause;
 mod queue;
 mod select;
 mod settings;
+mod wait;
 
 use std::{
     process::ExitCode,
@@ -12,7 +15,7 @@ use std::{
 };
 
 use busbar_client::{Admin, Client, ClientError, GroupProgress};
-use busbar_proto::GroupName;
+use busbar_proto::{GroupName, TopicName};
 use busbar_views::{
     group_figures,
     groups::{DeletedGroup, Group, GroupSummary, KafkaGroup},
@@ -45,14 +48,18 @@ enum Command {
     Describe(DescribeArgs),
     /// Change a queue's settings and show them; the queue need not exist yet
     Set(Box<settings::Args>),
-    /// Set a group's committed offsets
+    /// Set a group's committed offsets, or start a new group at a position
     Reset(offsets::ResetArgs),
     /// Give up one stuck record, and keep the progress of all others
     Skip(offsets::SkipArgs),
+    /// Wait until a group has finished the records that its topics have now
+    Wait(wait::Args),
+    /// Take one member out of a group or a queue for a time; its records go to the others
+    Evict(evict::Args),
     /// Give a group's canary its share again after a rollback
     LiftRollback(NameArgs),
     /// Stop all deliveries to a group or a queue; its members stay, and finish the records that they hold
-    Pause(NameArgs),
+    Pause(pause::Args),
     /// End a group's pause
     Resume(NameArgs),
     /// Permanently delete groups and their offsets; a group must have no members
@@ -100,6 +107,12 @@ struct DescribeArgs {
 struct DeleteArgs {
     #[command(flatten)]
     select: SelectArgs,
+    /// Delete only the offsets in this topic, which no member may be reading
+    #[arg(long, value_name = "TOPIC")]
+    topic: Option<TopicName>,
+    /// With --topic, show the unfinished records, and change nothing
+    #[arg(long, requires = "topic")]
+    dry_run: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -113,6 +126,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Set(args) => settings::run(*args).await?,
         Command::Reset(args) => offsets::reset(args).await?,
         Command::Skip(args) => offsets::skip(args).await?,
+        Command::Wait(args) => wait::run(args).await?,
+        Command::Evict(args) => evict::run(args).await?,
         Command::LiftRollback(args) => lift_rollback(args).await?,
         Command::Pause(args) => pause::pause(args).await?,
         Command::Resume(args) => pause::resume(args).await?,
@@ -280,7 +295,8 @@ fn heading_text(group: &Group) -> String {
     let kafka = group.kafka.as_ref().map(kafka_text).unwrap_or_default();
     let pause = group.pause.as_ref().map(|pause| format!("\n{pause}")).unwrap_or_default();
     let unavailable = unavailable_text(group).unwrap_or_default();
-    format!("{head}{kafka}{canary}{pause}{unavailable}")
+    let bans = evict::bans_text(group);
+    format!("{head}{kafka}{canary}{pause}{bans}{unavailable}")
 }
 
 /// A further line of the heading, if records wait for a dependency.
@@ -318,6 +334,17 @@ async fn delete(args: DeleteArgs) -> anyhow::Result<()> {
     args.common.server.name_cluster();
     let admin = args.common.server.connect().await?.admin();
     let selected = args.select.resolve(&admin).await?;
+    if let Some(topic) = &args.topic {
+        let verb = "delete offsets of";
+        let names = if args.dry_run {
+            selected.into_names(Kind::Group)?
+        } else {
+            args.confirm.confirm(Kind::Group, verb, selected)?
+        };
+        let output = args.common.output;
+        return Kind::Group.for_each(verb, &names, |name| forget::run(&admin, name, topic, args.dry_run, output)).await;
+    }
+
     let names = args.confirm.confirm(Kind::Group, "delete", selected)?;
     Kind::Group.for_each("delete", &names, |name| delete_one(&admin, args.common.output, name)).await
 }

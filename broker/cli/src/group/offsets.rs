@@ -43,7 +43,7 @@ pub(super) struct ResetArgs {
     /// Restore offsets that `busbar group describe -o json` has printed, where - is stdin; GROUP may be new
     #[arg(long, value_name = "FILE")]
     to_file: Option<String>,
-    /// Only this topic; may be repeated [default: all topics of the group]
+    /// Only this topic; may be repeated. With it, GROUP may be new [default: all topics of the group]
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<TopicName>,
     /// Only this partition

@@ -31,6 +31,7 @@ fn heading_text(group: &Group, Queue { workers, counts }: &Queue) -> String {
     }
     head.extend(group.canary.as_ref().map(|canary| format!("\n{canary}")));
     head.extend(group.pause.as_ref().map(|pause| format!("\n{pause}")));
+    head += &super::evict::bans_text(group);
     head.extend(unavailable_text(group));
     head
 }

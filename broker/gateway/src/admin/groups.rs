@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_views::{
+    eviction::{Eviction, LiftedEvictions},
+    forget::ForgottenTopic,
     group_figures,
     groups::{DeletedGroup, Group, GroupPartition, GroupSummary},
-    pause::PauseChange,
+    pause::{self, PauseChange},
     position,
     queues::{self, QueueSettings},
     reset::{Reset, SavedOffset, Selection, Target},
@@ -32,6 +34,8 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
         .routes(routes!(get_group, delete_group))
         .routes(routes!(reset_group))
         .routes(routes!(skip_record))
+        .routes(routes!(forget_topic))
+        .routes(routes!(evict_member, lift_evictions))
         .routes(routes!(get_queue_settings, change_queue_settings))
 }
 
@@ -163,7 +167,7 @@ struct ResetOptions {
 /// Set a group's committed offsets
 ///
 /// Without `force`, it is refused with `GROUP_ACTIVE` while the group has members.
-/// With `to_group` or `to_offsets`, the group need not exist.
+/// With `topics`, `to_group` or `to_offsets`, the group need not exist.
 #[utoipa::path(post, path = "/v1/groups/{group}/reset", tag = "groups", params(GroupPath), request_body = ResetOptions,
     responses((status = OK, description = "The new offsets.", body = Reset)))]
 async fn reset_group(
@@ -201,6 +205,67 @@ async fn skip_record(
 ) -> Result<Json<SkippedRecord>, Problem> {
     let admin = caller.client().admin();
     Ok(Json(SkippedRecord::run(&admin, &path.group, options).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ForgetOptions {
+    #[schema(example = "orders")]
+    topic: String,
+    /// Only return what the group would leave unfinished.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// Delete a group's offsets in one topic
+///
+/// It is refused with `GROUP_ACTIVE` while a member reads the topic, or a queue has workers.
+#[utoipa::path(post, path = "/v1/groups/{group}/forget", tag = "groups", params(GroupPath), request_body = ForgetOptions,
+    responses((status = OK, description = "The result.", body = ForgottenTopic)))]
+async fn forget_topic(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Json(options): Json<ForgetOptions>,
+) -> Result<Json<ForgottenTopic>, Problem> {
+    let admin = caller.client().admin();
+    Ok(Json(ForgottenTopic::run(&admin, &path.group, &options.topic, options.dry_run).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EvictOptions {
+    /// The id or the name of a member or a worker.
+    #[schema(example = "billing-1")]
+    member: String,
+    /// How long the member stays out: from a second to a week.
+    #[schema(example = 600_000)]
+    duration_ms: u64,
+    /// Only return whom the eviction would hit.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// Take one member out of a group or a queue for a time
+///
+/// The records that it holds use up no delivery. It is refused for a Kafka consumer group.
+#[utoipa::path(post, path = "/v1/groups/{group}/evictions", tag = "groups", params(GroupPath), request_body = EvictOptions,
+    responses((status = OK, description = "The warnings say whom else the ban hits.", body = Eviction)))]
+async fn evict_member(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Json(options): Json<EvictOptions>,
+) -> Result<Json<Eviction>, Problem> {
+    let admin = caller.client().admin();
+    let duration = std::time::Duration::from_millis(options.duration_ms);
+    Ok(Json(Eviction::run(&admin, &path.group, &options.member, duration, options.dry_run).await?))
+}
+
+/// Let all evicted members of a group return
+#[utoipa::path(delete, path = "/v1/groups/{group}/evictions", tag = "groups", params(GroupPath),
+    responses((status = OK, description = "No member is kept out.", body = LiftedEvictions)))]
+async fn lift_evictions(caller: Caller, Path(path): Path<GroupPath>) -> Result<Json<LiftedEvictions>, Problem> {
+    let lifted = caller.client().admin().lift_evictions(path.group.as_str()).await?;
+    Ok(Json(LiftedEvictions { group: path.group, lifted }))
 }
 
 /// Get a queue's settings
@@ -241,13 +306,27 @@ async fn change_queue_settings(
     Ok(Json(QueueSettings::change(caller.client(), &path.group, changes).await?))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PauseOptions {
+    /// When the pause ends by itself: a duration such as `30m`, or an RFC 3339 time. Default: never.
+    #[param(example = "30m")]
+    until: Option<String>,
+}
+
 /// Stop all deliveries to a group or a queue
 ///
 /// The pause is a policy, so it needs the right `admin`. The group need not exist.
-#[utoipa::path(post, path = "/v1/groups/{group}/pause", tag = "groups", params(GroupPath),
+#[utoipa::path(post, path = "/v1/groups/{group}/pause", tag = "groups", params(GroupPath, PauseOptions),
     responses((status = OK, description = "The warnings name the members that are not reached.", body = PauseChange)))]
-async fn pause_group(caller: Caller, Path(path): Path<GroupPath>) -> Result<Json<PauseChange>, Problem> {
-    Ok(Json(PauseChange::pause(&caller.client().admin(), &path.group).await?))
+async fn pause_group(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Query(options): Query<PauseOptions>,
+) -> Result<Json<PauseChange>, Problem> {
+    let until_ms = options.until.as_deref().map(pause::parse_end).transpose();
+    let until_ms = until_ms.map_err(|error| Problem::invalid(format_args!("until: {error}")))?;
+    Ok(Json(PauseChange::pause(&caller.client().admin(), &path.group, until_ms).await?))
 }
 
 /// End a group's pause

@@ -57,6 +57,8 @@ const ROWS: &[(&str, &str, &str)] = &[
         "group billing, group copy, subscribe orders",
         r#"POST /v1/groups/copy/reset {"to_group":"billing"}"#,
     ),
+    ("forget_topic", "group copy, subscribe orders", r#"POST /v1/groups/copy/forget {"topic":"orders"}"#),
+    ("lift_evictions", "group billing", "DELETE /v1/groups/billing/evictions"),
     ("get_queue_settings", "group billing", "GET /v1/groups/billing/settings"),
     ("change_queue_settings", "group billing", r#"PATCH /v1/groups/billing/settings {"reset":["busbar.key.order"]}"#),
     ("pause_group", "admin", "POST /v1/groups/billing/pause"),

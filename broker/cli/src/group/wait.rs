@@ -1,0 +1,188 @@
+//! `busbar group wait`: waits until a group has finished the records that its topics had when the wait began.
+//!
+//! Later records do not count, because the lag of a busy group is never 0.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::bail;
+use busbar_client::{Admin, ClientError, GroupProgress, Staleness};
+use busbar_proto::{
+    Reason, Refusal, TopicName,
+    v1::{PartitionState, describe_group_response::Partition},
+};
+use serde::Serialize;
+
+use super::NameArgs;
+use crate::{
+    output::{count, diagnose, list},
+    units::{self, duration_text},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Even a wait without time gets this long for its first answer.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most partitions that a message names.
+const NAMED_MAX: usize = 5;
+
+#[derive(clap::Args)]
+pub(super) struct Args {
+    #[command(flatten)]
+    target: NameArgs,
+    /// Only this topic, even if the group does not read it yet; may be repeated [default: all topics of the group]
+    #[arg(long, value_name = "TOPIC")]
+    topic: Vec<TopicName>,
+    /// Exit with 1 if the group has not caught up after this long; 0 checks once
+    #[arg(long, default_value = "10m", value_parser = units::duration, value_name = "DURATION")]
+    timeout: Duration,
+}
+
+#[derive(Serialize)]
+struct CaughtUp {
+    group: String,
+    topics: Vec<String>,
+}
+
+struct Wait {
+    admin: Admin,
+    group: String,
+    only_topics: BTreeSet<String>,
+    /// The partitions of each topic when the wait first saw it. A group's description lacks those without a reader.
+    goals: BTreeMap<String, Vec<PartitionState>>,
+    /// A warning for each partition in which retention has removed unread records, as of the last check.
+    losses: Vec<String>,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<()> {
+    let NameArgs { group, common } = args.target;
+    let mut wait = Wait {
+        admin: common.server.connect().await?.admin(),
+        group: group.to_string(),
+        only_topics: args.topic.iter().map(ToString::to_string).collect(),
+        goals: BTreeMap::new(),
+        losses: Vec::new(),
+    };
+
+    let began = tokio::time::Instant::now();
+    let mut missing = "the cluster does not respond".to_owned();
+    let mut limit = args.timeout.max(FIRST_ANSWER_TIMEOUT);
+    loop {
+        // A node without a quorum may not know the newest records.
+        let staleness = Staleness::default();
+        let answer = tokio::time::timeout(limit, staleness.track(wait.check())).await;
+        if let Ok(checked) = answer {
+            match checked {
+                Ok(None) if staleness.is_possibly_stale() => missing = "the node that answers has no quorum".to_owned(),
+                Ok(None) => break,
+                Ok(Some(text)) => missing = text,
+                Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
+                    return Err(ClientError::Refused(refusal).into());
+                }
+                // The group may be starting, or a leader may be changing.
+                Err(error) => missing = error.to_string(),
+            }
+        }
+
+        limit = args.timeout.saturating_sub(began.elapsed() + POLL_INTERVAL);
+        if limit.is_zero() {
+            bail!("group {group} has not caught up within {}: {missing}", duration_text(args.timeout));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    wait.losses.iter().for_each(|loss| diagnose(format_args!("warning: {loss}")));
+    let result = CaughtUp { group: wait.group, topics: wait.goals.into_keys().collect() };
+    Ok(common.output.print(&result, |result| format!("group {} has caught up", result.group))?)
+}
+
+impl Wait {
+    /// What is missing, or `None` if the group has caught up.
+    async fn check(&mut self) -> Result<Option<String>, ClientError> {
+        let described = self.admin.describe_group(self.group.as_str()).await?;
+        let mut topics = self.only_topics.clone();
+        if topics.is_empty() {
+            topics.extend(described.partitions.iter().map(|state| state.topic.clone()));
+            topics.extend(described.members.iter().flat_map(|member| member.topics.iter().cloned()));
+        }
+        self.set_goals(topics).await?;
+        if self.goals.is_empty() {
+            return Ok(Some("it reads no topic".to_owned()));
+        }
+
+        let states: BTreeMap<_, _> =
+            described.partitions.iter().map(|it| ((it.topic.as_str(), it.partition), it)).collect();
+        let mut total = 0_u64;
+        let mut behind = Vec::new();
+        self.losses.clear();
+        for (topic, goals) in &self.goals {
+            for goal in goals {
+                let state = states.get(&(topic.as_str(), goal.partition)).copied();
+                self.losses.extend(state.and_then(|it| GroupProgress::of(it).removed).map(|it| it.to_string()));
+                let records = unfinished(goal, state);
+                if records > 0 {
+                    total = total.saturating_add(records);
+                    behind.push(format!("{topic}/{}", goal.partition));
+                }
+            }
+        }
+        if behind.is_empty() {
+            return Ok(None);
+        }
+
+        let more =
+            if behind.len() > NAMED_MAX { format!(" and {} more", behind.len() - NAMED_MAX) } else { String::new() };
+        behind.truncate(NAMED_MAX);
+        let members = if described.members.is_empty() { "; it has no members" } else { "" };
+        Ok(Some(format!("{} in {}{more}{members}", count(total, "unfinished record"), list(&behind))))
+    }
+
+    /// Looks up the ends of the new topics, and drops those that the group no longer has.
+    async fn set_goals(&mut self, topics: BTreeSet<String>) -> Result<(), ClientError> {
+        self.goals.retain(|topic, _| topics.contains(topic));
+        for topic in topics {
+            if self.goals.contains_key(&topic) {
+                continue;
+            }
+            let partitions = match self.admin.describe_topic(topic.as_str()).await {
+                // A member may subscribe to a topic that does not exist.
+                Err(error) if error.reason() == Some(Reason::UnknownTopic) && self.only_topics.is_empty() => continue,
+                described => described?.partitions,
+            };
+            // Such a partition would seem empty.
+            if let Some(state) = partitions.iter().find(|state| state.leader == 0) {
+                return Err(Refusal::new(Reason::NoLeader, format!("{topic}/{} has no leader", state.partition)).into());
+            }
+            self.goals.insert(topic, partitions);
+        }
+        Ok(())
+    }
+}
+
+/// The unfinished records below the goal's end. `state` is the group's in that partition, if it has one.
+fn unfinished(goal: &PartitionState, state: Option<&Partition>) -> u64 {
+    let mut state = state.cloned().unwrap_or_default();
+    state.log_start = state.log_start.or(Some(goal.log_start));
+    state.high_watermark = Some(goal.high_watermark);
+    GroupProgress::of(&state).lag.unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::v1::Committed;
+
+    use super::*;
+
+    #[test]
+    fn only_the_records_from_before_the_wait_count() {
+        let goal = PartitionState { log_start: 2, high_watermark: 10, ..PartitionState::default() };
+        let at = |offset| Partition {
+            committed: Some(Committed { offset, ..Committed::default() }),
+            high_watermark: Some(99),
+            ..Partition::default()
+        };
+        assert_eq!([7, 10, 50].map(|offset| unfinished(&goal, Some(&at(offset)))), [3, 0, 0]);
+        assert_eq!(unfinished(&goal, None), 8, "a partition without a reader");
+    }
+}
