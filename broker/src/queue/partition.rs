@@ -563,8 +563,8 @@ impl QueuePartition {
         }
     }
 
-    /// Takes the leases from evicted workers, and returns whether they had any. Under key order a lease runs to its end,
-    /// or two workers could process one key at once.
+    /// Takes the leases from evicted workers, and returns whether they had any. Under key order a lease runs to its
+    /// end, or two workers could process one key at once.
     pub(crate) fn evict(&mut self, evicted: &[u64], workers: &mut Workers, clock: &Clock) -> bool {
         let own = self.leased().filter(|(_, job)| job.lessee().is_some_and(|lessee| evicted.contains(&lessee.worker)));
         let offsets: Vec<Offset> = own.map(|(offset, _)| offset).collect();

@@ -138,8 +138,8 @@ impl Policies {
         super::pause::pause(self, group.into(), None).await
     }
 
-    /// Like [`Self::pause_group`], but the cluster resumes the group at `until_ms`, in milliseconds since the Unix epoch.
-    /// Each of the two calls replaces the end of a pause that is in force.
+    /// Like [`Self::pause_group`], but the cluster resumes the group at `until_ms`, in milliseconds since the Unix
+    /// epoch. Each of the two calls replaces the end of a pause that is in force.
     ///
     /// # Errors
     /// As for [`Self::pause_group`]. An end needs feature level 13.

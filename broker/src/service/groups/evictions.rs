@@ -110,7 +110,7 @@ impl EvictionHandler {
         response.unreleased_partitions =
             self.authorizer.audit().record(context, "group.evict", &resource, eviction).await?;
 
-        tracing::warn!(group = %name, member = ?request.member, duration = ?request.duration, "evicted a member on request");
+        tracing::warn!(group = %name, member = ?request.member, duration = ?request.duration, "evicted a member");
         Ok(response)
     }
 
@@ -237,8 +237,8 @@ fn plan_member(group: &Group, wanted: &str) -> Plan {
     plan
 }
 
-/// Selects one worker by its id, or all workers of a name. An id does not ban the worker's name, which is often a default
-/// that all workers share, such as the program's name.
+/// Selects one worker by its id, or all workers of a name. An id does not ban the worker's name, which is often a
+/// default that all workers share, such as the program's name.
 fn plan_workers(queue: &Queue, wanted: &str) -> Plan {
     let mut plan = Plan::default();
     let mut selected = vec![wanted.to_owned()];
