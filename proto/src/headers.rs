@@ -22,6 +22,9 @@ pub const THINNED_BATCHES: &str = "busbar-thinned-batches";
 pub const LARGE_BATCHES: &str = "busbar-large-batches";
 /// Set to `true` on a `Subscribe` stream by a client that wants `Opened` again whenever the log start has moved.
 pub const LOG_STARTS: &str = "busbar-log-starts";
+/// The name of a consumer group, set by a member on its `Subscribe` streams so that rate limits can select the group.
+/// On its `Member` stream, it says that the member does so.
+pub const GROUP: &str = "busbar-group";
 /// Set to `true` on a `Publish` stream by a client that reads [throttle notices](crate::throttle_notice), and on the
 /// response by a broker that will send them.
 pub const THROTTLE_NOTICES: &str = "busbar-throttle-notices";

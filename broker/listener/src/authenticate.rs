@@ -43,7 +43,10 @@ pub(super) async fn context(
     let remote_address = tracked.map(|tracked| tracked.peer().clone());
     let listener = head.extensions.get::<ConnectionSecurity>().and_then(|security| security.listener.clone());
     let client_name = client_name(head).map(Arc::from);
-    let anonymous = RequestContext { remote_address, client_name, listener, ..RequestContext::anonymous(protocol) };
+    let group = head.headers.get(headers::GROUP).and_then(|name| name.to_str().ok());
+    let group = group.filter(|name| name.parse::<busbar_proto::GroupName>().is_ok()).map(Arc::from);
+    let anonymous =
+        RequestContext { remote_address, client_name, listener, group, ..RequestContext::anonymous(protocol) };
 
     let context = broker.authenticator.authenticate(anonymous, credentials(head)).await?;
     // On a port that requires authentication, the mark lifts the limits on a new connection. Without the mark, the

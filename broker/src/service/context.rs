@@ -46,6 +46,8 @@ pub struct RequestContext {
     pub client_name: Option<Arc<str>>,
     /// The named listener on which the request arrived; `None` for the default one. Responses have its addresses.
     pub listener: Option<Arc<str>>,
+    /// The consumer group for which a gRPC client says that it reads. Rate limits can select it.
+    pub group: Option<Arc<str>>,
 }
 
 impl RequestContext {
@@ -58,6 +60,7 @@ impl RequestContext {
             client_id: None,
             client_name: None,
             listener: None,
+            group: None,
         }
     }
 
@@ -76,6 +79,7 @@ impl RequestContext {
     pub(crate) fn requester(&self) -> Requester<'_> {
         Requester {
             principal: self.caller.principal(),
+            roles: self.caller.roles(),
             alias: self.caller.alias(),
             address: self.remote_address.as_deref(),
         }

@@ -49,6 +49,8 @@ const REQUESTS_MAX: usize = 10 * SUBSCRIPTIONS_MAX;
 pub(crate) struct Streams {
     cluster: Arc<Cluster>,
     tasks: Tasks,
+    /// The consumer group that reads, which rate limits can select.
+    group: Option<String>,
     open: Mutex<Vec<Arc<SubscribeStream>>>,
     next_number: AtomicU64,
 }
@@ -56,7 +58,19 @@ pub(crate) struct Streams {
 impl Streams {
     /// The streams run until `tasks` stop.
     pub(crate) fn new(cluster: Arc<Cluster>, tasks: Tasks) -> Arc<Self> {
-        Arc::new(Self { cluster, tasks, open: Mutex::default(), next_number: AtomicU64::new(0) })
+        Self::for_group(cluster, tasks, None)
+    }
+
+    /// Like [`Self::new`]. The nodes count the reads against the rate limits of `group`.
+    pub(crate) fn for_group(cluster: Arc<Cluster>, tasks: Tasks, group: Option<String>) -> Arc<Self> {
+        Arc::new(Self { cluster, tasks, group, open: Mutex::default(), next_number: AtomicU64::new(0) })
+    }
+
+    /// Names the reader's group, if it has one, in the metadata of a stream.
+    pub(crate) fn name_group<T>(&self, request: &mut Request<T>) {
+        if let Some(group) = self.group.as_deref().and_then(|group| MetadataValue::try_from(group).ok()) {
+            request.metadata_mut().insert(headers::GROUP, group);
+        }
     }
 
     /// A stream to `node` with room for a subscription. It may still be connecting; requests can be queued at once.
@@ -81,7 +95,7 @@ impl Streams {
 
     /// Runs a stream until it closes, which ends every subscription on it.
     async fn run(self: Arc<Self>, stream: Arc<SubscribeStream>, queue: mpsc::Receiver<SubscribeRequest>) {
-        let Ending { cause, denial } = stream.receive(&self.cluster, queue).await;
+        let Ending { cause, denial } = stream.receive(&self, queue).await;
         tracing::debug!(node = %stream.id.node, cause, "subscribe stream ended");
         self.open.lock().retain(|other| other.id != stream.id);
 
@@ -200,7 +214,8 @@ impl SubscribeStream {
     }
 
     /// Connects, and passes each message to its subscription until the stream closes.
-    async fn receive(&self, cluster: &Cluster, queue: mpsc::Receiver<SubscribeRequest>) -> Ending {
+    async fn receive(&self, streams: &Streams, queue: mpsc::Receiver<SubscribeRequest>) -> Ending {
+        let cluster = &streams.cluster;
         let node = self.id.node;
         let Some(address) = cluster.address_of(node) else { return Ending::new("the node's address is unknown") };
         let (channel, _permit) = match cluster.pool.stream(&address) {
@@ -213,6 +228,7 @@ impl SubscribeStream {
         request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
         request.metadata_mut().insert(headers::LARGE_BATCHES, MetadataValue::from_static("true"));
         request.metadata_mut().insert(headers::LOG_STARTS, MetadataValue::from_static("true"));
+        streams.name_group(&mut request);
         let mut responses = match pool::broker(channel.only(node)).subscribe(request).await {
             Ok(responses) => responses.into_inner(),
             Err(status) => return Ending::of(&status),

@@ -11,7 +11,8 @@ use super::Policy;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RateLimit {
-    /// Who shares a limit. Default: `principal` if the policy names principals, otherwise `topic`.
+    /// Who shares a limit. Default: `group` if the policy names groups, else `principal` if it names principals, else
+    /// `topic`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<LimitKey>,
     /// Records published per second.
@@ -42,7 +43,12 @@ pub struct RateLimit {
 impl RateLimit {
     /// Who shares the limits of this section of `policy`.
     pub fn key(&self, policy: &Policy) -> LimitKey {
-        self.per.unwrap_or(if policy.principals.is_empty() { LimitKey::Topic } else { LimitKey::Principal })
+        match self.per {
+            Some(key) => key,
+            None if !policy.groups.is_empty() => LimitKey::Group,
+            None if !policy.principals.is_empty() => LimitKey::Principal,
+            None => LimitKey::Topic,
+        }
     }
 
     /// The records that may be published per second, whichever key sets the limit.
@@ -65,7 +71,7 @@ fn record_rate(per_second: Option<u64>, per_hour: Option<u64>) -> Option<f64> {
     per_second.map(|records| records as f64).or(per_hour.map(|records| records as f64 / 3600.0))
 }
 
-/// Who shares a limit.
+/// Who shares a limit. If the policy names groups, no two groups share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -75,6 +81,8 @@ pub enum LimitKey {
     Topic,
     /// Each matching principal has the limit.
     Principal,
+    /// Each matching group has the limit, over all matching topics.
+    Group,
 }
 
 /// A number of bytes, or a whole number with a unit, such as `10MiB`.

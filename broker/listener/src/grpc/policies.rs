@@ -99,7 +99,9 @@ impl Policies for PolicyService {
         request: Request<ListPolicyClientsRequest>,
     ) -> Result<Response<ListPolicyClientsResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.policies.clients(&context).await?))
+        let mut response = self.broker.policies.clients(&context).await?;
+        response.members_without_group = self.broker.diagnostics.clients.members_without_group();
+        Ok(Response::new(response))
     }
 
     /// Streams a client its policies (settings such as timeouts and rate limits), at once and after each change. The

@@ -60,7 +60,7 @@ impl Resource {
 pub(crate) struct QuotaKey {
     pub(crate) policy: PolicyRef,
     pub(crate) resource: Resource,
-    /// The topic or principal that has the limit. Empty for all subjects that exceed the node's table of limits.
+    /// The topic, principal or group that has the limit. Empty for all subjects that exceed the node's table of limits.
     pub(crate) subject: Arc<str>,
 }
 

@@ -243,8 +243,15 @@ impl Quotas {
         let matching = table.policies.iter().filter(|active| scope.is_selected_by(&active.policy));
         for active in matching.cloned().collect::<Vec<_>>() {
             let Some(section) = &active.policy.rate_limit else { continue };
-            let is_per_topic = section.key(&active.policy) == LimitKey::Topic;
-            let subject: Arc<str> = if is_per_topic { scope.topic.into() } else { principal.clone() };
+            // A policy that names no groups has one limit for all of them.
+            let group = scope.group.filter(|_| !active.policy.groups.is_empty());
+            let subject: Arc<str> = match (section.key(&active.policy), group) {
+                (LimitKey::Topic, None) => scope.topic.into(),
+                (_, None) => principal.clone(),
+                (LimitKey::Topic, Some(group)) => format!("{}\t{group}", scope.topic).into(),
+                (LimitKey::Principal, Some(group)) => format!("{principal}\t{group}").into(),
+                (_, Some(group)) => group.into(),
+            };
             let key = |resource| QuotaKey { policy: active.id.clone(), resource, subject: subject.clone() };
             if let Some((limit, address)) = section.connections.map(u64::from).zip(connection) {
                 meter.slots.push(table.connection_slot(key(Resource::Connections), limit, address)?);

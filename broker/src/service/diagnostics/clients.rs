@@ -133,8 +133,10 @@ impl ClientDirectory {
             return table.overflow.get_or_insert_default().hold();
         }
 
-        let client = Arc::new(describe(context.protocol, host, name, principal, activity));
-        table.entries.entry(key).or_insert(Entry { client, idle_seconds: 0 }).hold()
+        let mut client = describe(context.protocol, host, name, principal, activity);
+        let is_grpc_member = context.protocol == ClientProtocol::Grpc && matches!(activity.role, Role::Member);
+        client.reads_without_group = is_grpc_member && context.group.is_none();
+        table.entries.entry(key).or_insert(Entry { client: Arc::new(client), idle_seconds: 0 }).hold()
     }
 
     /// Ages the entries, and removes the expired ones. Called once a second.
@@ -155,6 +157,16 @@ impl ClientDirectory {
             client
         };
         self.0.lock().entries.values().map(with_idle_time).collect()
+    }
+
+    /// The connected gRPC members that a group's rate limit does not reach, as many as fit into a response.
+    pub fn members_without_group(&self) -> Vec<ops::ClientActivity> {
+        const LISTED_MAX: usize = 500;
+        let table = self.0.lock();
+        let connected =
+            table.entries.values().map(|entry| &entry.client).filter(|client| Arc::strong_count(client) > 1);
+        let unreached = connected.filter(|client| client.reads_without_group);
+        unreached.take(LISTED_MAX).map(|client| ops::ClientActivity::clone(client)).collect()
     }
 
     /// Whether [`Self::list`] lacks a client that found the directory full.

@@ -111,7 +111,7 @@ impl Cursor {
         Ok(Self {
             reader: replica.reader(replica.bounds().1)?.isolated(isolation),
             leadership: replica.group().watch_leadership(),
-            pacer: FetchPacer::new(node.clone(), context, &replica)?,
+            pacer: FetchPacer::new(node.clone(), context, &replica, None)?,
             counters: node.metrics.topic(replica.topic()),
             contact_checked_at: node.clock.now(),
             resume_at: None,

@@ -185,6 +185,14 @@ impl FetchHandler {
             let name = self.authorizer.require_topic(context, topic, |name| Access::Subscribe(name)).await;
             let name = crate::service::authentication::unless_stream_ends(name).await?;
 
+            // Otherwise any reader of the topic could use up the rate limit of another team's group.
+            if let Some(access) = context.group.as_deref().map(Access::Group)
+                && !self.authorizer.allows(context, access)
+            {
+                crate::service::authentication::unless_stream_ends(self.authorizer.require(context, access).await)
+                    .await?;
+            }
+
             let accesses = [Access::Subscribe(name.as_str())];
             tokio::select! {
                 biased;

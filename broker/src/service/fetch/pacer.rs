@@ -31,6 +31,8 @@ pub(crate) struct FetchPacer {
     node: Arc<LocalNode>,
     context: RequestContext,
     topic: TopicId,
+    /// The consumer group or queue that reads.
+    group: Option<Arc<str>>,
     /// The id of the partition's Raft group, under which the payments are made.
     source: u64,
     meter: Meter,
@@ -46,13 +48,19 @@ pub(crate) struct FetchPacer {
 impl FetchPacer {
     /// # Errors
     /// `THROTTLED` if a limit on connections is reached.
-    pub(crate) fn new(node: Arc<LocalNode>, context: &RequestContext, replica: &Replica) -> Result<Self, Refusal> {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        context: &RequestContext,
+        replica: &Replica,
+        group: Option<&str>,
+    ) -> Result<Self, Refusal> {
         let topic = replica.topic();
         let source = replica.group_id().get();
         let context = context.clone();
+        let group = group.map(Arc::from);
         let (meter, wake, prepaid, due, payment) = Default::default();
         let mut pacer =
-            Self { node, context, topic, source, meter, wake, prepaid, due, payment, read_bytes: usize::MAX };
+            Self { node, context, topic, group, source, meter, wake, prepaid, due, payment, read_bytes: usize::MAX };
         pacer.follow_policies()?;
         Ok(pacer)
     }
@@ -63,8 +71,8 @@ impl FetchPacer {
         if !self.meter.is_current(quotas) {
             let name =
                 self.node.catalog.read(|catalog| catalog.topics().by_id(self.topic).map(|topic| topic.name.clone()));
-            let scope =
-                Scope::new(name.as_ref().map_or("", |name| name.as_str()), self.context.caller.principal(), None);
+            let name = name.as_ref().map_or("", |name| name.as_str());
+            let scope = Scope::new(name, self.context.caller.principal(), self.group.as_deref());
             self.meter = quotas.meter(scope, Resource::CONSUME, self.context.remote_address.as_ref())?;
             quotas.add_client_quota(&mut self.meter, self.context.kafka_client(), Resource::ConsumeBytes);
             self.payment = None;

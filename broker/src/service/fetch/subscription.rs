@@ -78,7 +78,7 @@ impl<S: FetchSink> Subscription<'_, S> {
         replica: &Replica,
         reports_log_starts: bool,
     ) -> Result<(), Refusal> {
-        let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica)?;
+        let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica, self.context.group.as_deref())?;
         let (log_start, high_watermark) = replica.bounds();
         let start_offset = reader.next_offset();
         let opened = FetchEvent::Opened { start_offset, log_start, high_watermark };

@@ -170,7 +170,7 @@ fn inspect_record(node: &LocalNode, group: &GroupName, key: PartitionKey, offset
         let policies = catalog.policies().active();
         debtors
             .iter()
-            .flat_map(|principal| policies.matching(Scope::new(topic.name.as_str(), principal, None)))
+            .flat_map(|principal| policies.matching(Scope::new(topic.name.as_str(), principal, Some(group.as_str()))))
             .find(|active| active.policy.rate_limit.as_ref().is_some_and(RateLimit::limits_consuming))
             .map(|active| active.id.clone())
     });

@@ -248,7 +248,8 @@ impl QueueHandler {
     }
 
     fn rules(&self, context: &RequestContext, worker: &Worker, topic: &str) -> Rules {
-        self.shared.rules(&worker.group, topic, context.caller.principal(), worker.kind)
+        let rules = self.shared.rules(&worker.group, topic, context.caller.principal(), worker.kind);
+        Rules { roles: context.caller.roles().into(), ..rules }
     }
 
     /// Authorizes a partition, and starts its task unless that is running.
@@ -444,7 +445,9 @@ impl QueueHandler {
                 let (handle, rules) = opened?;
                 within(deadline, handle.committed(Version::default())).await?;
                 if !topics.contains(&key.topic) {
-                    let pacer = FetchPacer::new(self.shared.node.clone(), request.context, &handle.batches.replica)?;
+                    let group = Some(request.queue.name.as_str());
+                    let pacer =
+                        FetchPacer::new(self.shared.node.clone(), request.context, &handle.batches.replica, group)?;
                     (want.records_max, want.bytes_max) =
                         pacer.within(rules.lease / 10, want.records_max, want.bytes_max);
                     want.metered.extend(pacer.has_rates().then_some(key.topic));

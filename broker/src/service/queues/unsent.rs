@@ -62,7 +62,8 @@ impl<'a> Unsent<'a> {
 
     /// Ends one debt of `payer` once the rate limits allow that much.
     fn pay(&self, context: &RequestContext, grant: &Grant, payer: Payer, records: usize, bytes: usize) {
-        let pacer = FetchPacer::new(self.node.clone(), context, &grant.handle.batches.replica);
+        let pacer =
+            FetchPacer::new(self.node.clone(), context, &grant.handle.batches.replica, Some(self.queue.name.as_str()));
         // Note the cost with the leases, so that the partition can refund the records that are handed back untried.
         if let Ok(pacer) = &pacer
             && let Some(partition) = self.queue.state.lock().partition(&grant.handle)

@@ -5,7 +5,7 @@
 use busbar_client::{CircuitBreaker, Policies, RetryBudget};
 use busbar_proto::{
     ops,
-    policy::{FaultTarget, Period, Policy, Scope},
+    policy::{FaultTarget, LimitKey, Period, Policy, Scope},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -123,7 +123,7 @@ fn policy_values(section: &str, stored: &ops::PolicyVersion, scope: Scope<'_>, n
 
     let (active, note) = match section {
         "fault" => fault_note(&policy, stored.applied_at_ms, now_ms),
-        _ => section_note(section, &policy, &document, scope),
+        _ => section_note(section, &policy, scope),
     };
 
     let only_section = json!({section: document[section]});
@@ -158,14 +158,18 @@ fn fault_note(policy: &Policy, applied_at_ms: i64, now_ms: i64) -> (bool, Option
 }
 
 /// Whether a section that the selectors match has an effect, and what else there is to know.
-fn section_note(section: &str, policy: &Policy, document: &Value, scope: Scope<'_>) -> (bool, Option<String>) {
+fn section_note(section: &str, policy: &Policy, scope: Scope<'_>) -> (bool, Option<String>) {
     match section {
         "split" | "shadow" if policy.routes_to(scope.topic) => {
             (false, Some("not applied: this topic is a target of the policy".to_owned()))
         }
         "rate_limit" => {
-            let default = if document["principals"].is_null() { "topic" } else { "principal" };
-            (true, Some(format!("per {}", document[section]["per"].as_str().unwrap_or(default))))
+            let per = match policy.rate_limit.as_ref().map(|limit| limit.key(policy)) {
+                Some(LimitKey::Group) => return (true, Some("per group".to_owned())),
+                Some(LimitKey::Principal) => "principal",
+                _ => "topic",
+            };
+            (true, Some(format!("per {}{per}", if policy.groups.is_empty() { "" } else { "group and " })))
         }
         _ => (true, None),
     }

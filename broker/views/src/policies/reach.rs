@@ -11,6 +11,7 @@ use std::{
 
 use busbar_client::{NodePolicyStatus, Policies};
 use busbar_proto::{
+    NamePattern,
     ops::{self, ConnectedKafkaClient},
     policy::{FaultTarget, Policy, Scope},
 };
@@ -26,6 +27,7 @@ const OWN_SETTINGS: &str = "Kafka producers use their own settings";
 const NO_OUTCOMES: &str = "Kafka consumers report no failures; use `busbar push`";
 const NO_DUPLICATES: &str = "a broker can't duplicate a Kafka client's records";
 const LOW_LEVEL: &str = "it acts on Kafka clients from feature level 5 on";
+const OLD_MEMBERS: &str = "members older than 0.6 do not name their group when they read; upgrade them";
 
 /// A section or one of its keys, and why it does not act.
 type Gap = (&'static str, &'static str);
@@ -57,11 +59,11 @@ pub struct Unreached {
 pub struct UnreachedClient {
     /// `kafka` or `grpc`.
     pub protocol: &'static str,
-    /// A Kafka client's `client.id`, or the library of another.
+    /// A Kafka client's `client.id`; the library of another, or its name and member id.
     pub name: String,
     pub principal: String,
     pub host: String,
-    /// The group of a Kafka consumer.
+    /// The group of a consumer.
     #[schema(required)]
     pub group: Option<String>,
 }
@@ -189,7 +191,25 @@ fn gaps(
             }
         }
 
-        // Lost responses are the only setting that does not reach Busbar's own clients.
+        for member in node.members_without_group.iter().filter(|_| limits_groups(policy)) {
+            let client = UnreachedClient {
+                protocol: "grpc",
+                name: format!("{} member {}", member.client, member.member).trim_start().to_owned(),
+                principal: member.principal.clone(),
+                host: member.host.clone(),
+                group: Some(member.group.clone()),
+            };
+            // A member may name a pattern, which stands for each of the policy's topics that it matches.
+            let mut topics = vec![member.topic.clone()];
+            if let Ok(pattern) = member.topic.parse::<NamePattern>() {
+                topics.extend(policy.topics.iter().filter(|topic| pattern.covers(topic)).map(ToString::to_string));
+            }
+            if !only.topics(policy, &client, &topics).is_empty() {
+                found.entry(("rate_limit", OLD_MEMBERS)).or_default().insert(client);
+            }
+        }
+
+        // Lost responses are the only setting that reaches none of Busbar's own clients.
         if !loses_responses {
             continue;
         }
@@ -203,6 +223,10 @@ fn gaps(
         }
     }
     found
+}
+
+fn limits_groups(policy: &Policy) -> bool {
+    policy.rate_limit.is_some() && !policy.groups.is_empty()
 }
 
 /// The sections that would act on Busbar's own client in these topics, but not on this Kafka client. `has_level` says
@@ -221,6 +245,9 @@ fn kafka_gaps(policy: &Policy, client: &ConnectedKafkaClient, topics: &[&str], h
     }
     if !is_producer && policy.redelivery.is_some() {
         gaps.push(("redelivery", NO_OUTCOMES));
+    }
+    if limits_groups(policy) {
+        gaps.push(("rate_limit", "a Fetch names no group; select by `principals`"));
     }
     if policy.paused {
         gaps.push(("paused", "a Fetch names no group; stop the consumers"));
@@ -297,6 +324,13 @@ mod tests {
             client.address = format!("10.0.0.1:{}", node.kafka_clients.len());
             node.kafka_clients.push(client);
         }
+
+        let mut member = ops::ClientActivity::default();
+        member.client = "app".into();
+        member.member = "7".into();
+        member.group = "old".into();
+        member.topic = "t".into();
+        node.members_without_group.push(member);
         node
     }
 
@@ -313,6 +347,8 @@ mod tests {
     fn only_selected_clients_that_miss_a_section_are_named() {
         for (fields, want) in [
             ("'rate_limit': {'connections': 1}", ""),
+            ("'rate_limit': {}, 'groups': ['old']", "rate_limit classic, rate_limit app member 7"),
+            ("'rate_limit': {}, 'groups': ['old'], 'topics': ['other']", ""),
             ("'timeouts': {}", "timeouts hasty, timeouts writer"),
             ("'timeouts': {}, 'topics': ['other']", ""),
             ("'shadow': {'topic': 'copy'}, 'principals': ['writer*']", "shadow writer"),

@@ -177,7 +177,7 @@ impl Member {
 
         let tasks = cluster.tasks.child();
         Arc::new(Self {
-            streams: Streams::new(cluster.clone(), tasks.clone()),
+            streams: Streams::for_group(cluster.clone(), tasks.clone(), Some(options.group.clone())),
             tasks,
             cluster,
             inbox: Arc::default(),

@@ -242,7 +242,8 @@ impl Session {
         let stuck = |_| StreamEnd::lost("the request queue of a new stream is full".to_owned());
         requests.try_send(request(Action::Join(self.join()))).map_err(stuck)?;
 
-        let stream = crate::group::reports::canary::with_version(&self.member, ReceiverStream::new(queue));
+        let mut stream = crate::group::reports::canary::with_version(&self.member, ReceiverStream::new(queue));
+        self.member.streams.name_group(&mut stream);
         let response = pool::groups(channel).member(stream).await;
         let events = response.map_err(|status| self.refused(&status))?.into_inner();
 

@@ -143,7 +143,7 @@ impl Inspector {
         } else if inspection.stage() == RecordStage::Unread && inspection.obstacle() == Obstacle::Unspecified {
             // Nothing in the member holds the record back, so a rate limit is the likely cause.
             let policies = member.cluster.policies.watch().borrow().clone();
-            let mut matching = policies.set.matching(policies.scope(&owned.topic, None));
+            let mut matching = policies.set.matching(policies.scope(&owned.topic, Some(&member.options.group)));
             if let Some(active) =
                 matching.find(|active| active.policy.rate_limit.as_ref().is_some_and(RateLimit::limits_consuming))
             {

@@ -49,12 +49,17 @@ pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Prob
         );
     }
 
-    let policy = Policy::deserialize(&root).map_err(|problem| suggest_hourly_rate(problem).at(root.line))?;
+    let mut policy = Policy::deserialize(&root).map_err(|problem| suggest_hourly_rate(problem).at(root.line))?;
     rules::check(&policy).map_err(|rules::Violation { path, message }| {
         // The message names only the keys of a path such as `split.0.topic`. The line identifies the list entry.
         let keys = path.split('.').filter(|key| !key.is_empty() && key.parse::<usize>().is_err());
         Problem { line: Some(root.line_of(&path)), path: keys.map(str::to_owned).collect(), message }
     })?;
+
+    // Clients before 0.6.0 can't read `per: group`, and would skip the whole policy. It is the default anyway.
+    if let Some(limit) = &mut policy.rate_limit {
+        limit.per.take_if(|key| *key == LimitKey::Group);
+    }
     Ok(PolicyDocument { json: policy.to_json(), footprint: footprint(&policy), name: policy.name, text })
 }
 
@@ -69,7 +74,8 @@ fn suggest_hourly_rate(mut problem: Problem) -> Problem {
 /// The feature level that a document's keys need, if policies alone need less. An older node would ignore such a key.
 pub(super) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
     let policy = Policy::from_json(&document.json).ok()?;
-    if policy.storage_quota.is_some() {
+    let limits_groups = policy.rate_limit.is_some() && !policy.groups.is_empty();
+    if policy.storage_quota.is_some() || limits_groups {
         return Some(FeatureLevel::V13);
     }
     if policy.paused_until_ms.is_some() {
@@ -88,7 +94,10 @@ fn footprint(policy: &Policy) -> Footprint {
     // The catalog compares sections by name. A limit per principal does not conflict with a limit per topic, so the
     // two get different names. A canary is compared by its group instead.
     let rate_limit = policy.rate_limit.as_ref().map(|limit| match limit.key(policy) {
+        LimitKey::Group => "rate_limit per group",
+        LimitKey::Principal if !policy.groups.is_empty() => "rate_limit per group and principal",
         LimitKey::Principal => "rate_limit per principal",
+        _ if !policy.groups.is_empty() => "rate_limit per group and topic",
         _ => "rate_limit per topic",
     });
     let exclusive = sections(policy).filter(|section| !matches!(*section, "rate_limit" | "canary"));

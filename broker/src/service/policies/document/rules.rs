@@ -6,7 +6,7 @@ use busbar_proto::{
     GroupName, NamePattern, TopicName,
     filter::Filter,
     policy::{
-        Canary, Fault, FaultTarget, Percent, Period, Policy, RateLimit,
+        Canary, Fault, FaultTarget, LimitKey, Percent, Period, Policy, RateLimit,
         limits::{FAULT_DURATION_MAX, NAME_BYTES_MAX, SELECTOR_PATTERNS_MAX, SPLITS_MAX},
     },
 };
@@ -89,8 +89,8 @@ fn check_selectors(policy: &Policy) -> Checked {
         let limit = format!("a selector has at most {SELECTOR_PATTERNS_MAX} entries: use a prefix, such as orders*");
         require(patterns.len() <= SELECTOR_PATTERNS_MAX, key, limit)?;
 
-        // A principal's name may have any character, and so may the name of a Kafka share group that is to be paused.
-        let is_free_text = key == "principals" || (key == "groups" && policy.paused);
+        // A principal's name may have any character, and so may the name of a Kafka share group to pause or limit.
+        let is_free_text = key == "principals" || (key == "groups" && (policy.paused || policy.rate_limit.is_some()));
         if is_free_text {
             continue;
         }
@@ -207,7 +207,14 @@ fn check_rate_limit(policy: &Policy, limit: &RateLimit) -> Checked {
         let conflict = format!("`{direction}_records_per_second` sets the same limit: keep one of the two");
         require(per_second.is_none() || per_hour.is_none(), &path, conflict)?;
     }
-    require(policy.groups.is_empty(), "rate_limit", "it can never apply: limits hold per topic or principal, not group")
+
+    if policy.groups.is_empty() {
+        return require(limit.per != Some(LimitKey::Group), "rate_limit.per", "it needs `groups`; '*' selects all");
+    }
+    let limits_others = limit.publish_record_rate().is_some()
+        || limit.publish_bytes_per_second.is_some()
+        || limit.connections.is_some();
+    require(!limits_others, "rate_limit", "with `groups`, only consuming can be limited: use a second policy")
 }
 
 fn check_storage_quota(policy: &Policy) -> Checked {

@@ -133,7 +133,12 @@ fn a_mistake_names_its_line() {
             "rate_limit: {publish_records_per_hour: 9, publish_records_per_second: 1}",
             "line 2: rate_limit.publish_records_per_hour: `publish_records_per_second` sets the same limit",
         ),
-        ("rate_limit: {per: user}", "line 2: rate_limit.per: `user` is not one of topic, principal"),
+        ("rate_limit: {per: user}", "line 2: rate_limit.per: `user` is not one of topic, principal, group"),
+        ("rate_limit: {per: group, consume_records_per_second: 1}", "line 2: rate_limit.per: it needs `groups`"),
+        (
+            "groups: [g]\nrate_limit: {publish_records_per_second: 1}",
+            "line 3: rate_limit: with `groups`, only consuming",
+        ),
         ("shadow: {topic: a, percent: 20%}", "line 2: shadow.percent: expected a number without a unit"),
         ("shadow: {topic: a, percent: nan}", "line 2: shadow.percent: NaN is no percentage"),
         (
@@ -163,6 +168,16 @@ fn a_mistake_names_its_line() {
     assert!(message("name: a b").starts_with("line 1: name: a name has"));
     assert!(message("[{name: a}]").contains("separate policies with a line `---`"));
     assert!(message(b"name: p\n# gr\xfcn").starts_with("line 2: the text is not UTF-8"));
+}
+
+/// Clients before 0.6.0 know only two values of `per`.
+#[test]
+fn a_limit_for_a_group_is_stored_as_released_clients_can_read_it() {
+    let file = b"name: p\ngroups: [g]\nrate_limit: {per: group, consume_records_per_second: 5}";
+    let document = read(file).unwrap().remove(0);
+    assert_eq!(document.json, r#"{"name":"p","groups":["g"],"rate_limit":{"consume_records_per_second":5}}"#);
+    assert_eq!(document.footprint.sections, ["rate_limit per group"]);
+    assert_eq!(super::required_level(&document), Some(busbar_machine::catalog::FeatureLevel::V13));
 }
 
 #[test]
