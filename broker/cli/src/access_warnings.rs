@@ -74,7 +74,7 @@ async fn deciding_rules(
     ids
 }
 
-async fn note_unless_enforced(client: &Client) {
+pub(crate) async fn note_unless_enforced(client: &Client) {
     if client.whoami().await.is_ok_and(|caller| caller.security_mode != "enforced") {
         diagnose(NOT_ENFORCED);
     }

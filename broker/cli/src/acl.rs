@@ -2,8 +2,11 @@
 
 use std::process::ExitCode;
 
-use busbar_client::{Permission, ops::AclEffect};
-use busbar_proto::NamePattern;
+use busbar_client::{
+    Permission,
+    ops::{self, AclEffect},
+};
+use busbar_proto::{NamePattern, TopicName};
 use busbar_views::access::{Decision, KafkaAcl, Rule, Rules};
 use clap::Subcommand;
 
@@ -27,7 +30,7 @@ enum Command {
     Allow(AddArgs),
     /// Add rules that deny. They win over all rules that allow, and end open streams
     Deny(AddArgs),
-    /// List all rules, or those that apply to a principal
+    /// List all rules, or those of a principal or role, or those on a topic
     #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Remove rules, by the arguments that added them or by id
@@ -73,7 +76,11 @@ struct PermissionArgs {
 #[derive(clap::Args)]
 struct AddArgs {
     /// A user's name, a certificate's name, or jwt:SUBJECT
-    principal: NamePattern,
+    #[arg(required_unless_present = "role")]
+    principal: Option<NamePattern>,
+    /// In place of a principal: everyone whose JWT has this role
+    #[arg(long, value_name = "ROLE", conflicts_with = "principal")]
+    role: Option<NamePattern>,
     #[command(flatten)]
     permissions: PermissionArgs,
     #[command(flatten)]
@@ -84,6 +91,12 @@ struct AddArgs {
 struct ListArgs {
     /// Only the rules that apply to this principal
     principal: Option<NamePattern>,
+    /// Also the rules of this role; without a principal, only those; may be repeated
+    #[arg(long, value_name = "ROLE")]
+    role: Vec<String>,
+    /// Only the rules that can decide who may use this topic
+    #[arg(long, value_name = "TOPIC")]
+    topic: Option<TopicName>,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -91,8 +104,11 @@ struct ListArgs {
 #[derive(clap::Args)]
 struct RemoveArgs {
     /// The principal as the rules spell it; without a permission, the id of a rule
-    #[arg(value_name = "PRINCIPAL|ID", required_unless_present = "id")]
+    #[arg(value_name = "PRINCIPAL|ID", required_unless_present_any = ["id", "role"])]
     principal: Option<NamePattern>,
+    /// In place of a principal: the role that the rules are for
+    #[arg(long, value_name = "ROLE", conflicts_with_all = ["principal", "id"])]
+    role: Option<NamePattern>,
     #[command(flatten)]
     permissions: PermissionArgs,
     /// Which rule to remove if a permission is both allowed and denied
@@ -111,10 +127,22 @@ enum Effect {
     Deny,
 }
 
+impl From<Effect> for AclEffect {
+    fn from(effect: Effect) -> Self {
+        match effect {
+            Effect::Allow => Self::Allow,
+            Effect::Deny => Self::Deny,
+        }
+    }
+}
+
 #[derive(clap::Args)]
 struct CheckArgs {
     /// The principal [default: the caller]
     principal: Option<NamePattern>,
+    /// Decide with this role; without a principal, for anyone who has it; may be repeated
+    #[arg(long, value_name = "ROLE")]
+    role: Vec<String>,
     #[command(flatten)]
     permissions: PermissionArgs,
     #[command(flatten)]
@@ -141,17 +169,24 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Allow(args) => add(args, Effect::Allow).await?,
         Command::Deny(args) => add(args, Effect::Deny).await?,
-        Command::List(ListArgs { principal, common }) => {
-            let acls = common.server.connect().await?.admin().acls();
-            print(acls.list(principal.as_ref().map(NamePattern::as_str)).await?, common.output, "")?;
-        }
+        Command::List(args) => list(args).await?,
         Command::Remove(args) => remove(args).await?,
         Command::Check(args) => return check(args).await,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn add(AddArgs { principal, permissions, common }: AddArgs, effect: Effect) -> anyhow::Result<()> {
+async fn list(ListArgs { principal, role, topic, common }: ListArgs) -> anyhow::Result<()> {
+    let mut request = ops::ListAclRulesRequest::default();
+    request.principal = principal.map(String::from).unwrap_or_default();
+    request.roles = role;
+    request.topic = topic.map(|topic| topic.to_string()).unwrap_or_default();
+
+    let listed = common.server.connect().await?.admin().acls().select(&request).await?;
+    print(listed, common.output, "")
+}
+
+async fn add(AddArgs { principal, role, permissions, common }: AddArgs, effect: Effect) -> anyhow::Result<()> {
     let permissions = permissions.into_vec();
     if permissions.is_empty() {
         return Err(UsageError::new(format!("name at least one permission: {FLAGS}")).into());
@@ -159,6 +194,13 @@ async fn add(AddArgs { principal, permissions, common }: AddArgs, effect: Effect
 
     let client = common.server.connect().await?;
     let acls = client.admin().acls();
+    if let Some(role) = role {
+        let added = acls.add_for_role(effect.into(), role.as_str(), permissions).await?;
+        access_warnings::note_unless_enforced(&client).await;
+        return print(added, common.output, "");
+    }
+
+    let principal = principal.ok_or_else(|| UsageError::new("name a principal, or a role with --role"))?;
     let rules = match effect {
         Effect::Allow => acls.allow(principal.as_str(), permissions.clone()).await?,
         Effect::Deny => acls.deny(principal.as_str(), permissions.clone()).await?,
@@ -170,16 +212,24 @@ async fn add(AddArgs { principal, permissions, common }: AddArgs, effect: Effect
         Effect::Deny => access_warnings::after_denying(&principal),
     }
 
-    let rules = Rules::added(principal.as_str(), rules);
-    for warning in &rules.warnings {
-        output::diagnose(format_args!("warning: {warning}"));
-    }
-    print(rules, common.output, "")
+    print(Rules::added(principal.as_str(), rules), common.output, "")
 }
 
-async fn remove(RemoveArgs { principal, permissions, effect, id: mut ids, common }: RemoveArgs) -> anyhow::Result<()> {
+async fn remove(
+    RemoveArgs { principal, role, permissions, effect, id: mut ids, common }: RemoveArgs,
+) -> anyhow::Result<()> {
     let permissions = permissions.into_vec();
     let usage = || UsageError::new(format!("name the ids of rules, or a principal and its permissions: {FLAGS}"));
+    let effect = effect.map(AclEffect::from);
+    if let Some(role) = role {
+        if permissions.is_empty() {
+            return Err(usage().into());
+        }
+        common.server.name_cluster();
+        let acls = common.server.connect().await?.admin().acls();
+        return print(acls.remove_for_role(role.as_str(), permissions, effect).await?, common.output, "removed:\n");
+    }
+
     let principal = if permissions.is_empty() {
         // Without a permission, the positional argument is a rule's id and not a principal.
         if let Some(rule_id) = principal {
@@ -189,11 +239,6 @@ async fn remove(RemoveArgs { principal, permissions, effect, id: mut ids, common
     } else {
         Some(principal.ok_or_else(usage)?)
     };
-
-    let effect = effect.map(|effect| match effect {
-        Effect::Allow => AclEffect::Allow,
-        Effect::Deny => AclEffect::Deny,
-    });
 
     common.server.name_cluster();
     let client = common.server.connect().await?;
@@ -212,14 +257,19 @@ async fn remove(RemoveArgs { principal, permissions, effect, id: mut ids, common
     print(removed, common.output, "removed:\n")
 }
 
-async fn check(CheckArgs { principal, permissions, common }: CheckArgs) -> anyhow::Result<ExitCode> {
+async fn check(CheckArgs { principal, role, permissions, common }: CheckArgs) -> anyhow::Result<ExitCode> {
     let Ok([permission]) = <[Permission; 1]>::try_from(permissions.into_vec()) else {
         return Err(UsageError::new(format!("name exactly one permission: {FLAGS}")).into());
     };
 
     let acls = common.server.connect().await?.admin().acls();
-    let checked = Decision::from(acls.check(principal.as_ref().map(NamePattern::as_str), permission).await?);
-    common.output.print(&checked, |it| format!("{}: {}", if it.allowed { "allowed" } else { "denied" }, it.reason))?;
+    let checked = acls.check_with_roles(principal.as_ref().map(NamePattern::as_str), &role, permission).await?;
+    let checked = Decision::from(checked);
+    common.output.print(&checked, |it| {
+        let roles = if it.roles.is_empty() { String::new() } else { format!("\nroles: {}", it.roles.join(", ")) };
+        format!("{}: {}{roles}", if it.allowed { "allowed" } else { "denied" }, it.reason)
+    })?;
+    diagnose_each("note", &checked.notes);
 
     if let Some(name) = principal.as_ref().and_then(|principal| principal.as_str().strip_prefix("User:")) {
         output::diagnose(format_args!(
@@ -234,7 +284,16 @@ async fn check(CheckArgs { principal, permissions, common }: CheckArgs) -> anyho
 
 fn print(rules: impl Into<Rules>, output: OutputArgs, heading: &str) -> anyhow::Result<()> {
     let rules: Rules = rules.into();
-    Ok(output.print(&rules, |rules| format!("{heading}{}", table(&rules.rules)))?)
+    diagnose_each("warning", &rules.warnings);
+    output.print(&rules, |rules| format!("{heading}{}", table(&rules.rules)))?;
+    diagnose_each("note", &rules.notes);
+    Ok(())
+}
+
+fn diagnose_each(kind: &str, texts: &[String]) {
+    for text in texts {
+        output::diagnose(format_args!("{kind}: {text}"));
+    }
 }
 
 fn table(rules: &[Rule]) -> String {
@@ -243,10 +302,14 @@ fn table(rules: &[Rule]) -> String {
     }
 
     let mut table = Table::new(["id", "effect", "principal", "right", "name"]);
-    for Rule { id, effect, principal, right, name, kafka } in rules {
+    for Rule { id, effect, principal, role, right, name, kafka } in rules {
         let name = name.clone().unwrap_or_else(|| "-".to_owned());
         let (principal, right, name) = match kafka {
-            None => (principal.clone(), (*right).to_owned(), name),
+            None => (
+                role.as_ref().map_or_else(|| principal.clone(), |role| format!("role {role}")),
+                (*right).to_owned(),
+                name,
+            ),
             Some(KafkaAcl { resource_type, pattern_type, operation, host }) => (
                 if host == "*" { principal.clone() } else { format!("{principal} at {host}") },
                 format!("{right} {resource_type}:{operation}"),

@@ -68,6 +68,8 @@ struct UsersView {
 #[derive(Serialize)]
 struct CallerView {
     principal: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    roles: Vec<String>,
     method: String,
     expires_at_ms: Option<i64>,
     security_mode: String,
@@ -108,6 +110,7 @@ pub(crate) async fn whoami(args: CommonArgs) -> anyhow::Result<ExitCode> {
     let caller = args.server.connect().await?.whoami().await?;
     let view = CallerView {
         principal: caller.principal,
+        roles: caller.roles,
         method: caller.method,
         expires_at_ms: Some(caller.expires_at_ms).filter(|at| *at != 0),
         security_mode: caller.security_mode,
@@ -117,6 +120,7 @@ pub(crate) async fn whoami(args: CommonArgs) -> anyhow::Result<ExitCode> {
     args.output.print(&view, |view| {
         let lines = [
             ("principal", Some(view.principal.clone())),
+            ("roles", (!view.roles.is_empty()).then(|| view.roles.join(", "))),
             ("credentials", Some(view.method.clone())),
             ("not accepted", view.credentials_error.clone()),
             ("expires", view.expires_at_ms.map(time_text)),

@@ -60,6 +60,9 @@ impl FromRequestParts<Gateway> for Caller {
 pub(crate) struct WhoAmI {
     /// The name that ACLs and policies match.
     principal: String,
+    /// The roles in the caller's JWT, as ACL rules name them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    roles: Vec<String>,
     /// `token`, `jwt`, `certificate` or `none`.
     method: String,
     /// The node's `security.mode`: `open`, `permissive` or `enforced`.
@@ -80,6 +83,7 @@ pub(crate) async fn whoami(caller: Caller) -> Result<Json<WhoAmI>, Problem> {
         expires_at_ms: Some(found.expires_at_ms).filter(|at| *at != 0),
         credentials_error: Some(found.credentials_error).filter(|error| !error.is_empty()),
         principal: found.principal,
+        roles: found.roles,
         method: found.method,
         mode: found.security_mode,
     }))

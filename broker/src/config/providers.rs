@@ -102,6 +102,9 @@ fn read(entry: &toml::Value) -> Result<Jwt, String> {
             "principal_prefix is required: providers that share one can name each other's principals".to_owned()
         );
     }
+    if config.jwt.roles_claim.is_some() && !table.contains_key("role_prefix") {
+        return Err("role_prefix is required: providers that share one can give each other's roles".to_owned());
+    }
     Ok(config.jwt)
 }
 

@@ -129,6 +129,12 @@ fn validate_jwt(jwt: &schema::Jwt, errors: &mut Vec<ConfigError>) {
     if jwt.principal_claim.is_empty() {
         errors.push(ConfigError::new("jwt.principal_claim", "is empty: name a claim, such as sub"));
     }
+    if jwt.roles_claim.as_deref() == Some("") {
+        errors.push(ConfigError::new("jwt.roles_claim", "is empty: name a claim, such as groups"));
+    }
+    if jwt.roles_claim.is_none() && !jwt.role_prefix.is_empty() {
+        errors.push(ConfigError::new("jwt.role_prefix", "has no effect without jwt.roles_claim"));
+    }
 }
 
 /// Checks that the value which a token's claim must have is set together with a JWK set, and only then.

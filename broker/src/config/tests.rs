@@ -177,6 +177,7 @@ fn each_provider_is_checked_like_the_first() {
         (PROVIDER.repeat(17), "the maximum is 16"),
         (PROVIDER.replace("audience", "#"), "entry 1: jwt.audience: is required"),
         (PROVIDER.replace("principal_prefix", "#"), "entry 1: principal_prefix is required"),
+        (format!("{PROVIDER}roles_claim = 'groups'"), "entry 1: role_prefix is required"),
         (PROVIDER.replace("jwks_file", "#"), "entry 1: jwks_file or jwks_url is required"),
         (PROVIDER.replace("jwks_file", "jwks_url"), "must be an https URL"),
         (format!("{PROVIDER}providers = []"), "unknown key \"providers\""),

@@ -33,7 +33,7 @@ use super::{
     jobs::Pick,
     outage::Outage,
     request::{Leases, Room},
-    settings::{PartitionSettings, Rules},
+    settings::{Actor, PartitionSettings, Rules},
     workers::Workers,
 };
 use crate::admission::quotas::{Account, Charge, Cost};
@@ -60,8 +60,8 @@ pub(crate) struct QueuePartition {
     pub(crate) refunds: Vec<Charge>,
     /// Why dead letters can't be stored.
     pub(crate) dead_letter_error: Option<String>,
-    /// The principal of the last worker that is no Kafka client.
-    pub(crate) native_principal: Option<Arc<str>>,
+    /// The last worker that is no Kafka client.
+    pub(crate) native_worker: Option<Actor>,
     pub(crate) outage: Outage,
 }
 
@@ -74,7 +74,7 @@ impl QueuePartition {
             has_turn: true,
             refunds: Vec::new(),
             dead_letter_error: None,
-            native_principal: None,
+            native_worker: None,
             outage: Outage::new(PartitionId::new(0), 1, Arc::default(), clock.now),
         }
     }
@@ -83,7 +83,7 @@ impl QueuePartition {
     pub(super) fn follow(&mut self, rules: &Arc<Rules>) {
         self.gate.follow(rules);
         if rules.kind == WorkerKind::Native {
-            self.native_principal = Some(rules.principal.clone());
+            self.native_worker = Some(Actor { principal: rules.principal.clone(), roles: rules.roles.clone() });
         }
     }
 

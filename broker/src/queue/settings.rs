@@ -10,7 +10,7 @@ use busbar_delivery::{
     state::WAIT_MAX,
     window::{BackoffPolicy, Expired, LEASE_MIN},
 };
-use busbar_machine::catalog::{EntityConfigs, QueueTexts};
+use busbar_machine::catalog::{EntityConfigs, QueueTexts, Requester};
 use busbar_proto::{
     GroupName, Reason, Refusal, TopicName, limits,
     policy::{ActivePolicy, FaultTarget, Percent, Period, PolicyRef, PolicySet, Scope},
@@ -34,8 +34,10 @@ pub const SESSION_TIMEOUT: &str = "share.session.timeout.ms";
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 pub const DEAD_LETTER_COPY: &str = "errors.deadletterqueue.copy.record.enable";
 pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
-/// The principal that last widened what dead letters copy. Brokers store this key and the next; users can't set them.
+/// The principal that last widened what dead letters copy. Brokers store this key and the next two; users can't set them.
 pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
+/// The roles that this principal had then, as a JSON list. Absent if it had none, and below feature level 13.
+pub(crate) const DEAD_LETTER_ROLES: &str = "busbar.dead.letter.roles";
 /// With a topic's name after it: the dead-letter topic to which that principal was allowed to copy its records.
 pub(crate) const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";
 /// Present if a user has set the default dead-letter topic. Below feature level 10 workers stored the same value.
@@ -55,7 +57,7 @@ const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
 pub(crate) fn are_implicit(texts: &QueueTexts) -> bool {
     texts.iter().all(|(name, text)| match name.as_str() {
         DEAD_LETTER_TOPIC => text == DEFAULT_DEAD_LETTER_TOPIC,
-        DEAD_LETTER_PRINCIPAL => true,
+        DEAD_LETTER_PRINCIPAL | DEAD_LETTER_ROLES => true,
         other => other.starts_with(DEAD_LETTER_APPROVAL),
     })
 }
@@ -218,12 +220,26 @@ fn take_amount(text: &mut &str, unit: char) -> Option<f64> {
     number.parse::<f64>().ok().filter(|number| *number >= 0.0)
 }
 
+/// A principal on whose behalf a node acts by itself, with the roles that it had in its request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Actor {
+    pub(crate) principal: Arc<str>,
+    pub(crate) roles: Arc<[String]>,
+}
+
+impl Actor {
+    /// Only the rules for its name, its roles and all hosts apply.
+    pub(crate) fn requester(&self) -> Requester<'_> {
+        Requester { roles: &self.roles, ..Requester::from(&*self.principal) }
+    }
+}
+
 /// Where dead letters go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetterTarget {
     pub(crate) topic: String,
     /// Who has chosen the topic, or what dead letters copy. `None` if nobody has.
-    pub(crate) principal: Option<String>,
+    pub(crate) chooser: Option<Actor>,
     /// That principal's rights for this source and target have been confirmed.
     pub(crate) is_approved: bool,
 }
@@ -273,8 +289,14 @@ impl<'a> Settings<'a> {
     pub(crate) fn dead_letters(self, topic: &str) -> Option<DeadLetterTarget> {
         let approved = self.get(&format!("{DEAD_LETTER_APPROVAL}{topic}"));
         let topic = dead_letter_topic(self.text(DEAD_LETTER_TOPIC), topic)?;
-        let principal = self.get(DEAD_LETTER_PRINCIPAL).map(str::to_owned);
-        Some(DeadLetterTarget { is_approved: approved == Some(&topic), topic, principal })
+        Some(DeadLetterTarget { is_approved: approved == Some(&topic), topic, chooser: self.chooser() })
+    }
+
+    /// Who has chosen the dead-letter topic, or what dead letters copy.
+    pub(crate) fn chooser(self) -> Option<Actor> {
+        let principal = self.get(DEAD_LETTER_PRINCIPAL)?.into();
+        let roles: Vec<String> = serde_json::from_str(self.get(DEAD_LETTER_ROLES).unwrap_or("[]")).ok()?;
+        Some(Actor { principal, roles: roles.into() })
     }
 
     /// The names of the stored approvals.
@@ -319,6 +341,7 @@ impl<'a> Settings<'a> {
             fault: None,
             is_group_paused: scope.group.is_some_and(|group| policies.pause_of(group).is_some()),
             principal: scope.principal.into(),
+            roles: Arc::default(),
             kind,
         };
 
@@ -433,5 +456,7 @@ pub(crate) struct Rules {
     pub(crate) is_group_paused: bool,
     /// Whose rules these are.
     pub(crate) principal: Arc<str>,
+    /// The worker's roles. Only the rules of a request have them.
+    pub(crate) roles: Arc<[String]>,
     pub(crate) kind: WorkerKind,
 }

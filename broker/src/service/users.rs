@@ -135,6 +135,7 @@ impl UserHandler {
     pub fn who_am_i(&self, RequestContext { caller, .. }: &RequestContext) -> ops::WhoAmIResponse {
         let mut response = ops::WhoAmIResponse::default();
         response.principal = caller.principal().to_owned();
+        response.roles = caller.roles().to_vec();
         response.method = caller.method().to_owned();
         response.expires_at_ms = self.node.catalog.read(|catalog| caller.valid_until_ms(catalog)).unwrap_or_default();
         response.security_mode = self.node.config.security.mode.as_str().to_owned();

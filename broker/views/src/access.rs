@@ -49,6 +49,9 @@ pub struct Rules {
     /// Why added rules may not have the intended effect, for people.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The rights that listed rules do not show, such as those of administrators, for people.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 impl Rules {
@@ -61,7 +64,19 @@ impl Rules {
 
 impl From<Vec<ops::AclRule>> for Rules {
     fn from(rules: Vec<ops::AclRule>) -> Self {
-        Self { rules: rules.into_iter().map(Rule::from).collect(), warnings: Vec::new() }
+        Self { rules: rules.into_iter().map(Rule::from).collect(), warnings: Vec::new(), notes: Vec::new() }
+    }
+}
+
+impl From<ops::AddAclRulesResponse> for Rules {
+    fn from(added: ops::AddAclRulesResponse) -> Self {
+        Self { warnings: added.warnings, ..Self::from(added.rules) }
+    }
+}
+
+impl From<ops::ListAclRulesResponse> for Rules {
+    fn from(listed: ops::ListAclRulesResponse) -> Self {
+        Self { notes: listed.notes, ..Self::from(listed.rules) }
     }
 }
 
@@ -70,8 +85,12 @@ pub struct Rule {
     pub id: u64,
     /// `allow` or `deny`.
     pub effect: &'static str,
-    /// A principal, or a prefix followed by `*`.
+    /// A principal, or a prefix followed by `*`. For a role it is `*role:NAME`, which matches no principal.
     pub principal: String,
+    /// Set if the rule is for the callers whose JWT has this role.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub role: Option<String>,
     /// `publish`, `subscribe`, `manage`, `group`, `producer`, `monitor` or `admin`; `kafka` for an ACL of Kafka.
     pub right: &'static str,
     /// A name, or a prefix followed by `*`. Null for `monitor` and `admin`.
@@ -120,7 +139,15 @@ impl From<ops::AclRule> for Rule {
             operation,
             host,
         });
-        Self { id: rule.id, effect, principal: rule.principal, right, name: some_unless_empty(rule.name), kafka }
+        Self {
+            id: rule.id,
+            effect,
+            principal: rule.principal,
+            role: some_unless_empty(rule.role),
+            right,
+            name: some_unless_empty(rule.name),
+            kafka,
+        }
     }
 }
 
@@ -135,10 +162,18 @@ pub struct Decision {
     pub reason: String,
     /// Whether the cluster acts on the decision.
     pub enforced: bool,
+    /// The roles with which the request was decided.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<String>,
+    /// What the decision leaves out, for people.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 impl From<ops::CheckAccessResponse> for Decision {
-    fn from(ops::CheckAccessResponse { allowed, rule, reason, enforced, .. }: ops::CheckAccessResponse) -> Self {
-        Self { allowed, rule: rule.map(Rule::from), reason, enforced }
+    fn from(
+        ops::CheckAccessResponse { allowed, rule, reason, enforced, roles, notes, .. }: ops::CheckAccessResponse,
+    ) -> Self {
+        Self { allowed, rule: rule.map(Rule::from), reason, enforced, roles, notes }
     }
 }

@@ -126,6 +126,41 @@ impl Acls {
         self.send_removal(&request).await
     }
 
+    /// Adds a rule for each permission, for the callers whose JWT has `role`. A rule that denies wins over those of
+    /// the caller's principal and other roles.
+    ///
+    /// # Errors
+    /// As [`Self::allow`]; the cluster is below feature level 13.
+    pub async fn add_for_role(
+        &self,
+        effect: AclEffect,
+        role: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+    ) -> Result<ops::AddAclRulesResponse, ClientError> {
+        let mut request = ops::AddAclRulesRequest::default();
+        request.role = role.to_owned();
+        request.permissions = to_wire(permissions);
+        request.set_effect(effect);
+        self.call(change("add ACL rules for a role"), &request).await
+    }
+
+    /// Like [`Self::remove`], for the rules of a role.
+    ///
+    /// # Errors
+    /// As [`Self::remove`].
+    pub async fn remove_for_role(
+        &self,
+        role: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+        effect: Option<AclEffect>,
+    ) -> Result<Vec<ops::AclRule>, ClientError> {
+        let mut request = ops::RemoveAclRulesRequest::default();
+        request.role = role.to_owned();
+        request.permissions = to_wire(permissions);
+        request.set_effect(effect.unwrap_or_default());
+        self.send_removal(&request).await
+    }
+
     /// Removes rules by id, and returns them.
     ///
     /// # Errors
@@ -143,7 +178,19 @@ impl Acls {
     pub async fn list(&self, principal: Option<&str>) -> Result<Vec<ops::AclRule>, ClientError> {
         let mut request = ops::ListAclRulesRequest::default();
         request.principal = principal.unwrap_or_default().to_owned();
-        Ok(self.call(self.read("list the ACL rules"), &request).await?.rules)
+        Ok(self.select(&request).await?.rules)
+    }
+
+    /// The rules of a principal, of roles or on a topic, with notes on administrators.
+    ///
+    /// # Errors
+    /// No broker responds, or the broker is too old to select by roles or a topic.
+    pub async fn select(&self, request: &ops::ListAclRulesRequest) -> Result<ops::ListAclRulesResponse, ClientError> {
+        let response = self.call(self.read("list the ACL rules"), request).await?;
+        if response.is_selected || (request.roles.is_empty() && request.topic.is_empty()) {
+            return Ok(response);
+        }
+        Err(too_old("select rules by roles or a topic"))
     }
 
     /// What an enforcing cluster decides for `principal`, and by which rule. `None` means the caller, which needs no
@@ -156,10 +203,29 @@ impl Acls {
         principal: Option<&str>,
         permission: Permission,
     ) -> Result<ops::CheckAccessResponse, ClientError> {
+        self.check_with_roles(principal, &[], permission).await
+    }
+
+    /// Like [`Self::check`], for a caller whose JWT has `roles`. Without `principal`, that is anyone who has them.
+    ///
+    /// # Errors
+    /// As [`Self::check`]; the broker is too old to know roles.
+    pub async fn check_with_roles(
+        &self,
+        principal: Option<&str>,
+        roles: &[String],
+        permission: Permission,
+    ) -> Result<ops::CheckAccessResponse, ClientError> {
         let mut request = ops::CheckAccessRequest::default();
+        request.roles = roles.to_vec();
         request.principal = principal.unwrap_or_default().to_owned();
         request.permission = Some(permission.into_wire());
-        self.call(self.read("check a permission"), &request).await
+
+        let response = self.call(self.read("check a permission"), &request).await?;
+        if response.roles.is_empty() && !roles.is_empty() {
+            return Err(too_old("check roles"));
+        }
+        Ok(response)
     }
 
     async fn add(
@@ -194,6 +260,11 @@ fn to_wire(permissions: impl IntoIterator<Item = Permission>) -> Vec<ops::AclPer
 
 fn change(what: &'static str) -> Call {
     Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
+}
+
+/// An older broker ignores the fields that it does not know, and so answers another question.
+fn too_old(what: &str) -> ClientError {
+    Refusal::new(Reason::FailedPrecondition, format!("the broker's version can't {what}: upgrade all nodes")).into()
 }
 
 fn explain_old_broker(status: Status) -> Status {

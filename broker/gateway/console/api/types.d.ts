@@ -368,6 +368,7 @@ export interface Rule {
   id: Int;
   effect: string;
   principal: string;
+  role?: string;
   right: string;
   name: string | null;
   kafka?: { resource_type: string; pattern_type: string; operation: string; host: string };

@@ -96,7 +96,8 @@ function modeNotice(mode) {
 }
 
 /** @param {Rule} rule */
-function principalView({ principal, kafka }) {
+function principalView({ principal, role, kafka }) {
+  if (role !== undefined) return [muted("role "), h("span.name", visible(role))];
   return kafka || principal.endsWith("*") ? h("span.name", visible(principal)) : link("access", principal);
 }
 

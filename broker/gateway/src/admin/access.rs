@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{HeaderName, StatusCode, header::CACHE_CONTROL};
-use busbar_client::Permission;
+use busbar_client::{Permission, ops};
 use busbar_views::access::{Decision, DeletedUser, Rule, Rules, User, UserToken};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -116,11 +116,18 @@ async fn delete_user(caller: Caller, Path(UserPath { user }): Path<UserPath>) ->
 struct RuleSelection {
     /// Only the rules that apply to this principal.
     principal: Option<String>,
+    /// Also the rules of this role; without `principal`, only those.
+    role: Option<String>,
+    /// Only the rules that can decide who may use this topic.
+    topic: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct RuleList {
     rules: Vec<Rule>,
+    /// The rights that the rules do not show, such as those of administrators, for people.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
     #[serde(flatten)]
     page: PageInfo,
 }
@@ -133,18 +140,26 @@ async fn list_rules(
     Query(selection): Query<RuleSelection>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<RuleList>, Problem> {
-    let rules = caller.client().admin().acls().list(selection.principal.as_deref()).await?;
-    let (rules, page) = page(&paging, rules, |rule| number_key(rule.id))?;
-    Ok(Json(RuleList { rules: rules.into_iter().map(Rule::from).collect(), page }))
+    let mut request = ops::ListAclRulesRequest::default();
+    request.principal = selection.principal.unwrap_or_default();
+    request.roles.extend(selection.role);
+    request.topic = selection.topic.unwrap_or_default();
+
+    let listed = caller.client().admin().acls().select(&request).await?;
+    let (rules, page) = page(&paging, listed.rules, |rule| number_key(rule.id))?;
+    Ok(Json(RuleList { rules: rules.into_iter().map(Rule::from).collect(), notes: listed.notes, page }))
 }
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewRules {
     effect: Effect,
-    /// A principal, or a prefix followed by `*`.
-    #[schema(min_length = 1, max_length = 512, example = "shop")]
-    principal: String,
+    /// A principal, or a prefix followed by `*`. Give this or `role`.
+    #[schema(min_length = 1, max_length = 512, example = "shop", nullable = false)]
+    principal: Option<String>,
+    /// A role that callers have in their JWTs.
+    #[schema(min_length = 1, max_length = 512, nullable = false)]
+    role: Option<String>,
     /// One rule is added for each.
     #[schema(min_items = 1, max_items = 100)]
     permissions: Vec<NewPermission>,
@@ -204,11 +219,14 @@ impl Right {
 async fn add_rules(caller: Caller, Json(new): Json<NewRules>) -> Result<(StatusCode, Json<Rules>), Problem> {
     let permissions: Vec<_> = new.permissions.into_iter().map(|it| it.right.on(it.name)).collect::<Result<_, _>>()?;
     let acls = caller.client().admin().acls();
-    let rules = match new.effect {
-        Effect::Allow => acls.allow(&new.principal, permissions).await?,
-        Effect::Deny => acls.deny(&new.principal, permissions).await?,
+    let rules: Rules = match (new.principal, new.role, new.effect) {
+        (Some(principal), None, Effect::Allow) => Rules::added(&principal, acls.allow(&principal, permissions).await?),
+        (Some(principal), None, Effect::Deny) => Rules::added(&principal, acls.deny(&principal, permissions).await?),
+        (None, Some(role), Effect::Allow) => acls.add_for_role(ops::AclEffect::Allow, &role, permissions).await?.into(),
+        (None, Some(role), Effect::Deny) => acls.add_for_role(ops::AclEffect::Deny, &role, permissions).await?.into(),
+        _ => return Err(Problem::invalid("give either `principal` or `role`")),
     };
-    Ok((StatusCode::CREATED, Json(Rules::added(&new.principal, rules))))
+    Ok((StatusCode::CREATED, Json(rules)))
 }
 
 /// Remove an ACL rule
@@ -228,6 +246,8 @@ struct Question {
     name: Option<String>,
     /// Default: the caller, who may always ask about itself.
     principal: Option<String>,
+    /// A role to decide with. Without `principal`, the question is about anyone who has it.
+    role: Option<String>,
 }
 
 /// Find out whether a principal has a permission, and by which rule
@@ -236,5 +256,5 @@ struct Question {
 async fn check_access(caller: Caller, Query(question): Query<Question>) -> Result<Json<Decision>, Problem> {
     let acls = caller.client().admin().acls();
     let permission = question.right.on(question.name)?;
-    Ok(Json(acls.check(question.principal.as_deref(), permission).await?.into()))
+    Ok(Json(acls.check_with_roles(question.principal.as_deref(), question.role.as_slice(), permission).await?.into()))
 }

@@ -4,11 +4,14 @@
 
 use std::sync::Arc;
 
-use busbar_broker::service::{Broker, authorization::RuleSelection};
-use busbar_machine::catalog::{AnyRule, Effect, KafkaRule, Permission, Right, RuleId};
+use busbar_broker::service::{
+    Broker,
+    authorization::{RuleFilter, RuleSelection},
+};
+use busbar_machine::catalog::{AnyRule, Effect, KafkaRule, Permission, Right, RuleId, Subject};
 use busbar_macros::grpc_service;
 use busbar_proto::{
-    NamePattern, Offset, PartitionId, ProducerId, Reason, Refusal,
+    NamePattern, Offset, PartitionId, ProducerId, Reason, Refusal, TopicName,
     limits::BATCH_MESSAGE_BYTES_MAX,
     ops::{
         AclEffect, AclPermission, AclRight, AclRule, AddAclRulesRequest, AddAclRulesResponse, CheckAccessRequest,
@@ -24,6 +27,8 @@ use super::{admin_read::AdminRead, convert};
 
 /// The largest request. It holds a principal and 100 names.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// The most roles in a question, as in a token.
+const ROLES_MAX: usize = 256;
 
 const RIGHTS: [(Right, AclRight); 7] = [
     (Right::Publish, AclRight::Publish),
@@ -53,11 +58,14 @@ impl Acls for AclsService {
     ) -> Result<Response<AddAclRulesResponse>, Status> {
         let (context, request) = convert::split(request);
         let effect = effect(request.effect)?.ok_or_else(|| invalid("a rule needs an effect: allow or deny"))?;
-        let principal = pattern(&request.principal)?;
+        let subject = subject(&request.principal, &request.role)?;
         let permissions = permissions(&request.permissions)?;
 
         let mut response = AddAclRulesResponse::default();
-        let added = self.broker.acls.add(&context, effect, principal, permissions).await?;
+        if subject.is_role() {
+            response.warnings.extend(self.broker.authorizer.role_warning());
+        }
+        let added = self.broker.acls.add(&context, effect, subject, permissions).await?;
         response.rules = added.into_iter().map(|added| rule(&AnyRule::Native(added))).collect();
         Ok(Response::new(response))
     }
@@ -68,13 +76,14 @@ impl Acls for AclsService {
     ) -> Result<Response<RemoveAclRulesResponse>, Status> {
         let (context, request) = convert::split(request);
         let has_ids = !request.ids.is_empty();
-        let has_description = !request.principal.is_empty() || !request.permissions.is_empty();
+        let has_description =
+            !request.principal.is_empty() || !request.role.is_empty() || !request.permissions.is_empty();
         let selection = if has_ids && !has_description {
             RuleSelection::Ids(request.ids.into_iter().map(RuleId).collect())
         } else if has_description && !has_ids {
             RuleSelection::Spelt {
                 effect: effect(request.effect)?,
-                principal: pattern(&request.principal)?,
+                subject: subject(&request.principal, &request.role)?,
                 permissions: permissions(&request.permissions)?,
             }
         } else {
@@ -92,9 +101,17 @@ impl Acls for AclsService {
     ) -> Result<Response<ListAclRulesResponse>, Status> {
         let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        read.respond(self.broker.acls.list(&context, non_empty(&request.principal)).await.map(|rules| {
+        let topic = non_empty(&request.topic);
+        if topic.is_some_and(|topic| topic.parse::<TopicName>().is_err()) {
+            return Err(Refusal::new(Reason::InvalidName, "select rules by the name of one topic").into());
+        }
+
+        let filter = RuleFilter { principal: non_empty(&request.principal), roles: roles(&request.roles)?, topic };
+        read.respond(self.broker.acls.list(&context, filter).await.map(|rules| {
             let mut response = ListAclRulesResponse::default();
             response.rules = rules.iter().map(rule).collect();
+            response.notes = self.broker.acls.notes_on_list(&context, filter);
+            response.is_selected = true;
             response
         }))
     }
@@ -106,13 +123,16 @@ impl Acls for AclsService {
         let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
         let permission = permission(&request.permission.unwrap_or_default())?;
-        read.respond(self.broker.acls.check(&context, non_empty(&request.principal), &permission).await.map(
+        let roles = roles(&request.roles)?;
+        read.respond(self.broker.acls.check(&context, non_empty(&request.principal), roles, &permission).await.map(
             |checked| {
                 let mut response = CheckAccessResponse::default();
                 response.allowed = checked.is_allowed;
                 response.enforced = self.broker.authorizer.is_enforcing();
                 response.rule = checked.rule.as_ref().map(rule);
                 response.reason = checked.reason;
+                response.roles = checked.roles;
+                response.notes = checked.notes;
                 response
             },
         ))
@@ -159,6 +179,21 @@ fn effect(number: i32) -> Result<Option<Effect>, Refusal> {
     }
 }
 
+fn subject(principal: &str, role: &str) -> Result<Subject, Refusal> {
+    match (principal, role) {
+        (_, "") => pattern(principal).map(Subject::Principal),
+        ("", _) => pattern(role).map(Subject::Role),
+        _ => Err(invalid("a rule is for a principal or for a role, not both")),
+    }
+}
+
+fn roles(wire: &[String]) -> Result<&[String], Refusal> {
+    if wire.len() > ROLES_MAX {
+        return Err(invalid(format!("name at most {ROLES_MAX} roles")));
+    }
+    Ok(wire)
+}
+
 fn permissions(wire: &[AclPermission]) -> Result<Vec<Permission>, Refusal> {
     wire.iter().map(permission).collect()
 }
@@ -174,7 +209,14 @@ fn rule(rule: &AnyRule) -> AclRule {
     wire.id = rule.id().0;
     let effect = match rule {
         AnyRule::Native(rule) => {
-            wire.principal = rule.principal.to_string();
+            match &rule.subject {
+                Subject::Principal(pattern) => wire.principal = pattern.to_string(),
+                Subject::Role(role) => {
+                    // No valid pattern, so that a client that knows no roles can't copy the rule as a principal's.
+                    wire.principal = format!("*role:{role}");
+                    wire.role = role.to_string();
+                }
+            }
             let right = RIGHTS.into_iter().find(|(right, _)| *right == rule.permission.right);
             wire.set_right(right.map_or(AclRight::Unspecified, |(_, right)| right));
             wire.name = rule.permission.name.as_ref().map(ToString::to_string).unwrap_or_default();

@@ -316,6 +316,7 @@ impl Command {
             Self::ConfigureEntity(change) if !change.texts.is_empty() => FeatureLevel::V7,
             Self::ConfigureEntity(_) => FeatureLevel::V5,
             Self::Acl(AclCommand::AddKafka { .. }) => FeatureLevel::V5,
+            Self::Acl(AclCommand::Add { subject, .. }) if subject.is_role() => FeatureLevel::V13,
             Self::Acl(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Nodes::require_support`.

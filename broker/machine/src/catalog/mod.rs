@@ -73,7 +73,7 @@ use self::{
 pub use acls::{
     Access, AclCommand, Acls, Alias, AnyRule, Decision, DerivedTopic, Effect, KafkaAcl, KafkaRule, Operation,
     PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right, Rights,
-    Rule, RuleId, is_replay_producer,
+    Rule, RuleId, Subject, is_replay_producer,
 };
 pub use bucket::{BucketCommand, BucketState};
 pub use command::Command;

@@ -312,8 +312,8 @@ impl Catalog {
     pub(super) fn apply_acl(&mut self, command: AclCommand) -> Result<Applied, Refusal> {
         let before = self.acls.version();
         match command {
-            AclCommand::Add { effect, principal, permissions } => {
-                Arc::make_mut(&mut self.acls).add(effect, &principal, permissions)?;
+            AclCommand::Add { effect, subject, permissions } => {
+                Arc::make_mut(&mut self.acls).add(effect, &subject, permissions)?;
             }
             AclCommand::AddKafka { acls } => Arc::make_mut(&mut self.acls).add_kafka(acls)?,
             AclCommand::Remove { ids } => Arc::make_mut(&mut self.acls).remove(&ids),

@@ -2,8 +2,8 @@
 
 use busbar_machine::catalog::{
     Access::{self, *},
-    AclCommand, Catalog, Command, Decision, Effect, FeatureLevel, Outcome, Permission, PrincipalTag, RULES_MAX, Right,
-    RuleId,
+    AclCommand, Catalog, Command, Decision, Effect, FeatureLevel, Outcome, Permission, PrincipalTag, RULES_MAX,
+    Requester, Right, RuleId, Subject,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal};
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -14,7 +14,7 @@ const RIGHTS: [Right; 7] =
     [Right::Publish, Right::Subscribe, Right::Manage, Right::Group, Right::Producer, Right::Monitor, Right::Admin];
 const SHOP: &[&str] = &["allow shop publish orders*", "allow shop subscribe payments", "allow shop group shop-*"];
 
-/// Parses `EFFECT PRINCIPAL RIGHT [NAME]...`.
+/// Parses `EFFECT SUBJECT RIGHT [NAME]...`. The subject is a principal, or `@ROLE`.
 fn add(rule: &str) -> Command {
     let words: Vec<&str> = rule.split_whitespace().collect();
     let effect = if words[0] == "allow" { Effect::Allow } else { Effect::Deny };
@@ -23,7 +23,11 @@ fn add(rule: &str) -> Command {
     if permissions.is_empty() {
         permissions.push(Permission { right, name: None });
     }
-    Command::Acl(AclCommand::Add { effect, principal: words[1].parse().unwrap(), permissions })
+    let subject = match words[1].strip_prefix('@') {
+        Some(role) => Subject::Role(role.parse().unwrap()),
+        None => Subject::Principal(words[1].parse().unwrap()),
+    };
+    Command::Acl(AclCommand::Add { effect, subject, permissions })
 }
 
 pub(crate) fn remove(id: u64) -> Command {
@@ -239,6 +243,79 @@ fn the_encodings_are_stable() {
     assert!(snapshot.contains(golden), "{snapshot}");
     assert_eq!(Catalog::decode(snapshot.as_bytes()).unwrap(), catalog);
     assert!(Catalog::decode(snapshot.replace(r#""last_id":2"#, r#""last_id":0"#).as_bytes()).is_err());
+}
+
+fn allows(catalog: &Catalog, principal: &str, roles: &[impl ToString], access: Access<'_>) -> bool {
+    let roles: Vec<String> = roles.iter().map(ToString::to_string).collect();
+    catalog.decide(Requester { roles: &roles, ..principal.into() }, access).is_allowed()
+}
+
+#[test]
+fn roles_add_up_a_denial_wins_and_no_principal_matches_a_role() {
+    let rules = ["allow @ops publish t", "allow @audit subscribe t", "deny @intern publish *", "allow ann publish t"];
+    let mut catalog = with_rules(rules);
+    assert!(allows(&catalog, "bob", &["audit", "ops"], Publish("t")));
+    assert!(allows(&catalog, "bob", &["audit", "ops"], Subscribe("t")));
+    assert!(!allows(&catalog, "bob", &["intern", "ops"], Publish("t")));
+    assert!(!allows(&catalog, "ann", &["intern"], Publish("t")));
+    assert!(!allows(&catalog, "bob", &["ann"], Publish("t")));
+    assert_decides(&catalog, "ops", &[], &[Publish("t")]);
+
+    assert_eq!(apply(&mut catalog, add("deny @team* admin")).unwrap_err().reason, Reason::InvalidName);
+    let _ = apply(&mut catalog, remove(1)).unwrap();
+    assert!(!allows(&catalog, "bob", &["ops"], Publish("t")));
+}
+
+#[test]
+fn a_rule_for_a_role_has_a_stable_encoding_and_needs_level_13() {
+    let command = add("allow @ops admin");
+    let golden = concat!(
+        r#"{"version":1,"body":{"acl":{"add":"#,
+        r#"{"effect":"allow","principal":{"role":"ops"},"permissions":[{"right":"admin"}]}}}}"#
+    );
+    assert_eq!(command.encode(), golden.as_bytes());
+    assert_eq!(Command::decode(golden.as_bytes()).unwrap(), command);
+    assert_eq!(command.required_level(), FeatureLevel::V13);
+
+    let catalog = with_rules(["allow @ops admin", "allow role admin"]);
+    let snapshot = String::from_utf8(catalog.encode().to_vec()).unwrap();
+    let golden = r#"{"id":1,"effect":"allow","principal":{"role":"ops"},"permission":{"right":"admin"}}"#;
+    assert!(snapshot.contains(golden), "{snapshot}");
+    assert_eq!(Catalog::decode(snapshot.as_bytes()).unwrap(), catalog);
+}
+
+/// Compares the sample with all sets of roles, for each choice among rules that expose or hide dead letters.
+#[test]
+fn the_sample_of_roles_finds_each_reader_of_only_the_dead_letters() {
+    const RULES: [&str; 8] = [
+        "allow @a subscribe t.dlq",
+        "allow @a subscribe t",
+        "allow * admin",
+        "deny @b admin",
+        "deny @b subscribe t.dlq",
+        "deny @c subscribe t",
+        "allow @c subscribe *",
+        "allow * subscribe t.dlq",
+    ];
+    fn subsets(all: &[&str]) -> Vec<Vec<String>> {
+        let subset = |bits: usize| {
+            let chosen = all.iter().enumerate().filter(|(at, _)| (bits >> at) & 1 == 1);
+            chosen.map(|(_, text)| (*text).to_owned()).collect()
+        };
+        (0..1 << all.len()).map(subset).collect()
+    }
+
+    let mut exposed = 0;
+    for rules in subsets(&RULES) {
+        let catalog = with_rules(&rules);
+        let exposes = |roles: &Vec<String>| {
+            allows(&catalog, "x", roles, Subscribe("t.dlq")) && !allows(&catalog, "x", roles, Subscribe("t"))
+        };
+        let is_exposed = subsets(&["a", "b", "c"]).iter().any(exposes);
+        assert_eq!(catalog.acls().sample_roles("t.dlq", "t").iter().any(exposes), is_exposed, "{rules:?}");
+        exposed += usize::from(is_exposed);
+    }
+    assert!(exposed > 0);
 }
 
 type Spelt = (bool, &'static str, Right, String);

@@ -67,8 +67,8 @@ fn a_denial_of_either_kind_wins() {
 
 #[test]
 fn principals_and_hosts_match() {
-    let named = |principal, alias| Requester { principal, alias: Some(alias), address: None };
-    let at = |address| Requester { principal: "a", alias: None, address: Some(address) };
+    let named = |principal, alias| Requester { principal, roles: &[], alias: Some(alias), address: None };
+    let at = |address| Requester { principal: "a", roles: &[], alias: None, address: Some(address) };
     for (requester, user, host, allows, denies) in [
         (named("a", Alias::Subject("CN=a,O=x")), "CN=a,O=x", "*", true, true),
         (named("a", Alias::Subject("CN=a,O=x")), "a", "*", true, true),

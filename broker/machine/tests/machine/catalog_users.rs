@@ -2,7 +2,7 @@
 
 use busbar_machine::catalog::{
     AclCommand, Catalog, Command, Effect, FeatureLevel, OctetString, Octets, Outcome, Password, Permission, Right,
-    ScramHash, ScramKeys, TokenVerifiers, USERS_MAX, UserChange, UserCommand,
+    ScramHash, ScramKeys, Subject, TokenVerifiers, USERS_MAX, UserChange, UserCommand,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal};
 
@@ -72,12 +72,13 @@ fn a_deleted_user_leaves_no_rights_of_its_own() {
         [(Effect::Allow, "shop"), (Effect::Deny, "shop"), (Effect::Allow, "shop*"), (Effect::Allow, "shop2")]
     {
         let permissions = vec![Permission { right: Right::Monitor, name: None }];
-        let add = AclCommand::Add { effect, principal: principal.parse().unwrap(), permissions };
+        let add = AclCommand::Add { effect, subject: Subject::Principal(principal.parse().unwrap()), permissions };
         let _ = catalog.apply(Command::Acl(add)).into_result().unwrap();
     }
     assert_eq!(run(&mut catalog, "shop2", UserChange::Delete), Ok(Outcome::UserChanged { rules_removed: 0 }));
     assert_eq!(run(&mut catalog, "shop", UserChange::Delete), Ok(Outcome::UserChanged { rules_removed: 1 }));
-    let left: Vec<_> = catalog.acls().rules().into_iter().map(|rule| (rule.effect, rule.principal.as_str())).collect();
+    let left: Vec<_> =
+        catalog.acls().rules().into_iter().map(|rule| (rule.effect, rule.subject.name().as_str())).collect();
     assert_eq!(left, [(Effect::Deny, "shop"), (Effect::Allow, "shop*"), (Effect::Allow, "shop2")]);
 }
 

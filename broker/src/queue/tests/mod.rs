@@ -63,7 +63,7 @@ impl Fixture {
             window: None,
             isolation: Isolation::Committed,
             expired: Expired::Drop,
-            dead_letters: Some(DeadLetterTarget { topic: "t.dlq".into(), principal: None, is_approved: false }),
+            dead_letters: Some(DeadLetterTarget { topic: "t.dlq".into(), chooser: None, is_approved: false }),
             copies_record: true,
         };
         let rules = Rules {
@@ -77,6 +77,7 @@ impl Fixture {
             fault: None,
             is_group_paused: false,
             principal: "p".into(),
+            roles: Arc::default(),
             kind: WorkerKind::Native,
         };
         let committed = Committed { offset: Offset::ZERO, state: Bytes::new(), record_time_ms: 0 };

@@ -28,6 +28,8 @@ pub(super) enum Proof {
         key: Arc<Key>,
         /// The length of the provider's prefix in the principal.
         prefix_bytes: usize,
+        /// Sorted, without repeats.
+        roles: Box<[String]>,
         expires_at_ms: i64,
     },
     Certificate {
@@ -62,6 +64,14 @@ impl Caller {
     /// The name that ACLs and policies match.
     pub fn principal(&self) -> &str {
         self.0.as_ref().map_or(ANONYMOUS, |login| &login.principal)
+    }
+
+    /// The roles that ACL rules match, sorted. Only a JWT has any.
+    pub fn roles(&self) -> &[String] {
+        match self.proof() {
+            Some(Proof::Jwt { roles, .. }) => roles,
+            _ => &[],
+        }
     }
 
     /// The other name by which Kafka's ACLs know the caller: the certificate's subject, or the JWT's unprefixed claim.

@@ -201,14 +201,15 @@ impl Authorizer {
         let requester = context.requester();
         let address = requester.address.filter(|_| self.rules.current().names_a_host_for(requester));
         let host = address.and_then(|address| address.rsplit_once(':')).map(|(host, _port)| host);
-        format!("{:?} {host:?}", requester.alias)
+        format!("{:?} {:?} {host:?}", requester.alias, requester.roles)
     }
 
-    /// Checks a right of a principal on whose behalf the node acts by itself. Only rules for its name and all hosts apply.
-    pub(crate) fn require_principal(&self, principal: &str, access: Access<'_>) -> Result<(), Refusal> {
-        if self.allows_requester(Requester::from(principal), access) {
+    /// Checks a right of a principal on whose behalf the node acts by itself.
+    pub(crate) fn require_principal(&self, requester: Requester<'_>, access: Access<'_>) -> Result<(), Refusal> {
+        if self.allows_requester(requester, access) {
             return Ok(());
         }
+        let principal = requester.principal;
         Err(busbar_proto::ErrorCode::PermissionDenied.refusal(format!("'{principal}' is not allowed to {access}")))
     }
 
@@ -219,9 +220,20 @@ impl Authorizer {
         !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access)
     }
 
-    /// Whether a principal is no user, and no rule allows anything to it by name.
-    pub(crate) fn is_gone(&self, principal: &str) -> bool {
-        !self.rules.current().grants_to(principal) && self.node.catalog.read(|it| it.users().get(principal).is_none())
+    /// Whether a principal is no user, and no rule allows anything to it by name or to one of its roles.
+    pub(crate) fn is_gone(&self, requester: Requester<'_>) -> bool {
+        !self.rules.current().grants_to(requester)
+            && self.node.catalog.read(|it| it.users().get(requester.principal).is_none())
+    }
+
+    /// Whether any of this node's identity providers gives roles.
+    pub(crate) fn reads_roles(&self) -> bool {
+        self.node.config.jwt.all_providers().any(|provider| provider.roles_claim.is_some())
+    }
+
+    /// Why rules for roles do nothing on this node, if that is so.
+    pub fn role_warning(&self) -> Option<String> {
+        (!self.reads_roles()).then(|| "no caller has a role until jwt.roles_claim is set on every node".to_owned())
     }
 
     /// Whether any caller may read the topic `dead_letters` but not its `source`, and so would see records that are
@@ -239,20 +251,18 @@ impl Authorizer {
             _ => false,
         };
 
-        // The sample has one caller for each class of callers that the rules can tell apart.
-        for (principal, address) in &rules.sample_callers() {
-            let caller = Requester { principal, alias: None, address: address.as_deref() };
+        let is_exposed_to = |caller: Requester<'_>| {
             let reads_only_dead_letters = self.allows_requester(caller, Access::Subscribe(dead_letters))
                 && !self.allows_requester(caller, Access::Subscribe(source));
-            if !reads_only_dead_letters {
-                continue;
-            }
-            let is_excepted = excepts_named && is_named(caller);
-            if !is_excepted {
-                return true;
-            }
-        }
-        false
+            reads_only_dead_letters && !(excepts_named && is_named(caller))
+        };
+
+        // The samples have one caller for each class of callers that the rules can tell apart.
+        let role_sets = rules.sample_roles(dead_letters, source);
+        rules.sample_callers().iter().any(|(principal, address)| {
+            let caller = Requester { address: address.as_deref(), ..principal.as_str().into() };
+            role_sets.iter().any(|roles| is_exposed_to(Requester { roles, ..caller }))
+        })
     }
 
     /// Signals each change that may affect [`Self::allows`].

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use busbar_machine::catalog::{
     Access, AclCommand, Acls, Alias, AnyRule, Decision, Effect, KafkaAcl, Permission, PrincipalTag,
-    RULES_PER_COMMAND_MAX, Requester, Right, Rule, RuleId,
+    RULES_PER_COMMAND_MAX, Requester, Right, Rule, RuleId, Subject,
 };
 use busbar_proto::{ANONYMOUS, ErrorCode, NamePattern, Reason, Refusal};
 
@@ -12,7 +12,11 @@ use super::{
     Authorizer,
     authorizer::{Verdict, no_rule},
 };
-use crate::{cluster::COMMAND_BYTES_MAX, config::SecurityMode, service::RequestContext};
+use crate::{
+    cluster::COMMAND_BYTES_MAX,
+    config::{SecurityMode, schema::Jwt},
+    service::RequestContext,
+};
 
 /// The rules to remove.
 pub enum RuleSelection {
@@ -20,9 +24,19 @@ pub enum RuleSelection {
     /// Rules that are spelt out by their content. Without an `effect`, each permission must match only one rule.
     Spelt {
         effect: Option<Effect>,
-        principal: NamePattern,
+        subject: Subject,
         permissions: Vec<Permission>,
     },
+}
+
+/// The rules to list. The default selects all.
+#[derive(Clone, Copy, Default)]
+pub struct RuleFilter<'a> {
+    /// With `roles`: only the rules that apply to this principal or have it as their pattern, and those of the roles.
+    pub principal: Option<&'a str>,
+    pub roles: &'a [String],
+    /// Only the rules that can decide who may use this topic.
+    pub topic: Option<&'a str>,
 }
 
 /// What an enforcing node decides for a request.
@@ -30,6 +44,10 @@ pub struct CheckedAccess {
     pub is_allowed: bool,
     pub rule: Option<AnyRule>,
     pub reason: String,
+    /// The roles with which the request was decided.
+    pub roles: Vec<String>,
+    /// What the decision leaves out, for people.
+    pub notes: Vec<String>,
 }
 
 /// Administers the rules.
@@ -47,19 +65,19 @@ impl AclHandler {
         &self,
         context: &RequestContext,
         effect: Effect,
-        principal: NamePattern,
+        subject: Subject,
         permissions: Vec<Permission>,
     ) -> Result<Vec<Rule>, Refusal> {
         let editor = self.editor(context).await?;
         check_count(permissions.len())?;
 
-        let describe = |permission| format!("{} '{principal}' {permission}", effect.as_str());
+        let describe = |permission| format!("{} {subject} {permission}", effect.as_str());
         let resources: Vec<String> = permissions.iter().map(describe).collect();
-        let command = AclCommand::Add { effect, principal: principal.clone(), permissions: permissions.clone() };
+        let command = AclCommand::Add { effect, subject: subject.clone(), permissions: permissions.clone() };
         editor.submit("acl.add", resources, command).await?;
 
         let acls = self.authorizer.rules.current();
-        Ok(permissions.iter().filter_map(|permission| acls.find(effect, &principal, permission).cloned()).collect())
+        Ok(permissions.iter().filter_map(|permission| acls.find(effect, &subject, permission).cloned()).collect())
     }
 
     /// Checks the right to change the rules, once for a whole request: its first changes may take that right away.
@@ -76,41 +94,98 @@ impl AclHandler {
         Ok(selected)
     }
 
-    /// All rules, or those that apply to a principal or have it as their pattern.
-    pub async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<AnyRule>, Refusal> {
+    /// The rules that `filter` selects, by id.
+    pub async fn list(&self, context: &RequestContext, filter: RuleFilter<'_>) -> Result<Vec<AnyRule>, Refusal> {
         self.authorizer.require(context, Access::ListRules).await?;
         let mut rules = self.authorizer.rules.current().all();
-        if let Some(principal) = principal {
-            let requester = self.requester(principal);
+        if let Some(principal) = filter.principal {
+            let requester = self.requester(principal, filter.roles);
             rules.retain(|rule| match rule {
-                AnyRule::Native(rule) => rule.applies_to(principal),
+                AnyRule::Native(rule) => rule.applies_to(requester),
                 AnyRule::Kafka(rule) => requester.is_named_by(&rule.acl) || rule.acl.principal == principal,
             });
+        } else if !filter.roles.is_empty() {
+            let holder = self.requester("", filter.roles);
+            rules.retain(|rule| matches!(rule, AnyRule::Native(it) if it.subject.is_role() && it.applies_to(holder)));
         }
+
+        rules.retain(|rule| filter.topic.is_none_or(|topic| rule.bears_on_topic(topic)));
         Ok(rules)
     }
 
-    /// A caller of which only the principal is known.
-    fn requester<'a>(&self, principal: &'a str) -> Requester<'a> {
+    /// The rights that a list of rules does not show, for people. Only an administrator learns who else is one.
+    pub fn notes_on_list(&self, context: &RequestContext, filter: RuleFilter<'_>) -> Vec<String> {
+        if !self.authorizer.allows(context, Access::Admin) {
+            return Vec::new();
+        }
+
+        let admins = &self.authorizer.node.config.security.admins;
+        let Some(principal) = filter.principal else {
+            let is_needed = filter.topic.is_some() && filter.roles.is_empty() && !admins.is_empty();
+            let note =
+                || format!("those in security.admins are administrators, and need no rule: {}", admins.join(", "));
+            return Vec::from_iter(is_needed.then(note));
+        };
+
+        let requester = self.requester(principal, filter.roles);
+        let as_admin = self.authorizer.decide(requester, Access::Admin, |verdict| match verdict {
+            Verdict::ConfiguredAdmin => Some("by security.admins: it may do everything, whatever the rules say".into()),
+            Verdict::ByRules(Decision::Allowed(rule)) => {
+                Some(format!("by rule {}: it may do everything that no rule denies", rule.id))
+            }
+            Verdict::ByRules(Decision::Kafka(rule)) if verdict.is_allowed() => {
+                Some(format!("by rule {}: it may change the cluster and its rules", rule.id))
+            }
+            Verdict::ByRules(_) => None,
+        });
+        let as_admin = as_admin.map(|cause: String| format!("'{principal}' is an administrator {cause}"));
+        as_admin.into_iter().chain(self.note_on_unknown_roles(requester)).collect()
+    }
+
+    /// Roles are only in tokens, so a node can't look up those of another principal.
+    fn note_on_unknown_roles(&self, Requester { principal, roles, .. }: Requester<'_>) -> Option<String> {
+        let may_have_roles = self.role_providers().any(|provider| principal.starts_with(&provider.principal_prefix));
+        let is_needed = roles.is_empty() && may_have_roles && self.authorizer.rules.current().has_roles();
+        is_needed.then(|| format!("the roles of '{principal}' are only in its token, and are left out: name them too"))
+    }
+
+    fn role_providers(&self) -> impl Iterator<Item = &Jwt> {
+        self.authorizer.node.config.jwt.all_providers().filter(|provider| provider.roles_claim.is_some())
+    }
+
+    /// Stands for any principal that has `role`: the bare prefix of the role's provider, which only patterns match.
+    fn holder_of(&self, role: &str) -> &str {
+        let providers = self.role_providers().filter(|provider| role.starts_with(&provider.role_prefix));
+        let provider = providers.max_by_key(|provider| provider.role_prefix.len());
+        provider.map_or("", |provider| provider.principal_prefix.as_str())
+    }
+
+    /// A caller of which only the principal and the roles are known.
+    fn requester<'a>(&self, principal: &'a str, roles: &'a [String]) -> Requester<'a> {
         let jwt = &self.authorizer.node.config.jwt;
         let prefixes = jwt.all_providers().map(|provider| provider.principal_prefix.as_str());
         let claim = prefixes.filter_map(|prefix| principal.strip_prefix(prefix)).min_by_key(|claim| claim.len());
-        Requester { principal, alias: claim.map(Alias::Claim), address: None }
+        Requester { principal, roles, alias: claim.map(Alias::Claim), address: None }
     }
 
-    /// Decides a request of `principal`, or of the caller, as an enforcing node does.
+    /// Decides a request of `principal` with `roles` as an enforcing node does. With neither, it is the caller's.
     pub async fn check(
         &self,
         context: &RequestContext,
         principal: Option<&str>,
+        roles: &[String],
         permission: &Permission,
     ) -> Result<CheckedAccess, Refusal> {
-        let principal = principal.unwrap_or(context.caller.principal());
-        let requester = if principal == context.caller.principal() {
+        let holder = roles.first().map(|role| self.holder_of(role));
+        let principal = principal.or(holder).unwrap_or(context.caller.principal());
+        let is_caller = principal == context.caller.principal() && roles.is_empty();
+        let requester = if is_caller {
             self.authorizer.admit(context).await.map(|()| context.requester())?
         } else {
-            self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal))?
+            self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal, roles))?
         };
+        let mut notes = Vec::from_iter(self.note_on_unknown_roles(requester).filter(|_| !is_caller));
+        notes.extend(self.authorizer.role_warning().filter(|_| !roles.is_empty()));
 
         let by = |rule: AnyRule| (Some(rule.clone()), format!("by {rule}"));
         let access = access_of(permission)?;
@@ -123,7 +198,8 @@ impl AclHandler {
                 Verdict::ByRules(Decision::Kafka(rule)) => by(AnyRule::Kafka(rule.clone())),
                 Verdict::ByRules(Decision::Unrestricted) => (None, "it needs no rule".to_owned()),
             };
-            CheckedAccess { is_allowed: verdict.is_allowed() && principal != ANONYMOUS, rule, reason }
+            let is_allowed = verdict.is_allowed() && principal != ANONYMOUS;
+            CheckedAccess { is_allowed, rule, reason, roles: requester.roles.to_vec(), notes }
         }))
     }
 
@@ -195,10 +271,10 @@ fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<AnyRule>, Refusa
                 selected.push(rule.clone());
             }
         }
-        RuleSelection::Spelt { effect, principal, permissions } => {
+        RuleSelection::Spelt { effect, subject, permissions } => {
             check_count(permissions.len())?;
             for permission in permissions {
-                selected.push(find_spelt(acls, *effect, principal, permission)?);
+                selected.push(find_spelt(acls, *effect, subject, permission)?);
             }
         }
     }
@@ -212,18 +288,18 @@ fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<AnyRule>, Refusa
 fn find_spelt(
     acls: &Acls,
     effect: Option<Effect>,
-    principal: &NamePattern,
+    subject: &Subject,
     permission: &Permission,
 ) -> Result<AnyRule, Refusal> {
-    let allow = if effect == Some(Effect::Deny) { None } else { acls.find(Effect::Allow, principal, permission) };
-    let deny = if effect == Some(Effect::Allow) { None } else { acls.find(Effect::Deny, principal, permission) };
+    let allow = if effect == Some(Effect::Deny) { None } else { acls.find(Effect::Allow, subject, permission) };
+    let deny = if effect == Some(Effect::Allow) { None } else { acls.find(Effect::Deny, subject, permission) };
     match (allow, deny) {
         (Some(rule), None) | (None, Some(rule)) => Ok(AnyRule::Native(rule.clone())),
         (Some(allow), Some(deny)) => {
             let message = format!("both {allow} and {deny} match: name the effect or the id");
             Err(Refusal::new(Reason::InvalidArgument, message))
         }
-        (None, None) => Err(missing_rule(&format!("for '{principal}' {permission}"))),
+        (None, None) => Err(missing_rule(&format!("for {subject} {permission}"))),
     }
 }
 

@@ -26,5 +26,5 @@ pub(crate) mod visible_names;
 
 pub use authorizer::Authorizer;
 pub use authorizer::TopicAccess;
-pub use handler::{AclEditor, AclHandler, RuleSelection};
+pub use handler::{AclEditor, AclHandler, RuleFilter, RuleSelection};
 pub use publish_guard::PublishGuard;

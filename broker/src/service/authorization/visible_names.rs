@@ -53,12 +53,9 @@ impl<'a> VisibleNames<'a> {
     fn granted(&self) -> &[NamePattern] {
         self.granted.get_or_init(|| {
             let acls = self.authorizer.rules.current();
-            let own = acls
-                .rules()
-                .into_iter()
-                .filter(|rule| rule.effect == Effect::Allow && rule.applies_to(self.principal()));
-
             let rights = acls.rights_of(self.context.requester());
+            let own = rights.native_rules().iter().filter(|rule| rule.effect == Effect::Allow);
+
             let kafka = rights.kafka_rules().iter().map(|rule| &rule.acl).filter(|acl| acl.effect == Effect::Allow);
             let kafka = kafka.filter_map(|acl| match acl.pattern {
                 PatternType::Literal => acl.name.parse::<NamePattern>().ok(),

@@ -26,7 +26,8 @@ use crate::{
     cluster::{LocalNode, shards::locate},
     groups::bans::Subject,
     queue::settings::{
-        self, DEAD_LETTER_APPROVAL, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, Key, Settings,
+        self, Actor, DEAD_LETTER_APPROVAL, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_ROLES, DEAD_LETTER_TOPIC,
+        DEFAULT_DEAD_LETTER_TOPIC, Key, Settings,
     },
     service::{
         RequestContext,
@@ -316,14 +317,22 @@ impl QueueAdmin {
         for name in self.settings(group, |settings| Vec::from_iter(settings.approvals().cloned())) {
             texts.insert(name, None);
         }
-        let principal = context.caller.principal();
-        texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| principal.to_owned()));
+        let chooser = Actor { principal: context.caller.principal().into(), roles: context.caller.roles().into() };
+        texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| chooser.principal.to_string()));
+        // An older node would leave the roles in place for the next chooser.
+        if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V13) {
+            let is_stored = !setting.is_empty() && !chooser.roles.is_empty();
+            texts.insert(
+                DEAD_LETTER_ROLES.to_owned(),
+                is_stored.then(|| serde_json::json!(context.caller.roles()).to_string()),
+            );
+        }
 
         for source in topics {
             let source = source.as_str();
             let Some(target) = settings::dead_letter_topic(&setting, source) else { continue };
             self.authorizer.require(context, Access::Publish(&target)).await?;
-            check_rights(&self.authorizer, principal, Some(source), &target)?;
+            check_rights(&self.authorizer, &chooser, Some(source), &target)?;
             if target != settings::default_dead_letter_topic(source) {
                 texts.insert(format!("{DEAD_LETTER_APPROVAL}{source}"), Some(target));
             }
@@ -333,7 +342,7 @@ impl QueueAdmin {
         let is_plain_name = setting.parse::<TopicName>().is_ok();
         if is_plain_name && let Some(target) = settings::dead_letter_topic(&setting, "") {
             self.authorizer.require(context, Access::Publish(&target)).await?;
-            check_rights(&self.authorizer, principal, None, &target)?;
+            check_rights(&self.authorizer, &chooser, None, &target)?;
         }
         Ok(())
     }

@@ -82,7 +82,7 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
         let Some(partition) = state.partition(&leader.handle) else { return Ok(()) };
         let records = partition.backlog.next_letters(records_max);
         let policy = partition.gate.rules.deliveries_policy.clone();
-        (records, partition.backlog.version(), policy, partition.native_principal.clone())
+        (records, partition.backlog.version(), policy, partition.native_worker.clone())
     };
 
     // Dropping is final, so catch up and read the settings again first.
@@ -104,7 +104,7 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
     letter_target::approve(leader, &settings);
     let (topic, chooser) = letter_target::choose(leader, chosen);
     round.has_default_target = topic == default_dead_letter_topic(leader.topic.as_str());
-    let target = letter_target::prepare(leader, (topic, chooser), worker.as_deref(), settings.copies_record).await?;
+    let target = letter_target::prepare(leader, (topic, chooser), worker.as_ref(), settings.copies_record).await?;
     let maker = LetterMaker { leader, target: &target, policy, copies_record: settings.copies_record };
     publish_letters(&maker, &records, round).await
 }

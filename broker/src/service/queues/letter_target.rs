@@ -16,7 +16,7 @@ use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
     cluster::LocalNode,
-    queue::settings::{DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
+    queue::settings::{Actor, DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
     service::{
         authorization::Authorizer,
         derived_topics,
@@ -34,10 +34,10 @@ pub(super) struct Target {
     pub(super) needs_keys: bool,
 }
 
-/// Checks that `principal` may copy the records of one topic to another. Without `source`, only the target is checked.
+/// Checks that `actor` may copy the records of one topic to another. Without `source`, only the target is checked.
 pub(super) fn check_rights(
     authorizer: &Authorizer,
-    principal: &str,
+    actor: &Actor,
     source: Option<&str>,
     target: &str,
 ) -> Result<(), Refusal> {
@@ -46,7 +46,7 @@ pub(super) fn check_rights(
         return Err(Refusal::new(Reason::InvalidArgument, message));
     }
     let mut needed = source.map(Access::Subscribe).into_iter().chain([Access::Publish(target)]);
-    needed.try_for_each(|access| authorizer.require_principal(principal, access))
+    needed.try_for_each(|access| authorizer.require_principal(actor.requester(), access))
 }
 
 pub(crate) fn configure(group: &GroupName, texts: SettingChanges) -> Command {
@@ -59,12 +59,11 @@ pub(crate) fn configure(group: &GroupName, texts: SettingChanges) -> Command {
 /// queue did not yet read when the choice was made.
 pub(super) fn approve(leader: &Leader, settings: &PartitionSettings) {
     let source = leader.topic.as_str();
-    let Some(DeadLetterTarget { topic, principal: Some(principal), is_approved: false }) = &settings.dead_letters
-    else {
+    let Some(DeadLetterTarget { topic, chooser: Some(chooser), is_approved: false }) = &settings.dead_letters else {
         return;
     };
 
-    let is_allowed = || check_rights(&leader.shared.authorizer, principal, Some(source), topic).is_ok();
+    let is_allowed = || check_rights(&leader.shared.authorizer, chooser, Some(source), topic).is_ok();
     if *topic == default_dead_letter_topic(source) || !is_allowed() {
         return;
     }
@@ -80,16 +79,16 @@ pub(super) fn approve(leader: &Leader, settings: &PartitionSettings) {
 }
 
 /// The topic that a partition's dead letters go to, and the principal whose choice that is.
-pub(super) fn choose<'a>(leader: &Leader, chosen: &'a DeadLetterTarget) -> (String, Option<&'a str>) {
+pub(super) fn choose<'a>(leader: &Leader, chosen: &'a DeadLetterTarget) -> (String, Option<&'a Actor>) {
     let authorizer = &leader.shared.authorizer;
     let source = leader.topic.as_str();
     let default = default_dead_letter_topic(source);
-    let Some(principal) = chosen.principal.as_deref() else { return (default, None) };
-    let Err(refusal) = check_rights(authorizer, principal, Some(source), &chosen.topic) else {
-        return (chosen.topic.clone(), Some(principal));
+    let Some(chooser) = &chosen.chooser else { return (default, None) };
+    let Err(refusal) = check_rights(authorizer, chooser, Some(source), &chosen.topic) else {
+        return (chosen.topic.clone(), Some(chooser));
     };
-    if chosen.is_approved && authorizer.is_gone(principal) {
-        return (chosen.topic.clone(), Some(principal));
+    if chosen.is_approved && authorizer.is_gone(chooser.requester()) {
+        return (chosen.topic.clone(), Some(chooser));
     }
 
     if chosen.topic != default && leader.shared.redirected_letters_log.note(leader.shared.node.clock.now()).is_some() {
@@ -115,11 +114,11 @@ fn require_no_new_readers(leader: &Leader, name: &str, worker_may_copy: bool) ->
 }
 
 /// Makes the topic from [`choose`] ready for dead letters: checks who can read it, creates it if it is the missing
-/// default, and has it backed up with its source. `worker` is the principal of the last worker that is no Kafka client.
+/// default, and has it backed up with its source. `worker` is the last worker that is no Kafka client.
 pub(super) async fn prepare(
     leader: &Leader,
-    (name, chooser): (String, Option<&str>),
-    worker: Option<&str>,
+    (name, chooser): (String, Option<&Actor>),
+    worker: Option<&Actor>,
     copies_record: bool,
 ) -> Result<Target, Refusal> {
     let node = &leader.shared.node;
@@ -180,7 +179,7 @@ pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSetti
 
     let shared = leader.shared.clone();
     let source = leader.topic.clone();
-    let chooser = chooser.to_owned();
+    let chooser = chooser.clone();
     leader.shared.node.tasks.spawn("record a dead-letter topic", async move {
         if let Err(refusal) = back_up(&shared, source.as_str(), &target, Some(&chooser)).await {
             tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
@@ -212,11 +211,11 @@ async fn exclude_from_patterns(shared: &Shared, target: &str) -> Result<(), Refu
 
 /// Records `target` as a companion of `source`, with the rights of `chooser`. A *companion* is backed up and restored
 /// with its source.
-async fn back_up(shared: &Shared, source: &str, target: &str, chooser: Option<&str>) -> Result<(), Refusal> {
+async fn back_up(shared: &Shared, source: &str, target: &str, chooser: Option<&Actor>) -> Result<(), Refusal> {
     let node = &shared.node;
     let may_warn = || shared.local_letters_log.note(node.clock.now()).is_some();
     let links = Links::new(node, source, target, |access| {
-        chooser.is_some_and(|principal| shared.authorizer.require_principal(principal, access).is_ok())
+        chooser.is_some_and(|chooser| shared.authorizer.require_principal(chooser.requester(), access).is_ok())
     });
 
     if let Err(refusal) = links.store(node).await {

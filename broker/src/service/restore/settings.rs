@@ -118,27 +118,27 @@ fn effect_of(rule: &AnyRule) -> Effect {
 /// Whether `catalog`, whose rules are `existing`, has the same rule under any id.
 fn has_rule(catalog: &Catalog, existing: &[AnyRule], rule: &AnyRule) -> bool {
     match rule {
-        AnyRule::Native(it) => catalog.acls().find(it.effect, &it.principal, &it.permission).is_some(),
+        AnyRule::Native(it) => catalog.acls().find(it.effect, &it.subject, &it.permission).is_some(),
         AnyRule::Kafka(it) => {
             existing.iter().any(|other| matches!(other, AnyRule::Kafka(other) if other.acl == it.acl))
         }
     }
 }
 
-/// Packs rules with one effect into commands. A command for native rules has only one principal.
+/// Packs rules with one effect into commands. A command for native rules has only one subject.
 fn commands_to_add(rules: Vec<AnyRule>, effect: Effect) -> Vec<Command> {
     let mut native = BTreeMap::new();
     let mut kafka = Vec::new();
     for rule in rules {
         match rule {
-            AnyRule::Native(it) => native.entry(it.principal.to_string()).or_insert_with(Vec::new).push(it),
+            AnyRule::Native(it) => native.entry(it.subject.clone()).or_insert_with(Vec::new).push(it),
             AnyRule::Kafka(it) => kafka.push(it.acl),
         }
     }
 
     let native = native.values().flat_map(|rules| rules.chunks(RULES_PER_COMMAND)).map(|rules| {
         let permissions = rules.iter().map(|rule| rule.permission.clone()).collect();
-        AclCommand::Add { effect, principal: rules[0].principal.clone(), permissions }
+        AclCommand::Add { effect, subject: rules[0].subject.clone(), permissions }
     });
     let kafka = kafka.chunks(RULES_PER_COMMAND).map(|acls| AclCommand::AddKafka { acls: acls.to_vec() });
     native.chain(kafka).map(Command::Acl).collect()
@@ -156,7 +156,7 @@ fn is_same(one: &User, other: &User) -> bool {
 
 fn applies_to(rule: &AnyRule, requester: Requester<'_>) -> bool {
     match rule {
-        AnyRule::Native(it) => it.applies_to(requester.principal),
+        AnyRule::Native(it) => it.applies_to(requester),
         AnyRule::Kafka(it) => requester.is_named_by(&it.acl),
     }
 }
@@ -164,7 +164,7 @@ fn applies_to(rule: &AnyRule, requester: Requester<'_>) -> bool {
 /// Whether a rule's principal is a pattern.
 fn is_for_many(rule: &AnyRule) -> bool {
     match rule {
-        AnyRule::Native(it) => it.principal.prefix().is_some(),
+        AnyRule::Native(it) => it.subject.name().prefix().is_some(),
         AnyRule::Kafka(it) => it.acl.principal == "User:*",
     }
 }
@@ -172,7 +172,7 @@ fn is_for_many(rule: &AnyRule) -> bool {
 fn locks_out(catalog: &Catalog, rule: &AnyRule, caller: Requester<'_>) -> bool {
     let command = match rule.clone() {
         AnyRule::Native(it) => {
-            AclCommand::Add { effect: it.effect, principal: it.principal, permissions: vec![it.permission] }
+            AclCommand::Add { effect: it.effect, subject: it.subject, permissions: vec![it.permission] }
         }
         AnyRule::Kafka(it) => AclCommand::AddKafka { acls: vec![it.acl] },
     };

@@ -56,6 +56,8 @@ mapping! {
         queues: BTreeMap<String, QueueSpec>,
         /// Access rules, by principal or by a prefix followed by *.
         rules: BTreeMap<NamePattern, RulesSpec>,
+        /// Access rules, by the role in a caller's JWT.
+        roles: BTreeMap<NamePattern, RulesSpec>,
         /// Access rules as Kafka defines them.
         kafka_acls: Vec<KafkaAclSpec>,
         /// Policies, as in their own files.

@@ -168,8 +168,8 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
         Action::ChangeReplicas(change) => broker.topics.change_replicas(context, change).await,
         Action::ConfigureTopic(wanted) => topics::configure(broker, context, &wanted).await,
         Action::DeleteTopic(topic) => broker.topics.delete_exactly(context, &topic).await,
-        Action::AddRules(effect, principal, permissions) => {
-            broker.acls.add(context, effect, principal, permissions).await.map(drop)
+        Action::AddRules(effect, subject, permissions) => {
+            broker.acls.add(context, effect, subject, permissions).await.map(drop)
         }
         Action::AddKafkaAcl(acl) => broker.acls.editor(context).await?.add_kafka(vec![acl]).await,
         Action::RemoveRule(rule) => broker.acls.editor(context).await?.remove(&[rule]).await,
@@ -188,7 +188,10 @@ pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportS
         defaults: Some(defaults::export(&catalog)),
         topics: Some(topics::export(broker.config(), &catalog, &mut notes)),
         queues: Some(queues::export(&catalog)),
-        rules: Some(rules::export(&catalog)),
+        rules: Some(rules::export(&catalog, |subject| !subject.is_role())),
+        // A cluster that has no use for roles exports a file that earlier releases can read.
+        roles: (catalog.acls().has_roles() || broker.authorizer.reads_roles())
+            .then(|| rules::export(&catalog, |subject| subject.is_role())),
         kafka_acls: Some(rules::export_kafka(&catalog)),
         policies: Some(policies::export(&catalog, &mut notes)?),
     };

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use busbar_machine::catalog::{
-    AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, ReplicaChange, Topic,
+    AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, ReplicaChange, Subject, Topic,
 };
 use busbar_proto::{
-    GroupName, NamePattern, Refusal, TopicName,
+    GroupName, Refusal, TopicName,
     ops::{SettingsChange, SettingsDifference},
 };
 use serde::Serialize;
@@ -33,7 +33,7 @@ pub(super) enum Action {
     /// The topic as it was read, with its new settings and properties.
     ConfigureTopic(Box<Topic>),
     DeleteTopic(Box<Topic>),
-    AddRules(Effect, NamePattern, Vec<Permission>),
+    AddRules(Effect, Subject, Vec<Permission>),
     AddKafkaAcl(KafkaAcl),
     RemoveRule(AnyRule),
     ApplyPolicies(String),

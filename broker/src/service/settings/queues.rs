@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{Access, Catalog};
-use busbar_proto::Refusal;
+use busbar_proto::{GroupName, Refusal};
 
 use super::{
     file::{Configs, OtherConfigs, joined, mapping},
@@ -177,11 +177,13 @@ async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSp
 /// Who chose a queue's dead-letter topic, if that principal is gone. Dead letters may then go to the default topic,
 /// although the setting matches the file.
 fn lost_chooser(plan: &Plan<'_>, group: &str) -> Option<String> {
-    let chooser = plan.catalog.entity_configs().queues().get(group)?.get(names::DEAD_LETTER_PRINCIPAL)?;
+    let group = GroupName::from_free_text(group).ok()?;
+    let chooser = names::Settings::of(plan.catalog.entity_configs(), &group).chooser()?;
+    let requester = chooser.requester();
     let authorizer = &plan.broker.authorizer;
     // One of `security.admins` needs neither a user nor a rule.
-    let is_lost = authorizer.is_gone(chooser) && authorizer.require_principal(chooser, Access::Admin).is_err();
-    (is_lost && chooser.as_str() != plan.context.caller.principal()).then(|| chooser.clone())
+    let is_lost = authorizer.is_gone(requester) && authorizer.require_principal(requester, Access::Admin).is_err();
+    (is_lost && requester.principal != plan.context.caller.principal()).then(|| requester.principal.to_owned())
 }
 
 /// How a change makes a queue drop records that it would have delivered or kept; empty if it does not.

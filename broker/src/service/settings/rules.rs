@@ -1,4 +1,4 @@
-//! The sections `rules` and `kafka_acls` of a settings file: their export, and the steps that apply them.
+//! The sections `rules`, `roles` and `kafka_acls` of a settings file: their export, and the steps that apply them.
 //!
 //! Invariant: no step takes away the caller's right to administer the cluster.
 
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
     Access, AclCommand, AnyRule, Catalog, Command, Effect, KafkaAcl, Operation, PatternType, Permission,
-    RULES_PER_COMMAND_MAX, ResourceType, Right,
+    RULES_PER_COMMAND_MAX, ResourceType, Right, Subject,
 };
 use busbar_proto::{NamePattern, Refusal, ops::SettingsChange};
 use schemars::JsonSchema;
@@ -20,7 +20,7 @@ use super::{
 use crate::service::policies::warnings::unknown_user;
 
 mapping! {
-    /// The rules of one principal.
+    /// The rules of one principal or role.
     RulesSpec {
         /// What it may do.
         allow: Permissions,
@@ -125,90 +125,97 @@ impl From<KafkaAcl> for KafkaAclSpec {
     }
 }
 
-pub(super) fn export(catalog: &Catalog) -> BTreeMap<NamePattern, RulesSpec> {
+pub(super) fn export(catalog: &Catalog, is_wanted: fn(&Subject) -> bool) -> BTreeMap<NamePattern, RulesSpec> {
     let mut rules: BTreeMap<NamePattern, RulesSpec> = BTreeMap::new();
     for rule in catalog.acls().all() {
-        if let AnyRule::Native(rule) = rule {
-            rules.entry(rule.principal).or_default().insert(rule.effect, rule.permission);
+        if let AnyRule::Native(rule) = rule
+            && is_wanted(&rule.subject)
+        {
+            rules.entry(rule.subject.name().clone()).or_default().insert(rule.effect, rule.permission);
         }
     }
     rules
 }
 
 pub(super) fn export_kafka(catalog: &Catalog) -> Vec<KafkaAclSpec> {
-    let acls = by_subject(catalog).into_values().filter_map(|rule| match rule {
+    let acls = by_title(catalog).into_values().filter_map(|rule| match rule {
         AnyRule::Kafka(rule) => Some(rule.acl.into()),
         AnyRule::Native(_) => None,
     });
     acls.collect()
 }
 
-fn native_subject(effect: Effect, principal: &NamePattern, permission: &Permission) -> String {
-    format!("rule {} '{principal}' {permission}", effect.as_str())
+fn native_title(effect: Effect, subject: &Subject, permission: &Permission) -> String {
+    format!("rule {} {subject} {permission}", effect.as_str())
 }
 
-fn kafka_subject(acl: &KafkaAcl) -> String {
+fn kafka_title(acl: &KafkaAcl) -> String {
     format!("Kafka ACL {acl}")
 }
 
-/// The rules by subject. A subject is a text with all of a rule but its id, so it also identifies the rule in a file.
-fn by_subject(catalog: &Catalog) -> BTreeMap<String, AnyRule> {
-    let subject = |rule: &AnyRule| match rule {
-        AnyRule::Native(rule) => native_subject(rule.effect, &rule.principal, &rule.permission),
-        AnyRule::Kafka(rule) => kafka_subject(&rule.acl),
+/// The rules by title. A title is a text with all of a rule but its id, so it also identifies the rule in a file.
+fn by_title(catalog: &Catalog) -> BTreeMap<String, AnyRule> {
+    let title = |rule: &AnyRule| match rule {
+        AnyRule::Native(rule) => native_title(rule.effect, &rule.subject, &rule.permission),
+        AnyRule::Kafka(rule) => kafka_title(&rule.acl),
     };
-    catalog.acls().all().into_iter().map(|rule| (subject(&rule), rule)).collect()
+    catalog.acls().all().into_iter().map(|rule| (title(&rule), rule)).collect()
 }
 
 /// Plans four phases: add denials, add grants, remove grants, remove denials. So no step allows what both the old and
 /// the new rules forbid, or forbids what both allow.
 pub(super) async fn plan(plan: &mut Plan<'_>, file: &SettingsFile) -> Result<(), Refusal> {
-    let mut subjects = Subjects { current: by_subject(&plan.catalog), listed: BTreeSet::new() };
-    let native = file.rules.clone().unwrap_or_default();
-    plan.warnings.extend(native.keys().filter_map(NamePattern::principal_warning));
+    let mut titles = Titles { current: by_title(&plan.catalog), listed: BTreeSet::new() };
+    let of_principals = file.rules.iter().flatten().map(|(name, spec)| (Subject::Principal(name.clone()), spec));
+    let of_roles = file.roles.iter().flatten().map(|(name, spec)| (Subject::Role(name.clone()), spec));
+    let native: Vec<(Subject, &RulesSpec)> = of_principals.chain(of_roles).collect();
+    plan.warnings.extend(native.iter().filter_map(|(subject, _)| subject.principal()?.principal_warning()));
+    if native.iter().any(|(subject, _)| subject.is_role()) {
+        plan.warnings.extend(plan.broker.authorizer.role_warning());
+    }
 
     for effect in [Effect::Deny, Effect::Allow] {
-        for (principal, spec) in &native {
-            add_native_rules(plan, &mut subjects, effect, principal, spec).await?;
+        for (subject, spec) in &native {
+            add_native_rules(plan, &mut titles, effect, subject, spec).await?;
         }
         for spec in file.kafka_acls.as_deref().unwrap_or_default() {
             if spec.effect == effect {
-                add_kafka_acl(plan, &mut subjects, KafkaAcl::from(spec.clone())).await?;
+                add_kafka_acl(plan, &mut titles, KafkaAcl::from(spec.clone())).await?;
             }
         }
     }
 
     for effect in [Effect::Allow, Effect::Deny] {
-        remove_unlisted(plan, &subjects, effect, file).await?;
+        remove_unlisted(plan, &titles, effect, file).await?;
     }
     Ok(())
 }
 
 /// The rules that the cluster has, and those seen in the file so far.
-struct Subjects {
+struct Titles {
     current: BTreeMap<String, AnyRule>,
     listed: BTreeSet<String>,
 }
 
-impl Subjects {
+impl Titles {
     /// Notes that the file lists a rule. Returns whether the rule is new: neither listed before nor in the cluster.
-    fn note_listed(&mut self, subject: &str) -> bool {
-        let is_first_mention = self.listed.insert(subject.to_owned());
-        is_first_mention && !self.current.contains_key(subject)
+    fn note_listed(&mut self, title: &str) -> bool {
+        let is_first_mention = self.listed.insert(title.to_owned());
+        is_first_mention && !self.current.contains_key(title)
     }
 }
 
-/// Plans to add a principal's rules with one effect, as far as the cluster lacks them.
+/// Plans to add a subject's rules with one effect, as far as the cluster lacks them.
 async fn add_native_rules(
     plan: &mut Plan<'_>,
-    subjects: &mut Subjects,
+    titles: &mut Titles,
     effect: Effect,
-    principal: &NamePattern,
+    subject: &Subject,
     spec: &RulesSpec,
 ) -> Result<(), Refusal> {
     let mut missing = Vec::new();
     for permission in spec.permissions(effect) {
-        let is_new = subjects.note_listed(&native_subject(effect, principal, &permission));
+        let is_new = titles.note_listed(&native_title(effect, subject, &permission));
         if is_new {
             missing.push(permission);
         }
@@ -218,6 +225,7 @@ async fn add_native_rules(
     let has_users = plan.catalog.users().iter().next().is_some();
     if !missing.is_empty()
         && has_users
+        && let Some(principal) = subject.principal()
         && let Some(warning) = unknown_user(principal, &plan.catalog)
         && !plan.warnings.contains(&warning)
     {
@@ -225,50 +233,51 @@ async fn add_native_rules(
     }
 
     for chunk in missing.chunks(RULES_PER_COMMAND_MAX) {
-        let command = AclCommand::Add { effect, principal: principal.clone(), permissions: chunk.to_vec() };
-        rehearse(plan, command).await.map_err(within(&format!("rules of {principal}")))?;
-        let changes = chunk.iter().map(|it| creation(&native_subject(effect, principal, it)));
-        let action = Action::AddRules(effect, principal.clone(), chunk.to_vec());
+        let command = AclCommand::Add { effect, subject: subject.clone(), permissions: chunk.to_vec() };
+        rehearse(plan, command).await.map_err(within(&format!("rules of {}", subject.name())))?;
+        let changes = chunk.iter().map(|it| creation(&native_title(effect, subject, it)));
+        let action = Action::AddRules(effect, subject.clone(), chunk.to_vec());
         plan.steps.push_back(Step { action, changes: changes.collect() });
     }
     Ok(())
 }
 
-async fn add_kafka_acl(plan: &mut Plan<'_>, subjects: &mut Subjects, acl: KafkaAcl) -> Result<(), Refusal> {
-    let subject = kafka_subject(&acl);
-    let is_new = subjects.note_listed(&subject);
+async fn add_kafka_acl(plan: &mut Plan<'_>, titles: &mut Titles, acl: KafkaAcl) -> Result<(), Refusal> {
+    let title = kafka_title(&acl);
+    let is_new = titles.note_listed(&title);
     if is_new {
-        rehearse(plan, AclCommand::AddKafka { acls: vec![acl.clone()] }).await.map_err(within(&subject))?;
-        plan.push(Action::AddKafkaAcl(acl), creation(&subject));
+        rehearse(plan, AclCommand::AddKafka { acls: vec![acl.clone()] }).await.map_err(within(&title))?;
+        plan.push(Action::AddKafkaAcl(acl), creation(&title));
     }
     Ok(())
 }
 
-/// Describes a new rule. Its subject says everything, so it has no values.
-fn creation(subject: &str) -> SettingsChange {
-    describe(subject, None, Some(&()))
+/// Describes a new rule. Its title says everything, so it has no values.
+fn creation(title: &str) -> SettingsChange {
+    describe(title, None, Some(&()))
 }
 
 /// Plans to remove the rules with one effect that the file does not list, or reports them if the plan does not prune.
 /// A section that the file leaves out is not touched.
 async fn remove_unlisted(
     plan: &mut Plan<'_>,
-    subjects: &Subjects,
+    titles: &Titles,
     effect: Effect,
     file: &SettingsFile,
 ) -> Result<(), Refusal> {
-    for (subject, rule) in &subjects.current {
+    for (title, rule) in &titles.current {
         let is_in_scope = match rule {
+            AnyRule::Native(rule) if rule.subject.is_role() => file.roles.is_some() && rule.effect == effect,
             AnyRule::Native(rule) => file.rules.is_some() && rule.effect == effect,
             AnyRule::Kafka(rule) => file.kafka_acls.is_some() && rule.acl.effect == effect,
         };
-        if !is_in_scope || subjects.listed.contains(subject) {
+        if !is_in_scope || titles.listed.contains(title) {
             continue;
         }
 
-        if plan.prunes(subject) {
-            rehearse(plan, AclCommand::Remove { ids: vec![rule.id()] }).await.map_err(within(subject))?;
-            plan.push(Action::RemoveRule(rule.clone()), describe(subject, Some(&()), None));
+        if plan.prunes(title) {
+            rehearse(plan, AclCommand::Remove { ids: vec![rule.id()] }).await.map_err(within(title))?;
+            plan.push(Action::RemoveRule(rule.clone()), describe(title, Some(&()), None));
         }
     }
     Ok(())

@@ -85,6 +85,11 @@ impl<'a> Rights<'a> {
         self.native.is_empty() && self.all.kafka_rules().next().is_some()
     }
 
+    /// The native rules that apply to the caller.
+    pub fn native_rules(&self) -> &[&'a Rule] {
+        &self.native
+    }
+
     /// The ACLs of Kafka that apply to the caller.
     pub fn kafka_rules(&self) -> &[&'a KafkaRule] {
         &self.kafka

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `rule` | one native rule |
+//! | `rule`, `subject` | one native rule, and whom it is for |
 //! | `kafka_acl` | one ACL of Kafka |
 //! | `table` | the bounded set of rules |
 //! | `requester`, `access` | who asks, and for what |
@@ -18,9 +18,10 @@ mod kafka_rights;
 mod native_rights;
 mod requester;
 mod rule;
+mod subject;
 mod table;
 
-use busbar_proto::{NamePattern, ProducerEpoch};
+use busbar_proto::ProducerEpoch;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -30,6 +31,7 @@ pub use self::{
     kafka_acl::{KafkaAcl, KafkaRule, Operation, PatternType, ResourceType},
     requester::{Alias, Requester},
     rule::{Effect, Permission, Right, Rule, RuleId},
+    subject::Subject,
     table::{Acls, AnyRule, RULES_MAX, RULES_PER_COMMAND_MAX},
 };
 
@@ -41,8 +43,9 @@ pub enum AclCommand {
     Add {
         /// Whether the rules allow or deny.
         effect: Effect,
-        /// The principals that the rules apply to.
-        principal: NamePattern,
+        /// Whom the rules are for.
+        #[serde(rename = "principal")]
+        subject: Subject,
         /// What the rules allow or deny.
         permissions: Vec<Permission>,
     },

@@ -6,11 +6,13 @@ use busbar_proto::ANONYMOUS;
 
 use super::{Effect, KafkaAcl, kafka_acl::WILDCARD};
 
-/// The caller of a request. Native rules look only at its principal.
+/// The caller of a request. Native rules look only at its principal and its roles.
 #[derive(Clone, Copy, Debug)]
 pub struct Requester<'a> {
     /// The caller's principal in Busbar.
     pub principal: &'a str,
+    /// The roles in the caller's JWT.
+    pub roles: &'a [String],
     /// What Kafka would call the caller, if that differs from `principal`.
     pub alias: Option<Alias<'a>>,
     /// The caller's `IP:PORT`. Without one, only the ACLs for all hosts apply.
@@ -29,7 +31,7 @@ pub enum Alias<'a> {
 
 impl<'a> From<&'a str> for Requester<'a> {
     fn from(principal: &'a str) -> Self {
-        Self { principal, alias: None, address: None }
+        Self { principal, roles: &[], alias: None, address: None }
     }
 }
 

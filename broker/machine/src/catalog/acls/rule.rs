@@ -1,9 +1,11 @@
-//! One access control rule: it allows or denies one right on some names to some principals.
+//! One access control rule: it allows or denies one right on some names to a subject.
 
 use std::fmt;
 
 use busbar_proto::{ANONYMOUS, GroupName, NamePattern, Reason, Refusal, TopicName};
 use serde::{Deserialize, Serialize};
+
+use super::{DerivedTopic, Requester, Subject};
 
 /// Identifies a rule. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,8 +61,9 @@ pub struct Rule {
     pub id: RuleId,
     /// Whether the rule allows or denies.
     pub effect: Effect,
-    /// The principals that the rule applies to.
-    pub principal: NamePattern,
+    /// Whom the rule is for.
+    #[serde(rename = "principal")]
+    pub subject: Subject,
     /// What the rule allows or denies.
     pub permission: Permission,
 }
@@ -114,10 +117,29 @@ impl Permission {
 }
 
 impl Rule {
-    /// Whether the rule applies to `principal`. A prefix never allows anything to a caller without credentials.
-    pub fn applies_to(&self, principal: &str) -> bool {
-        let is_excluded = principal == ANONYMOUS && self.effect == Effect::Allow && self.principal.prefix().is_some();
-        self.principal.matches(principal) && !is_excluded
+    /// Whether the rule applies to a caller. A prefix never allows anything to a caller without credentials.
+    pub fn applies_to(&self, Requester { principal, roles, .. }: Requester<'_>) -> bool {
+        match &self.subject {
+            Subject::Role(role) => roles.iter().any(|held| held == role.as_str()),
+            Subject::Principal(pattern) => {
+                let is_excluded = principal == ANONYMOUS && self.effect == Effect::Allow && pattern.prefix().is_some();
+                pattern.matches(principal) && !is_excluded
+            }
+        }
+    }
+
+    /// Whether the rule can decide who may publish to, read or manage `topic`. The rights on a derived topic, such as
+    /// dead letters, follow from those on its origin.
+    pub fn bears_on_topic(&self, topic: &str) -> bool {
+        let Permission { right, name } = &self.permission;
+        let mut origins = std::iter::successors(Some(topic), |topic| DerivedTopic::of(topic).map(DerivedTopic::origin));
+        match right {
+            Right::Publish | Right::Subscribe | Right::Manage => {
+                origins.any(|topic| name.as_ref().is_some_and(|name| name.matches(topic)))
+            }
+            Right::Admin => true,
+            Right::Group | Right::Producer | Right::Monitor => false,
+        }
     }
 }
 
@@ -138,6 +160,6 @@ impl fmt::Display for Permission {
 /// `rule 3 (allow 'shop' --publish 'orders*')`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "rule {} ({} '{}' {})", self.id, self.effect.as_str(), self.principal, self.permission)
+        write!(f, "rule {} ({} {} {})", self.id, self.effect.as_str(), self.subject, self.permission)
     }
 }

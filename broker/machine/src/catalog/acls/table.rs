@@ -1,4 +1,4 @@
-//! The set of access control rules, indexed by principal.
+//! The set of access control rules, indexed by subject.
 //!
 //! Invariants: no two rules are equal apart from their ids; the rules stay within [`RULES_MAX`] and [`NAME_BYTES_MAX`],
 //! because the catalog's snapshot travels in one message.
@@ -8,10 +8,13 @@ use std::{
     fmt,
 };
 
-use busbar_proto::{ANONYMOUS, NamePattern, Reason, Refusal};
+use busbar_proto::{ANONYMOUS, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId, kafka_acl::WILDCARD};
+use super::{
+    Effect, KafkaAcl, KafkaRule, Permission, Requester, ResourceType, Right, Rights, Rule, RuleId, Subject,
+    kafka_acl::WILDCARD,
+};
 use crate::capacity::Usage;
 
 /// The number of rules in a cluster.
@@ -31,6 +34,8 @@ pub struct Acls {
     by_principal: BTreeMap<String, Vec<Rule>>,
     /// The rules for a prefix of principals, in the order of their ids.
     by_prefix: Vec<Rule>,
+    /// The rules for roles, in the order of their ids.
+    by_role: BTreeMap<String, Vec<Rule>>,
     /// Kafka's ACLs by [`key`], in the order of their ids.
     kafka: BTreeMap<String, Vec<KafkaRule>>,
 }
@@ -89,21 +94,26 @@ impl Acls {
     }
 
     /// The rule that is spelt like this.
-    pub fn find(&self, effect: Effect, principal: &NamePattern, permission: &Permission) -> Option<&Rule> {
-        let candidates = match principal.prefix() {
-            Some(_) => &self.by_prefix,
-            None => self.by_principal.get(principal.as_str())?,
+    pub fn find(&self, effect: Effect, subject: &Subject, permission: &Permission) -> Option<&Rule> {
+        let candidates = match subject {
+            Subject::Role(role) => self.by_role.get(role.as_str())?,
+            Subject::Principal(pattern) if pattern.prefix().is_some() => &self.by_prefix,
+            Subject::Principal(name) => self.by_principal.get(name.as_str())?,
         };
-        candidates
-            .iter()
-            .find(|rule| (rule.effect, &rule.principal, &rule.permission) == (effect, principal, permission))
+        candidates.iter().find(|rule| (rule.effect, &rule.subject, &rule.permission) == (effect, subject, permission))
+    }
+
+    /// Whether any rule is for a role.
+    pub fn has_roles(&self) -> bool {
+        !self.by_role.is_empty()
     }
 
     /// What a caller may do.
     pub fn rights_of<'a>(&'a self, requester: Requester<'a>) -> Rights<'a> {
         let principal = requester.principal;
         let own = self.by_principal.get(principal).into_iter().flatten();
-        let native = own.chain(self.by_prefix.iter().filter(|rule| rule.applies_to(principal))).collect();
+        let by_prefix = self.by_prefix.iter().filter(|rule| rule.applies_to(requester));
+        let native = own.chain(by_prefix).chain(self.of_roles(requester.roles)).collect();
         let named = requester.users().filter_map(|(user, _)| self.kafka.get(user)).flatten();
         let kafka = named.filter(|rule| requester.is_named_by(&rule.acl) && requester.is_at(&rule.acl.host)).collect();
         Rights { all: self, principal, native, kafka, has_strict_journals: false }
@@ -118,17 +128,18 @@ impl Acls {
     pub(in crate::catalog) fn add(
         &mut self,
         effect: Effect,
-        principal: &NamePattern,
+        subject: &Subject,
         permissions: Vec<Permission>,
     ) -> Result<(), Refusal> {
         check_added(permissions.len())?;
+        subject.validate()?;
         let mut new: Vec<Rule> = Vec::new();
         for permission in permissions {
             permission.validate()?;
             let is_repeated = new.iter().any(|rule| rule.permission == permission);
-            if !is_repeated && self.find(effect, principal, &permission).is_none() {
+            if !is_repeated && self.find(effect, subject, &permission).is_none() {
                 let id = RuleId(self.last_id + 1 + new.len() as u64);
-                new.push(Rule { id, effect, principal: principal.clone(), permission });
+                new.push(Rule { id, effect, subject: subject.clone(), permission });
             }
         }
 
@@ -158,10 +169,11 @@ impl Acls {
 
     pub(in crate::catalog) fn remove(&mut self, ids: &[RuleId]) {
         let before = self.count();
-        for rules in self.by_principal.values_mut().chain([&mut self.by_prefix]) {
+        for rules in self.by_principal.values_mut().chain(self.by_role.values_mut()).chain([&mut self.by_prefix]) {
             rules.retain(|rule| !ids.contains(&rule.id));
         }
         self.by_principal.retain(|_, rules| !rules.is_empty());
+        self.by_role.retain(|_, rules| !rules.is_empty());
         self.kafka.values_mut().for_each(|rules| rules.retain(|rule| !ids.contains(&rule.id)));
         self.kafka.retain(|_, rules| !rules.is_empty());
         self.version += u64::from(self.count() < before);
@@ -171,16 +183,17 @@ impl Acls {
     /// that deny stay, because a certificate of that name could gain rights from their removal.
     /// Returns the number of rules removed.
     pub(in crate::catalog) fn revoke(&mut self, name: &str) -> usize {
-        let own = self.unordered().filter(|rule| rule.effect == Effect::Allow && rule.principal.as_str() == name);
+        let own = self.by_principal.get(name).into_iter().flatten().filter(|rule| rule.effect == Effect::Allow);
         let kafka = self.kafka_rules().filter(|rule| rule.acl.effect == Effect::Allow && rule.acl.user() == Some(name));
         let ids: Vec<RuleId> = own.map(|rule| rule.id).chain(kafka.map(|rule| rule.id)).collect();
         self.remove(&ids);
         ids.len()
     }
 
-    /// Whether a rule or an ACL allows something to this very principal.
-    pub fn grants_to(&self, principal: &str) -> bool {
-        let native = self.by_principal.get(principal).into_iter().flatten().map(|rule| rule.effect);
+    /// Whether a rule or an ACL allows something to this very principal, or to one of its roles.
+    pub fn grants_to(&self, Requester { principal, roles, .. }: Requester<'_>) -> bool {
+        let own = self.by_principal.get(principal).into_iter().flatten();
+        let native = own.chain(self.of_roles(roles)).map(|rule| rule.effect);
         let kafka = self.kafka.get(principal).into_iter().flatten().map(|rule| rule.acl.effect);
         native.chain(kafka).any(|effect| effect == Effect::Allow)
     }
@@ -202,11 +215,42 @@ impl Acls {
         callers
     }
 
+    /// The sets of roles to try with each of [`Self::sample_callers`], to find a caller that may read `dead_letters`
+    /// but not their `source`. The empty set is among them.
+    ///
+    /// A provider may combine any roles. But such a caller needs at most two: one that allows the dead letters by their
+    /// name, and one that takes away a right on the source. A further role can't expose more.
+    pub fn sample_roles(&self, dead_letters: &str, source: &str) -> Vec<Vec<String>> {
+        let opens = |Rule { effect, permission, .. }: &Rule| {
+            let is_named = permission.name.as_ref().is_some_and(|name| name.as_str() == dead_letters);
+            *effect == Effect::Allow && permission.right == Right::Subscribe && is_named
+        };
+        let closes = |rule: &Rule| {
+            let is_about_reading = matches!(rule.permission.right, Right::Subscribe | Right::Admin);
+            rule.effect == Effect::Deny && is_about_reading && rule.bears_on_topic(source)
+        };
+        let none_or_one_with = |is_wanted: &dyn Fn(&Rule) -> bool| {
+            let roles = self.by_role.iter().filter(|(_, rules)| rules.iter().any(is_wanted));
+            roles.map(|(role, _)| Some(role.clone())).chain([None]).collect::<Vec<_>>()
+        };
+
+        let closing = none_or_one_with(&closes);
+        let mut sets = Vec::new();
+        for first in none_or_one_with(&opens) {
+            sets.extend(closing.iter().map(|second| first.iter().chain(second).cloned().collect::<Vec<_>>()));
+        }
+        sets
+    }
+
+    fn of_roles<'a>(&'a self, roles: &'a [String]) -> impl Iterator<Item = &'a Rule> {
+        roles.iter().filter_map(|role| self.by_role.get(role)).flatten()
+    }
+
     /// Each principal that a rule names, an invented one under each prefix, a stranger, and the anonymous one.
     fn sample_principals(&self) -> BTreeSet<String> {
         // No rule has a NUL, so such a name matches the prefix, but no longer prefix and no exact name.
         let invented_under = |prefix: &str| format!("{prefix}\0");
-        let prefixes = self.by_prefix.iter().filter_map(|rule| rule.principal.prefix());
+        let prefixes = self.by_prefix.iter().filter_map(|rule| rule.subject.name().prefix());
         let mut principals: BTreeSet<String> = prefixes.map(invented_under).collect();
         principals.extend(self.by_principal.keys().chain(self.kafka.keys()).cloned());
         principals.extend([invented_under(""), ANONYMOUS.to_owned()]);
@@ -236,14 +280,16 @@ impl Acls {
     }
 
     fn unordered(&self) -> impl Iterator<Item = &Rule> {
-        self.by_principal.values().flatten().chain(&self.by_prefix)
+        self.by_principal.values().chain(self.by_role.values()).flatten().chain(&self.by_prefix)
     }
 
     fn insert(&mut self, rule: Rule) {
-        match rule.principal.prefix() {
-            Some(_) => self.by_prefix.push(rule),
-            None => self.by_principal.entry(rule.principal.to_string()).or_default().push(rule),
-        }
+        let rules = match &rule.subject {
+            Subject::Role(role) => self.by_role.entry(role.to_string()).or_default(),
+            Subject::Principal(pattern) if pattern.prefix().is_some() => &mut self.by_prefix,
+            Subject::Principal(name) => self.by_principal.entry(name.to_string()).or_default(),
+        };
+        rules.push(rule);
     }
 }
 
@@ -253,6 +299,14 @@ impl AnyRule {
         match self {
             Self::Native(rule) => rule.id,
             Self::Kafka(rule) => rule.id,
+        }
+    }
+
+    /// Whether the rule can decide who may use `topic`.
+    pub fn bears_on_topic(&self, topic: &str) -> bool {
+        match self {
+            Self::Native(rule) => rule.bears_on_topic(topic),
+            Self::Kafka(rule) => rule.acl.covers_resource(ResourceType::Topic, topic),
         }
     }
 }
@@ -287,9 +341,9 @@ fn size<'a>(rules: impl Iterator<Item = &'a Rule>, kafka: impl Iterator<Item = &
         bytes += acl.text_bytes();
     }
 
-    for Rule { principal, permission, .. } in rules {
+    for Rule { subject, permission, .. } in rules {
         count += 1;
-        bytes += principal.as_str().len() + permission.name.as_ref().map_or(0, |name| name.as_str().len());
+        bytes += subject.name().as_str().len() + permission.name.as_ref().map_or(0, |name| name.as_str().len());
     }
     (count, bytes)
 }
@@ -336,6 +390,7 @@ impl TryFrom<Stored> for Acls {
 
         let mut acls = Self { version, last_id, ..Self::default() };
         for rule in rules {
+            rule.subject.validate()?;
             rule.permission.validate()?;
             acls.insert(rule);
         }

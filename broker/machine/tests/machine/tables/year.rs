@@ -2,7 +2,7 @@
 //! their tables hold. The test proposes the expiries that the leaders would.
 
 use busbar_machine::{
-    catalog::{AclCommand, AnyRule, Command, Effect, Permission, Right, SweepCommand},
+    catalog::{AclCommand, AnyRule, Command, Effect, Permission, Right, Subject, SweepCommand},
     group::{
         self,
         queue::{self, QueueCommand},
@@ -108,7 +108,7 @@ fn provision_and_remove(world: &mut World, number: u64) {
     let permissions = vec![Permission { right: Right::Publish, name: name.parse().ok() }];
     world.submit(Command::Acl(AclCommand::Add {
         effect: Effect::Allow,
-        principal: name.parse().unwrap(),
+        subject: Subject::Principal(name.parse().unwrap()),
         permissions,
     }));
     let ids = world.catalog.acls().all().iter().map(AnyRule::id).collect();

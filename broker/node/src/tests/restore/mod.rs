@@ -13,7 +13,7 @@ use busbar_env::bucket::MemoryBuckets;
 use busbar_machine::{
     catalog::{
         AclCommand, Catalog, Cleanup, Command, Effect, Footprint, Origin, Permission, PolicyAction, PolicyCommand,
-        PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, TopicConfig,
+        PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, Subject, TopicConfig,
     },
     group::SavedGroups,
     transaction::Outcome,
@@ -200,7 +200,7 @@ async fn a_full_restore_adds_users_rules_and_policies_and_replaces_nothing() {
     let second = Site::start(&buckets, Some(FIRST), 1).await;
     let rule = |effect, principal: &str| {
         let permissions = vec![Permission { right: Right::Admin, name: None }];
-        Command::Acl(AclCommand::Add { effect, principal: principal.parse().unwrap(), permissions })
+        Command::Acl(AclCommand::Add { effect, subject: Subject::Principal(principal.parse().unwrap()), permissions })
     };
     for (site, name) in [(&first, "both"), (&first, "shop"), (&second, "both")] {
         site.node.broker().users.create(&CONTEXT, name).await.unwrap();

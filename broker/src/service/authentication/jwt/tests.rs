@@ -179,6 +179,37 @@ fn the_audience_may_be_in_another_claim_or_unchecked() {
 }
 
 #[test]
+fn roles_come_only_from_the_configured_claim_and_are_read_whole() {
+    let keys = key_set(&[jwk(1)]);
+    let roles = |claim: Option<&str>, claims: &Value| {
+        let config = Jwt {
+            issuer: Some("issuer".into()),
+            check_audience: false,
+            roles_claim: claim.map(str::to_owned),
+            role_prefix: "id:".into(),
+            ..Jwt::default()
+        };
+        let caller = token::verify(&sign(1, &json!({}), claims), &keys, &config, NOW_MS);
+        caller.ok().map(|caller| caller.roles().join(" "))
+    };
+
+    assert_eq!(roles(None, &json!({"roles": ["ops"]})).as_deref(), Some(""));
+    for (claim, claims, want) in [
+        ("roles", json!({"roles": ["ops", "dev", "ops"]}), Some("id:dev id:ops")),
+        ("roles", json!({"roles": "ops"}), Some("id:ops")),
+        ("roles", json!({"groups": ["ops"]}), Some("")),
+        ("https://a.org/roles", json!({"https://a.org/roles": ["ops"]}), Some("id:ops")),
+        ("access.my.app.roles", json!({"access": {"my.app": {"roles": ["ops"]}}}), Some("id:ops")),
+        ("roles", json!({"roles": ["ops", 7]}), None),
+        ("roles", json!({"roles": ["a\nb"]}), None),
+        ("roles", json!({"roles": vec!["ops"; 257]}), None),
+        ("groups", json!({"_claim_names": {"groups": "source"}}), None),
+    ] {
+        assert_eq!(roles(Some(claim), &claims).as_deref(), want, "{claims}");
+    }
+}
+
+#[test]
 fn a_spiffe_bundle_verifies_the_tokens_of_its_trust_domain() {
     let config = Jwt { issuer: Some("spiffe://a.org".into()), audience: Some("busbar".into()), ..Jwt::default() };
     for (usage, claims, want) in [

@@ -10,7 +10,7 @@ use self::{
     binding::{Binding, Filter},
     native::{Listed, list},
 };
-use busbar_broker::service::authorization::AclEditor;
+use busbar_broker::service::authorization::{AclEditor, RuleFilter};
 use busbar_kafka::{
     ErrorCode,
     messages::{
@@ -43,7 +43,7 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeAclsRequest
         operation: request.operation,
         permission_type: request.permission_type,
     };
-    let rules = call.broker.acls.list(&call.context, None).await.map_err(Failure::of_cluster);
+    let rules = call.broker.acls.list(&call.context, RuleFilter::default()).await.map_err(Failure::of_cluster);
 
     // A set, because a native rule may look like one of the ACLs.
     let mut by_resource: BTreeMap<_, BTreeSet<(String, String, i8, i8)>> = BTreeMap::new();

@@ -1,12 +1,14 @@
 //! Native access rules in Kafka's terms. A rule is listed and deleted as the ACL bindings that come closest. Below
 //! feature level 5, new bindings are stored as native rules too.
 //!
+//! A rule for a role is neither listed nor deleted. Kafka's tools would take it for an ACL of a user, and copy it as one.
+//!
 //! Kafka has finer operations than Busbar has rights. Invariant: a right is allowed or denied only if the request names
 //! every operation that the right stands for.
 
 use std::collections::BTreeMap;
 
-use busbar_machine::catalog::{AnyRule, Effect, KafkaAcl, Operation, Permission, ResourceType, Right, Rule};
+use busbar_machine::catalog::{self, AnyRule, Effect, KafkaAcl, Operation, Permission, ResourceType, Right, Rule};
 use busbar_proto::NamePattern;
 
 use super::binding::{self, ALL, ALLOW, Binding, DENY, LITERAL, PREFIXED, WILDCARD};
@@ -149,7 +151,7 @@ fn bindings(rule: &Rule) -> Vec<Binding> {
         resource_type,
         resource_name: resource_name.to_owned(),
         resource_pattern_type,
-        principal: format!("{USER}{}", rule.principal),
+        principal: format!("{USER}{}", rule.subject.name()),
         host: WILDCARD.to_owned(),
         operation,
         permission_type: if rule.effect == Effect::Allow { ALLOW } else { DENY },
@@ -170,15 +172,16 @@ pub(super) struct Listed<'a> {
 pub(super) fn list(rules: &[AnyRule]) -> Vec<Listed<'_>> {
     // Native rules that differ only in their right have the same subject.
     let subject_of = |rule: &Rule| {
-        let Rule { principal, effect, permission, .. } = rule;
-        (principal.clone(), *effect == Effect::Allow, resource_type_of(permission.right), permission.name.clone())
+        let Rule { subject, effect, permission, .. } = rule;
+        (subject.clone(), *effect == Effect::Allow, resource_type_of(permission.right), permission.name.clone())
     };
     let mut rights_by_subject: BTreeMap<_, Vec<Right>> = BTreeMap::new();
     for rule in native(rules) {
         rights_by_subject.entry(subject_of(rule)).or_default().push(rule.permission.right);
     }
 
-    let listed = rules.iter().map(|rule| match rule {
+    let known = rules.iter().filter(|rule| !matches!(rule, AnyRule::Native(rule) if rule.subject.is_role()));
+    let listed = known.map(|rule| match rule {
         AnyRule::Native(native) => {
             let held = &rights_by_subject[&subject_of(native)];
             let is_part_of_all = has_every_right(held, resource_type_of(native.permission.right));
@@ -200,8 +203,12 @@ fn has_every_right(held: &[Right], resource_type: Option<i8>) -> bool {
     rights_of_type.all(|(right, ..)| held.contains(right))
 }
 
+/// The native rules for principals.
 fn native(rules: &[AnyRule]) -> impl Iterator<Item = &Rule> {
-    rules.iter().filter_map(|rule| if let AnyRule::Native(rule) = rule { Some(rule) } else { None })
+    rules
+        .iter()
+        .filter_map(|rule| if let AnyRule::Native(rule) = rule { Some(rule) } else { None })
+        .filter(|rule| !rule.subject.is_role())
 }
 
 fn needs_upgrade(fault: &str) -> Failure {
@@ -253,7 +260,8 @@ async fn add(
     let added = if permissions.is_empty() {
         Ok(Vec::new())
     } else {
-        call.broker.acls.add(&call.context, subject.effect(), subject.principal.clone(), permissions).await
+        let principal = catalog::Subject::Principal(subject.principal.clone());
+        call.broker.acls.add(&call.context, subject.effect(), principal, permissions).await
     };
     let added = added.map(drop).map_err(Failure::of_cluster);
 
