@@ -53,11 +53,20 @@ impl Key {
         self.token_of("issuer", seconds)
     }
 
+    /// A token for `jwt:shop` that lasts an hour, with `roles` in the claim `groups`.
+    pub(crate) fn token_with_roles(&self, roles: &[&str]) -> String {
+        self.sign("issuer", HOUR, roles)
+    }
+
     fn token_of(&self, issuer: &str, seconds: f64) -> String {
+        self.sign(issuer, seconds, &[])
+    }
+
+    fn sign(&self, issuer: &str, seconds: f64, roles: &[&str]) -> String {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64();
         let parts = [
             json!({"alg": "EdDSA", "kid": self.0}),
-            json!({"iss": issuer, "aud": "busbar", "sub": "shop", "exp": now + seconds}),
+            json!({"iss": issuer, "aud": "busbar", "sub": "shop", "exp": now + seconds, "groups": roles}),
         ];
         let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(self.1.sign(signed.as_bytes()).expect("a signature")))

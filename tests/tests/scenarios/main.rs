@@ -103,6 +103,7 @@ mod restore;
 mod restore_command;
 mod restored_progress;
 mod retention;
+mod roles;
 mod secure_commands;
 mod securing;
 mod seeds;

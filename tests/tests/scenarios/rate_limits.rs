@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail, ensure};
-use busbar_client::{PolicyAction, StartAt, TopicOptions};
+use busbar_client::{PolicyAction, PullOptions, StartAt, TopicOptions};
 use busbar_proto::{
     headers, throttle_notice,
     v1::{PublishRequest, publish_response::Outcome},
@@ -213,5 +213,56 @@ async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow
     drop(producers);
     assert_eq!(delivery.await?.offset, 2);
     assert_eq!(waiting.stats().breakers_opened, 0);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_for_groups_holds_back_only_their_members_and_workers() -> anyhow::Result<()> {
+    const RECORDS: usize = 10;
+    /// How long a limited reader gets to show that it exceeds the limit.
+    const CHANCE: Duration = Duration::from_millis(300);
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let client = cluster.client().await?;
+    create(&cluster, "orders", 1).await?;
+    let producer = client.producer("orders").build().await?;
+    for _ in 0..RECORDS {
+        producer.send_and_wait("a").await?;
+    }
+
+    // The groups' limits add to the topic's, which they do not replace.
+    let policies = client.admin().policies();
+    let slow = "name: slow\ngroups: ['slow-*']\nrate_limit: {consume_records_per_hour: 1}";
+    eventually(LIMIT, "the cluster has limits for groups", || async { Ok(policies.apply(slow).await?) }).await?;
+    limit(&cluster, "consume_records_per_second: 100000").await?;
+
+    let join = |group: &str| client.group(group).topics(["orders"]).from(StartAt::Earliest).build();
+    let mut fast = join("fast").await?;
+    for _ in 0..RECORDS {
+        within(LIMIT, "the other group reads on", async { Ok(fast.next().await?.context("closed")?.ack()?) }).await?;
+    }
+
+    // Each group has a limit of its own, which starts with room for one record.
+    let mut members = [join("slow-a").await?, join("slow-b").await?];
+    for member in &mut members {
+        within(LIMIT, "the first record passes", async { Ok(member.next().await?.context("closed")?.ack()?) }).await?;
+        ensure!(tokio::time::timeout(CHANCE, member.next()).await.is_err(), "a second record has passed");
+    }
+
+    let queue = client.queue("slow-q");
+    queue.configure(vec![("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()))]).await?;
+    let mut options = PullOptions::default();
+    options.max_records = 1;
+    options.wait = CHANCE;
+    let pull = || async { anyhow::Ok(queue.pull(&["orders"], options.clone()).await?.len()) };
+    eventually(LIMIT, "the first job is leased", || async { (pull().await? == 1).then_some(()).context("none") })
+        .await?;
+    // A queue pays after a lease, so one more job passes.
+    let further = pull().await? + pull().await?;
+    ensure!(further <= 1, "{further} further jobs have passed");
+
+    let nodes = policies.status().await?;
+    ensure!(nodes[0].clients.as_ref().is_ok_and(|it| it.members_without_group.is_empty()), "a member is not reached");
+    policies.delete("slow").await?;
+    within(LIMIT, "the limit ends", async { Ok(members[0].next().await?.context("closed")?.ack()?) }).await?;
     cluster.finish().await
 }
