@@ -98,8 +98,8 @@ fn completions_know_the_commands_and_their_flags() {
         let script = done(&["completions", shell]);
         assert!(["check-config", "key-separator", "until"].iter().all(|word| script.contains(word)), "{shell}");
     }
-    let complete = r#"source <("$0" completions bash); COMP_WORDS=(busbar sub --un); COMP_CWORD=2
-        _busbar busbar --un sub; echo "${COMPREPLY[@]}""#;
+    let complete = r#"source <("$0" completions bash); COMP_WORDS=(busbar sub --unt); COMP_CWORD=2
+        _busbar busbar --unt sub; echo "${COMPREPLY[@]}""#;
     let output = Command::new("bash").args(["-c", complete]).arg(busbar_tests::node::busbar()).output();
     let output = output.expect("can't run bash");
     assert_eq!(text(&output.stdout), "--until\n", "{}", text(&output.stderr));

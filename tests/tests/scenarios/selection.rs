@@ -36,8 +36,10 @@ async fn listed(busbar: &Busbar, line: &str) -> anyhow::Result<Value> {
 async fn names_patterns_and_filters_select_topics_and_groups() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let busbar = Busbar::new(cluster.servers());
-    run(&busbar, "topic create orders a.eu a.us a.keep a.eu.dlq --partitions 2 --raft-groups 1").await?.success()?;
-    run(&busbar, "topic create a.failed --set busbar.match.patterns=false").await?.success()?;
+    run(&busbar, "topic create orders a.eu a.us a.keep a.eu.dlq --replicas 1 --partitions 2 --raft-groups 1")
+        .await?
+        .success()?;
+    run(&busbar, "topic create a.failed --replicas 1 --set busbar.match.patterns=false").await?.success()?;
     run(&busbar, "pub orders --partition 1 x").await?.success()?;
     run(&busbar, "pub a.eu x").await?.success()?;
 
@@ -129,11 +131,11 @@ async fn select_topics(busbar: &Busbar) -> anyhow::Result<()> {
 async fn create_many(busbar: &Busbar) -> anyhow::Result<()> {
     let names = |prefix: &str| (0..70).map(|number| format!("{prefix}{number:02}")).collect::<Vec<_>>();
 
-    let created = run(busbar, &format!("topic create orders {} -o json", names("c").join(" "))).await?;
+    let created = run(busbar, &format!("topic create orders {} --replicas 1 -o json", names("c").join(" "))).await?;
     assert_eq!(created.code, Some(1), "orders exists");
     assert_eq!(column(&created.json_lines()?, "name"), json!(names("c")));
 
-    let file = format!("topics: {{{}: {{}}}}", names("d").join(": {}, "));
+    let file = format!("topics: {{{}: {{replicas: 1}}}}", names("d").join(": {replicas: 1}, "));
     let applied = busbar.run_with_input(&["apply", "-f", "-"], file.as_bytes()).await?.success()?;
     assert_eq!(applied.stdout.matches("created topic d").count(), 70);
     assert_eq!(listed(busbar, "topic list d*").await?, json!(names("d")));

@@ -35,6 +35,7 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let NameArgs { group, common } = args.target;
+    common.server.name_cluster();
     let admin = common.server.connect().await?.admin();
     if args.lift {
         let lifted = admin.lift_evictions(group.as_str()).await?;
