@@ -32,8 +32,8 @@ async fn records_are_searched_decoded_and_located() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let busbar = Busbar::new(cluster.servers());
     let dir = tempfile::tempdir()?;
-    run(&busbar, "topic create orders proto times --partitions 1").await?;
-    run(&busbar, "topic create keys --partitions 2").await?;
+    run(&busbar, "topic create orders proto times --partitions 1 --replicas 1").await?;
+    run(&busbar, "topic create keys --partitions 2 --replicas 1").await?;
 
     tokio::try_join!(
         recipes_work(&busbar, cluster.servers(), dir.path()),
@@ -48,6 +48,7 @@ async fn recipes_work(busbar: &Busbar, servers: String, dir: &Path) -> anyhow::R
     run(busbar, "pub orders --key-separator : alice:12.50 bob:3.00 alice:9.99").await?;
 
     let page = fs::read_to_string("../docs/guides/RECIPES.md")?;
+    let page = page.replace("topic create ", "topic create --replicas 1 ");
     let is_wanted = |section: &&str| RECIPES.iter().any(|heading| section.starts_with(heading));
     let sections: Vec<_> = page.split("\n### ").filter(is_wanted).collect();
     manual::run_examples(&sections.join("\n"), dir, servers).await?;
