@@ -30,7 +30,8 @@ impl Operator {
 
     async fn refused(&self, line: &str, words: &str) -> anyhow::Result<()> {
         let output = self.attempt(line).await?;
-        ensure!(output.code == Some(1) && output.stderr.contains(words), "{line}: {output:?}");
+        ensure!(output.code == Some(1), "{line}: {output:?}");
+        ensure!(output.stderr.contains(words), "{line}: {output:?}");
         Ok(())
     }
 }
@@ -47,6 +48,7 @@ async fn an_operator_controls_groups_and_queues() -> anyhow::Result<()> {
     operator.run("topic create t --replicas 1 --partitions 1").await?;
     operator.run("topic create u --replicas 1 --partitions 2").await?;
     operator.run("pub t a").await?;
+    operator.run("group set queue --lease 10m").await?;
 
     a_group_starts_at_a_position_and_forgets_a_topic(&operator).await?;
     an_evicted_member_stays_out(&operator, &client, false).await?;
@@ -78,8 +80,8 @@ async fn an_evicted_member_stays_out(operator: &Operator, client: &Client, is_qu
     operator.run(&format!("pub {group} a")).await?;
 
     let join = |name: &str| {
-        let builder = client.group(group).topics([group]).from(StartAt::Earliest).lease(10 * LIMIT).member_name(name);
-        let builder = if is_queue { builder.queue() } else { builder };
+        let builder = client.group(group).topics([group]).from(StartAt::Earliest).member_name(name);
+        let builder = if is_queue { builder.queue() } else { builder.lease(10 * LIMIT) };
         builder.build()
     };
     let mut bad = join("bad").await?;
