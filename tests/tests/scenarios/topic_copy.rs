@@ -204,7 +204,7 @@ async fn a_foreign_record_keeps_the_copy_unfinished(node: &Node) -> anyhow::Resu
 
 async fn hot_partitions_and_keys_are_found(node: &Node) -> anyhow::Result<()> {
     node.json("topic create skewed --replicas 1 --partitions 2").await?;
-    let hot = std::iter::repeat_n(Record::new("1234567").key("hot").partition(1), 8);
+    let hot = std::iter::repeat_n(Record::new("12345").header("a", "b").key("hot").partition(1), 8);
     let others = [Record::tombstone("cold").partition(0), Record::new(vec![0_u8; 500]).partition(0)];
     node.publish("skewed", hot.chain(others)).await?;
 

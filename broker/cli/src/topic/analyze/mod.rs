@@ -103,7 +103,7 @@ impl Analyzer {
     }
 
     fn add(&mut self, record: &ConsumedRecord) {
-        let bytes = record.payload_bytes() as u64;
+        let bytes = size_of_content(record);
         let analysis = &mut self.analysis;
         analysis.records += 1;
         analysis.bytes += bytes;
@@ -133,6 +133,11 @@ impl Analyzer {
         let keys = self.keys.into_top(top).into_iter().map(KeyLoad::from).collect();
         Analysis { sizes, keys, key_count_error, ..self.analysis }
     }
+}
+
+fn size_of_content(record: &ConsumedRecord) -> u64 {
+    let headers: usize = record.headers().map(|(name, value)| name.len() + value.len()).sum();
+    (record.key().map_or(0, |key| key.len()) + record.value().len() + headers) as u64
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
