@@ -33,11 +33,10 @@ storage_quota: {bytes: 1GiB}
 ";
 const REFUSAL: &str = "the storage quota of policy 'team-a' allows 3MiB";
 
-/// Publishes values that compression can't shrink, as fast as the producer takes them.
+/// Publishes large values as fast as the producer takes them.
 async fn flood(producer: &Producer) -> anyhow::Result<Infallible> {
     loop {
-        let value: Vec<u8> = (0..2048).flat_map(|_| rand::random::<u64>().to_le_bytes()).collect();
-        drop(producer.send(value).await?);
+        drop(producer.send(vec![b'x'; 16 << 10]).await?);
         tokio::task::yield_now().await;
     }
 }
