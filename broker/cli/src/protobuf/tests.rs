@@ -1,3 +1,5 @@
+//! Conversions with known bytes, and the errors for files and values that do not fit.
+
 use std::fs;
 
 use super::*;
