@@ -97,7 +97,11 @@ pub(super) fn http_paths() -> anyhow::Result<Vec<String>> {
 }
 
 /// An open call.
-pub(super) struct Call(Result<Streaming<Bytes>, Status>);
+pub(super) struct Call {
+    responses: Result<Streaming<Bytes>, Status>,
+    /// The response has the node's log, which quotes the refusals of earlier calls.
+    quotes_log: bool,
+}
 
 impl Call {
     /// Sends one request. A stream of requests stays open and idle after it.
@@ -114,22 +118,25 @@ impl Call {
         }
         let mut grpc = Grpc::new(channel.clone());
         let path = format!("/{}.{}", rpc.package, rpc.name).parse()?;
+        let quotes_log = rpc.name == "Diagnostics/GetNodeReport";
         within(LIMIT, &rpc.name, async {
             if let Err(error) = grpc.ready().await {
-                return Ok(Self(Err(Status::unavailable(error.to_string()))));
+                return Ok(Self { responses: Err(Status::unavailable(error.to_string())), quotes_log });
             }
-            Ok(Self(grpc.streaming(request, path, RawCodec).await.map(tonic::Response::into_inner)))
+            let responses = grpc.streaming(request, path, RawCodec).await.map(tonic::Response::into_inner);
+            Ok(Self { responses, quotes_log })
         })
         .await
     }
 
     /// The outcome by the next response. Streams report some errors in a response, whose text then has the code.
     pub(super) async fn next(&mut self) -> anyhow::Result<Outcome> {
-        let response = match &mut self.0 {
+        let response = match &mut self.responses {
             Ok(responses) => within(LIMIT, "a response", async { Ok(responses.message().await) }).await?,
             Err(status) => Err(status.clone()),
         };
         let text = match response {
+            Ok(Some(_)) if self.quotes_log => return Ok(Outcome::Admitted),
             Ok(response) => {
                 String::from_utf8_lossy(&response.context("the stream ended without an error")?).into_owned()
             }
@@ -148,7 +155,7 @@ impl Call {
         within(LIMIT, "the end of the stream", async {
             loop {
                 match self.next().await? {
-                    Outcome::Admitted if self.0.is_ok() => {}
+                    Outcome::Admitted if self.responses.is_ok() => {}
                     outcome => return Ok(outcome),
                 }
             }
