@@ -3,14 +3,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
+    time::Duration,
 };
 
 use busbar_client::{Client, ClientError, Staleness, v1};
 
-use crate::output::list;
+use crate::output::{diagnose, list};
 
 /// The client's advice when no broker responds. It suits only a command that has never reached its cluster.
 const START_ADVICE: &str = "; check the addresses, or start one with `busbar dev up`";
+/// How long [`report`] may delay a command.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The text of an error in the middle of a run, without [`START_ADVICE`], which may also be in a quoted cause.
 pub(crate) fn outage_text(error: &impl Display) -> String {
@@ -34,6 +37,27 @@ pub(crate) async fn problem(client: &Client, topic: &str) -> Option<String> {
 pub(crate) async fn problem_in(client: &Client, topic: &str, states: &[v1::PartitionState]) -> Option<String> {
     let unanswered = leaderless(states)?;
     Some(problem(client, topic).await.unwrap_or(unanswered))
+}
+
+/// Prints the [`problem`] of the first of these topics that has one.
+pub(crate) async fn report(client: &Client, topics: &[&str]) {
+    let search = async {
+        for topic in topics {
+            if let Some(problem) = problem(client, topic).await {
+                diagnose(format_args!("notice: {topic}: {problem}"));
+                return;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, search).await;
+}
+
+/// Passes on the result of building a reader. A timeout does not name its cause, so that is [reported](report) first.
+pub(crate) async fn diagnosed<T>(client: &Client, topics: &[&str], built: Result<T, ClientError>) -> anyhow::Result<T> {
+    if matches!(built, Err(ClientError::Timeout { .. })) {
+        report(client, topics).await;
+    }
+    Ok(built?)
 }
 
 /// Names a leader that the cluster reaches, and this client does not.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use crate::{
+    availability,
     exec::{Exec, Exited},
     output,
     server::ServerArgs,
@@ -97,7 +98,7 @@ async fn build(args: &Args) -> anyhow::Result<Responder> {
         // A request's lease is renewed for this long, so that no other member gets the request meanwhile.
         builder = builder.group_with(group.as_str(), |options| options.rebalance_timeout(args.timeout + REPLY_MARGIN));
     }
-    Ok(builder.build().await?)
+    availability::diagnosed(&client, &[args.topic.as_str()], builder.build().await).await
 }
 
 /// Takes requests while fewer than `--jobs` commands run, until `--count` or a signal. Then it lets the running

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::io::AsyncReadExt as _;
 
 use crate::{
+    availability,
     output::{self, OutputArgs, UsageError},
     protobuf::ProtoArgs,
     publish,
@@ -87,7 +88,7 @@ async fn request(args: Args) -> anyhow::Result<ExitCode> {
     if let Some(reply_topic) = reply_topic {
         builder = builder.reply_topic(reply_topic.as_str());
     }
-    let requester = builder.build().await?;
+    let requester = availability::diagnosed(&client, &[topic.as_str()], builder.build().await).await?;
 
     let record = Record {
         partition,

@@ -30,6 +30,7 @@ use super::{
     until::{Limit, POSITION_INTERVAL},
 };
 use crate::{
+    availability,
     output::{count, diagnose},
     signals::ShutdownSignals,
 };
@@ -149,11 +150,13 @@ impl<'a> TopicReader<'a> {
             builder = builder.from_in(partition, StartAt::Offset(offset));
         }
 
+        let consumer = availability::diagnosed(client, &[limit.topic], builder.build().await).await?;
+
         let has_end = args.until.is_some() || args.idle.is_some();
         let mut check = tokio::time::interval(if has_end { POSITION_INTERVAL } else { REPORT_INTERVAL });
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
-            reader: Reader { consumer: builder.build().await?, limit, idle_limit, check, reported_skipped: 0 },
+            reader: Reader { consumer, limit, idle_limit, check, reported_skipped: 0 },
             idle: IdleCheck::new(client, limit.topic, topics, None),
             resolving: limit.resolve().boxed_local().fuse(),
         })

@@ -28,6 +28,7 @@ use super::{
     until::Limit,
 };
 use crate::{
+    availability,
     output::{Format, OutputArgs, UsageError, diagnose},
     signals::ShutdownSignals,
     units,
@@ -164,7 +165,9 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         if args.until.is_some() {
             builder = Limit::apply_all(&limits, builder);
         }
-        anyhow::Ok((builder.build().await?, limits))
+        let topics: Vec<_> = limits.iter().map(|limit| limit.topic).collect();
+        let consumer = availability::diagnosed(&client, &topics, builder.build().await).await?;
+        anyhow::Ok((consumer, limits))
     };
     let (consumer, limits) = tokio::select! {
         biased;

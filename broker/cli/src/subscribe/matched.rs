@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, pin::pin};
 
-use busbar_client::{Client, MultiConsumer};
+use busbar_client::{Client, ClientError, MultiConsumer};
 use futures::{FutureExt as _, future::try_join_all};
 use tokio::time::MissedTickBehavior;
 
@@ -12,7 +12,13 @@ use super::{
     mistakes,
     until::Limit,
 };
-use crate::output::{count, diagnose};
+use crate::{
+    availability,
+    output::{count, diagnose},
+};
+
+/// For how many checks in a row a partition must be unreadable before the cause is reported. An election is shorter.
+const OUTAGE_CHECKS: u32 = 10;
 
 /// The topics that only the patterns select now, and a notice if there is no topic at all.
 pub(super) async fn topics(client: &Client, args: &Args) -> anyhow::Result<Vec<String>> {
@@ -34,7 +40,9 @@ pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow:
     let limits = Limit::of_topics(client, args, &matched).await?;
     let by_topic: BTreeMap<&str, &Limit<'_>> = limits.iter().map(|limit| (limit.topic, limit)).collect();
 
-    let mut reader = Reader { consumer: open(client, args).await?, reported_skipped: 0 };
+    let names: Vec<&str> = by_topic.keys().copied().collect();
+    let consumer = availability::diagnosed(client, &names, open(client, args).await).await?;
+    let mut reader = Reader { consumer, reported_skipped: 0, unreadable_checks: 0 };
     let mut resolving = pin!(try_join_all(limits.iter().map(Limit::resolve)).fuse());
     let mut check = tokio::time::interval(REPORT_INTERVAL);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -45,6 +53,7 @@ pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow:
             resolved = &mut resolving => drop(resolved?),
             _ = check.tick() => {
                 reader.report_skipped();
+                reader.report_outage(client).await;
                 let is_idle = printer.idle_limit.ends(|| reader.consumer.known_lag());
                 if is_idle || (args.until.is_some() && reader.has_reached(&limits)) {
                     break;
@@ -62,7 +71,7 @@ pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow:
     Ok(())
 }
 
-async fn open(client: &Client, args: &Args) -> anyhow::Result<MultiConsumer> {
+async fn open(client: &Client, args: &Args) -> Result<MultiConsumer, ClientError> {
     let mut builder = client.multi_consumer(args.selection()).from(args.from.unwrap_or_default());
     if let Some(read_from) = args.read_from {
         builder = builder.read_from(read_from);
@@ -70,18 +79,28 @@ async fn open(client: &Client, args: &Args) -> anyhow::Result<MultiConsumer> {
     if let Some(filter) = args.consumer_filter() {
         builder = builder.filter(filter.as_str());
     }
-    Ok(builder.build().await?)
+    builder.build().await
 }
 
 struct Reader {
     consumer: MultiConsumer,
     reported_skipped: u64,
+    unreadable_checks: u32,
 }
 
 impl Reader {
     fn has_reached(&self, limits: &[Limit<'_>]) -> bool {
         let positions = self.consumer.positions();
         limits.iter().all(|limit| limit.is_reached_in(&positions))
+    }
+
+    /// Explains each outage once.
+    async fn report_outage(&mut self, client: &Client) {
+        let is_readable = self.consumer.known_lag().is_some();
+        self.unreadable_checks = if is_readable { 0 } else { self.unreadable_checks.saturating_add(1) };
+        if self.unreadable_checks == OUTAGE_CHECKS {
+            availability::report(client, &Vec::from_iter(self.consumer.topics())).await;
+        }
     }
 
     fn report_skipped(&mut self) {
