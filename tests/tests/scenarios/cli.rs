@@ -76,7 +76,9 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     let partitions = described["partitions"].as_array().context("no partitions")?;
     assert_eq!(partitions.len(), 2);
     for partition in partitions {
-        assert_keys(partition, &PARTITION_KEYS);
+        // A leader that is slow to respond reports no size.
+        let size = partition.get("local_bytes").map(|_| "local_bytes");
+        assert_keys(partition, &[size.as_slice(), &PARTITION_KEYS[..]].concat());
         assert!(partition["leader"].is_u64(), "{partition}");
         assert_eq!(partition["replicas"].as_array().map(Vec::len), Some(3), "{partition}");
     }
