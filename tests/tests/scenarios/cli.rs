@@ -192,7 +192,10 @@ async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     let nodes = status["nodes"].as_array().context("no nodes")?;
     assert_eq!(nodes.iter().map(|node| node["id"].as_u64()).collect::<Vec<_>>(), [Some(1), Some(2), Some(3)]);
     for node in nodes {
-        assert_keys(node, &["id", "address", "alive", "draining", "leaders", "replicas", "version", "supported_level"]);
+        let mut want = vec!["id", "address", "alive", "draining", "leaders", "replicas", "version", "supported_level"];
+        // A node that is slow to respond reports no resources.
+        want.extend(["disk", "memory", "uptime_seconds"].into_iter().filter(|key| node.get(*key).is_some()));
+        assert_keys(node, &want);
         assert_eq!((&node["alive"], &node["draining"]), (&json!(true), &json!(false)));
     }
     for partition in status["partitions"].as_array().context("no partitions")? {
