@@ -64,6 +64,11 @@ impl Ban {
     }
 }
 
+/// Whether a group's config with this name is a ban.
+pub(crate) fn is_ban(config_name: &str) -> bool {
+    config_name.starts_with(PREFIX)
+}
+
 /// The bans of a group that have not ended.
 pub(crate) fn in_force(configs: &EntityConfigs, group: &GroupName, now_ms: i64) -> Vec<Ban> {
     let values = configs.values(&Entity::Group(group.as_str().to_owned()));

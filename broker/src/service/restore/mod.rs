@@ -281,6 +281,7 @@ impl Trial {
         if command.encode().len() > COMMAND_BYTES_MAX {
             return Err(Refusal::new(Reason::LimitReached, "an item of the source is too large for the catalog"));
         }
+        self.catalog.feature_level().require(command.required_level())?;
         self.catalog.apply(command.clone()).into_result().map(drop)
     }
 }

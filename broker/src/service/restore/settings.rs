@@ -10,15 +10,20 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{
-    Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, PolicyAction,
-    PolicyCommand, QueueTexts, Requester, User, UserChange, UserCommand,
+    Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, FeatureLevel,
+    PolicyAction, PolicyCommand, QueueTexts, Requester, User, UserChange, UserCommand,
 };
 use busbar_proto::{Reason, Refusal};
 
 use super::{Trial, skip};
 use crate::{
     config::Config,
-    service::topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, LEVEL, REPLICAS, TopicDefaults},
+    groups::bans,
+    queue::settings::DEAD_LETTER_ROLES,
+    service::{
+        policies::document::required_level,
+        topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, LEVEL, REPLICAS, TopicDefaults},
+    },
 };
 
 /// The rules in one command. They fit with the longest names.
@@ -201,11 +206,17 @@ fn users(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
 }
 
 /// The quotas and the configs of groups. Apart from the defaults, the brokers' configs are about the source's nodes.
+///
+/// Bans are left out: one in this cluster would pass for the group's own configs, and keep out the source's.
 fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
     let configs = catalog.entity_configs();
     let mut all = BTreeMap::<_, (EntityValues, QueueTexts)>::new();
     for (entity, values) in configs.iter().filter(|(entity, _)| !matches!(entity, Entity::Broker(_))) {
-        all.entry(entity.clone()).or_default().0 = values.clone();
+        let mut values = values.clone();
+        values.retain(|name, _| !bans::is_ban(name));
+        if !values.is_empty() {
+            all.entry(entity.clone()).or_default().0 = values;
+        }
     }
     for (group, texts) in configs.queues() {
         all.entry(Entity::Group(group.clone())).or_default().1 = texts.clone();
@@ -216,7 +227,12 @@ fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
 fn configs(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
     let mut commands = Vec::new();
     let own = entities(&trial.catalog);
-    for (entity, wanted) in entities(theirs) {
+    for (entity, mut wanted) in entities(theirs) {
+        // An older node would leave the roles in place for the next principal that chooses the dead-letter topic.
+        if trial.catalog.feature_level() < FeatureLevel::V13 {
+            wanted.1.remove(DEAD_LETTER_ROLES);
+        }
+
         match own.get(&entity) {
             Some(own) if *own == wanted => {}
             Some(_) => skip(&mut trial.report, "config", entity_text(&entity), EXISTS),
@@ -299,7 +315,8 @@ fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
                     expected_version: Some(0),
                     action: PolicyAction::Apply(vec![document.clone()]),
                 });
-                match trial.apply(&command) {
+                let level = required_level(document).unwrap_or_default();
+                match trial.catalog.feature_level().require(level).and_then(|()| trial.apply(&command)) {
                     Ok(()) => commands.push(command),
                     Err(refusal) => skip(&mut trial.report, "policy", &document.name, refusal.message),
                 }
@@ -308,4 +325,35 @@ fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
     }
     trial.report.policies = super::count(&commands);
     commands
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        groups::bans::{Ban, Subject},
+        service::policies::document,
+    };
+
+    #[test]
+    fn a_policy_is_skipped_below_the_feature_level_of_its_keys() {
+        let documents = document::read(b"name: team\ntopics: [a.*]\nstorage_quota: {topics: 2}").unwrap();
+        let action = PolicyAction::Apply(documents);
+        let command = PolicyCommand { number: 1, author: "a".to_owned(), now_ms: 1, expected_version: None, action };
+        let mut theirs = Catalog::new();
+        assert!(theirs.apply(Command::Policies(command)).into_result().is_ok());
+
+        let mut trial = Trial { catalog: Catalog::new(), report: super::super::Report::default() };
+        assert!(policies(&mut trial, &theirs).is_empty());
+        let skipped = format!("{:?}", trial.report.skipped);
+        assert!(skipped.contains("needs feature level 13"), "{skipped}");
+    }
+
+    #[test]
+    fn a_ban_is_no_config_to_restore() {
+        let ban = Ban { subject: Subject::Name("web".to_owned()), until_ms: 7 };
+        let mut catalog = Catalog::new();
+        assert!(catalog.apply(bans::replace("g", &[], &[ban])).into_result().is_ok());
+        assert!(entities(&catalog).is_empty());
+    }
 }

@@ -72,7 +72,7 @@ fn suggest_hourly_rate(mut problem: Problem) -> Problem {
 }
 
 /// The feature level that a document's keys need, if policies alone need less. An older node would ignore such a key.
-pub(super) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
+pub(crate) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
     let policy = Policy::from_json(&document.json).ok()?;
     let limits_groups = policy.rate_limit.is_some() && !policy.groups.is_empty();
     if policy.storage_quota.is_some() || limits_groups {
