@@ -8,7 +8,10 @@ use std::{
 
 use busbar_client::{Client, ClientError, Staleness, v1};
 
-use crate::output::{diagnose, list};
+use crate::{
+    output::{diagnose, list},
+    units::rounded_size_text,
+};
 
 /// The client's advice when no broker responds. It suits only a command that has never reached its cluster.
 const START_ADVICE: &str = "; check the addresses, or start one with `busbar dev up`";
@@ -37,6 +40,24 @@ pub(crate) async fn problem(client: &Client, topic: &str) -> Option<String> {
 pub(crate) async fn problem_in(client: &Client, topic: &str, states: &[v1::PartitionState]) -> Option<String> {
     let unanswered = leaderless(states)?;
     Some(problem(client, topic).await.unwrap_or(unanswered))
+}
+
+/// Names the topic's storage quota if that is full, or may be: not every caller may read the usage.
+pub(crate) async fn full_quota(client: &Client, topic: &str) -> Option<String> {
+    let policies = client.policies().await.ok()?.current();
+    let (quota, active) = policies.storage_quota_of(topic)?;
+    let limit = quota.bytes?;
+    let name = &*active.id.name;
+
+    let listed = client.admin().policies().list().await.unwrap_or_default().policies;
+    let usage = listed.into_iter().find(|policy| policy.name == name).and_then(|policy| policy.storage_usage);
+    let state = match usage {
+        Some(usage) if usage.bytes < limit => return None,
+        Some(_) => "is full",
+        None => "may be full",
+    };
+    let limit = rounded_size_text(limit as f64);
+    Some(format!("the storage quota of policy '{name}' ({limit}) {state}; publishing resumes when space is freed"))
 }
 
 /// Prints the [`problem`] of the first of these topics that has one.

@@ -9,7 +9,7 @@ use busbar_kafka::{
     messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData},
 };
 use busbar_tests::{
-    cli,
+    cli::{self, Busbar},
     http::{self, HTTP_PORT, Scrape},
     kafka::KafkaClient,
     process::ProcessCluster,
@@ -17,6 +17,7 @@ use busbar_tests::{
     wait::eventually,
     wire,
 };
+use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(120);
 const FLOODED: &str = "team-a.events";
@@ -85,6 +86,11 @@ async fn check_other_protocols(cluster: &ProcessCluster, client: &Client) -> any
     ensure!(created.stderr.contains(REFUSAL), "{}", created.stderr);
     let listed = cli::run(&["policy", "list", "--server", &cluster.servers()]).await?.success()?;
     ensure!(listed.stdout.contains("of 3.0 MiB (full)"), "{}", listed.stdout);
+
+    let mut waiting = Busbar::new(cluster.servers()).start(&["pub", FLOODED, "x"])?;
+    waiting.wait_for_stderr("the storage quota of policy 'team-a' (3.0 MiB) is full").await?;
+    waiting.signal(Signal::KILL)?;
+    waiting.wait().await?;
     Ok(())
 }
 

@@ -70,7 +70,10 @@ impl<'a> OutageWatch<'a> {
         }
 
         loop {
-            let cause = availability::problem(self.client, self.topic.as_str()).await;
+            let cause = match availability::problem(self.client, self.topic.as_str()).await {
+                None => availability::full_quota(self.client, self.topic.as_str()).await,
+                problem => problem,
+            };
             let cause = cause.unwrap_or_else(|| NO_VISIBLE_CAUSE.to_owned());
             if self.reported_cause.as_ref() != Some(&cause) {
                 diagnose(format_args!("waiting for {}: {cause}", self.topic));
