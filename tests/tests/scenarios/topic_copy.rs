@@ -117,8 +117,12 @@ async fn a_group_keeps_its_place_in_a_trimmed_topic(node: &Node) -> anyhow::Resu
     assert_eq!(node.committed("billing", "trimmed").await?, 50);
     assert_eq!(node.read("trimmed").await?.len(), 70);
 
-    // A finished copy is only compared.
-    assert_eq!(node.json("topic copy trimmed renamed").await?["copied"], 0);
+    // A finished copy is only compared, and a group that has gone on there stays where it is.
+    let topic_id = node.client.admin().describe_topic("renamed").await?.id;
+    let further = v1::reset_group_request::Entry { topic_id, partition: 0, offset: 60 };
+    node.client.admin().reset_group("billing", vec![further], false).await?;
+    assert_eq!(node.json("topic copy trimmed renamed --group billing").await?["copied"], 0);
+    assert_eq!(node.committed("billing", "renamed").await?, 60);
     assert!(node.error("topic copy renamed trimmed").await?.contains("trimmed exists"));
     assert!(node.error("topic copy trimmed trimmed").await?.contains("the same topic"));
     Ok(())

@@ -66,16 +66,36 @@ impl Group {
     }
 
     /// Sets the group's offsets in the target. Those in other topics stay.
-    pub(super) async fn store(&self, admin: &Admin, target: &v1::DescribeTopicResponse) -> anyhow::Result<()> {
+    ///
+    /// A group may have gone on in a copy that `is_complete`, so it keeps the offsets that it has there.
+    pub(super) async fn store(
+        &mut self,
+        admin: &Admin,
+        target: &v1::DescribeTopicResponse,
+        is_complete: bool,
+    ) -> anyhow::Result<()> {
         let name = self.group.as_str();
         if self.has_replays {
             diagnose(format_args!(
                 "warning: group {name} has unfinished replays of dead letters, which are not copied"
             ));
         }
-        match admin.describe_group(name).await {
-            Err(error) if error.reason() == Some(Reason::UnknownGroup) => admin.create_group(name).await?,
-            described => drop(described?),
+        let mut states = match admin.describe_group(name).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => {
+                admin.create_group(name).await?;
+                Vec::new()
+            }
+            described => described?.partitions,
+        };
+
+        states.retain(|state| state.topic_id == target.id && state.committed.is_some());
+        if is_complete && !states.is_empty() {
+            diagnose(format_args!("notice: group {name} keeps the position that it has in {}", target.name));
+            for position in &mut self.partitions {
+                let state = states.iter().find(|state| state.partition == position.partition);
+                position.to = state.and_then(|state| state.committed.as_ref()).map_or(0, |committed| committed.offset);
+            }
+            return Ok(());
         }
 
         let entry = |position: &Position| v1::reset_group_request::Entry {

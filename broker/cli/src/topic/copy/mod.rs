@@ -215,8 +215,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
         ));
     }
 
-    for group in &groups {
-        group.store(&target_admin, &target.topic).await?;
+    let is_complete = plan.is_none();
+    for group in &mut groups {
+        group.store(&target_admin, &target.topic, is_complete).await?;
     }
 
     // The journal goes first. A run after a crash then finds an open target that retention has not changed.
