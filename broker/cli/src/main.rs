@@ -98,7 +98,7 @@ enum Command {
     /// Publish records from arguments, a file or stdin
     Pub(publish::Args),
     /// Print the records of one or more topics
-    Sub(subscribe::Args),
+    Sub(Box<subscribe::Args>),
     /// Post a topic's records to an HTTP service, with retries, a breaker and dead letters
     Push(push::Args),
     /// Publish a request and print its reply
@@ -167,7 +167,7 @@ fn main() -> ExitCode {
         Command::Apply(args) => administer(settings::apply(args)),
         Command::Export(args) => administer(settings::export(args)),
         Command::Pub(args) => block_on(publish::run(args)),
-        Command::Sub(args) => block_on(subscribe::run(args)),
+        Command::Sub(args) => block_on(subscribe::run(*args)),
         Command::Push(args) => push::run(args),
         Command::Request(args) => block_on(request::run(args)),
         Command::Reply(args) => block_on(reply::run(args)),

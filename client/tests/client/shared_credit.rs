@@ -59,7 +59,7 @@ impl Progress {
     async fn ack_next(&mut self, member: &mut GroupConsumer) {
         let record = next(member).await;
         self.note(record.topic(), record.offset());
-        record.ack().unwrap();
+        record.ack().expect("the record is acknowledged");
     }
 }
 
