@@ -81,6 +81,8 @@ error_codes! {
     InvalidTransactionTimeout = "INVALID_TRANSACTION_TIMEOUT", InvalidArgument, InvalidArgument;
     /// The id's previous transaction is still ending. It says nothing about the broker's health.
     ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Overloaded, Unavailable;
+    /// An operator has evicted the member, and its ban has not ended.
+    Evicted = "EVICTED", FailedPrecondition, FailedPrecondition;
 }
 
 impl ErrorCode {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use busbar_machine::catalog::{Command, Entity, EntityChange, EntityConfigs};
-use busbar_proto::{GroupName, Reason, Refusal};
+use busbar_proto::{ErrorCode, GroupName, Reason, Refusal};
 
 const PREFIX: &str = "busbar.ban.";
 
@@ -60,7 +60,12 @@ impl Ban {
     /// Tells a member why it is kept out.
     pub(crate) fn refusal(&self, reason: Reason, group: &GroupName) -> Refusal {
         let end = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(self.until_ms.unsigned_abs()));
-        Refusal::new(reason, format!("an operator has evicted this member from group '{group}' until {end}"))
+        let message = format!("an operator has evicted this member from group '{group}' until {end}");
+        if reason == ErrorCode::Evicted.reason() {
+            ErrorCode::Evicted.refusal(message)
+        } else {
+            Refusal::new(reason, message)
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use busbar_tests::{
     process::ProcessCluster,
     wait::{eventually, within},
 };
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -53,6 +54,7 @@ async fn an_operator_controls_groups_and_queues() -> anyhow::Result<()> {
     a_group_starts_at_a_position_and_forgets_a_topic(&operator).await?;
     an_evicted_member_stays_out(&operator, &client, false).await?;
     an_evicted_member_stays_out(&operator, &client, true).await?;
+    a_member_is_told_of_its_ban_and_returns_at_its_end(&operator).await?;
     a_pause_ends_by_itself(&operator).await?;
     cluster.finish().await
 }
@@ -112,6 +114,24 @@ async fn an_evicted_member_stays_out(operator: &Operator, client: &Client, is_qu
     next(&mut bad).await?.ack()?;
     bad.close().await?;
 
+    Ok(())
+}
+
+async fn a_member_is_told_of_its_ban_and_returns_at_its_end(operator: &Operator) -> anyhow::Result<()> {
+    operator.run("group reset told --to earliest --topic t").await?;
+    let mut sub = operator.0.start(&["sub", "t", "--group=told", "--member=web"])?;
+    operator.run("group wait told --timeout 1m").await?;
+
+    operator.run("group evict told web --for 1h").await?;
+    sub.wait_for_stderr("an operator has evicted this member from group 'told' until").await?;
+
+    operator.run("group evict told --lift").await?;
+    eventually(LIMIT, "the member has returned", || operator.run("group evict told web --for 1s")).await?;
+    operator.run("pub t b").await?;
+    operator.run("group wait told --timeout 1m").await?;
+
+    sub.signal(Signal::TERM)?;
+    sub.wait().await?.success()?;
     Ok(())
 }
 

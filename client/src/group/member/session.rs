@@ -12,7 +12,7 @@ use std::{
 };
 
 use busbar_proto::{
-    NodeId, Reason, Refusal,
+    ErrorCode, NodeId, Reason, Refusal,
     backoff::Backoff,
     v1::{
         self,
@@ -68,6 +68,8 @@ enum StreamEnd {
     Moved(Option<NodeId>),
     /// The coordinator no longer knows the member.
     Unknown,
+    /// An operator keeps the member out for a time, which the text names.
+    Evicted(String),
     /// The member cannot continue.
     Fatal(GroupError),
     /// The member has left.
@@ -119,6 +121,14 @@ impl Session {
         }
     }
 
+    /// Warns once for each ban.
+    fn note_eviction(&self, cause: String) {
+        if self.logged.lock().is_new(&cause, self.member.cluster.env.now()) {
+            tracing::warn!(target: "busbar_client::eviction", "{cause}");
+        }
+        *self.member.last_error.lock() = cause;
+    }
+
     /// Keeps the member in its group until it leaves or fails.
     pub(in crate::group) async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
@@ -155,6 +165,10 @@ impl Session {
                     // fenced instead of taking the name back.
                     let keeps_id = joined && !self.member.options.member_name.is_empty();
                     self.reset_membership(keeps_id);
+                    None
+                }
+                StreamEnd::Evicted(cause) => {
+                    self.note_eviction(cause);
                     None
                 }
                 StreamEnd::Moved(leader) => {
@@ -472,6 +486,7 @@ impl Session {
                 StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: true }
             }
             _ if refusal.denies_access() => StreamEnd::Fatal(GroupError::Refused { group, refusal }),
+            _ if refusal.error_code() == Some(ErrorCode::Evicted) => StreamEnd::Evicted(refusal.message),
             // `FailedPrecondition` means that an earlier join that timed out was accepted after this one.
             reason if reason.is_retryable() || reason == Reason::FailedPrecondition => {
                 StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: false }
