@@ -211,7 +211,7 @@ async fn a_dead_node_is_replaced_at_its_address() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs an optimised build"]
-async fn pub_names_an_advertised_address_at_which_nothing_listens() -> anyhow::Result<()> {
+async fn pub_and_sub_name_an_advertised_address_at_which_nothing_listens() -> anyhow::Result<()> {
     let wrong = free_address()?;
     let cluster = ProcessCluster::start_custom(1, &[], |node| {
         node.advertised[0].clone_from(&wrong);
@@ -220,8 +220,11 @@ async fn pub_names_an_advertised_address_at_which_nothing_listens() -> anyhow::R
     .await?;
     let busbar = cli::Busbar::new(cluster.node(1)?.address.clone());
     busbar.text(&["topic", "create", TOPIC, "--replicas", "1"]).await?;
-    let mut publisher = busbar.start(&["pub", TOPIC, "paid"])?;
-    publisher.wait_for_stderr(&format!("does not respond at its advertised address {wrong}")).await?;
-    drop(publisher);
+
+    let commands: [&[&str]; 3] = [&["pub", TOPIC, "paid"], &["sub", TOPIC], &["sub", TOPIC, "--until=end"]];
+    for arguments in commands {
+        let mut command = busbar.start(arguments)?;
+        command.wait_for_stderr(&format!("does not respond at its advertised address {wrong}")).await?;
+    }
     cluster.finish().await
 }
