@@ -339,7 +339,7 @@ async fn an_ephemeral_cluster_leaves_nothing() -> anyhow::Result<()> {
     let mut lines = BufReader::new(stdout).lines();
     let ready = async { lines.next_line().await?.context("dev up exited before it was ready") };
     let ready: Value = serde_json::from_str(&within(LIMIT, "dev up gets ready", ready).await?)?;
-    assert_keys(&ready, &["ready", "dir", "nodes"]);
+    assert_keys(&ready, &["ready", "dir", "nodes", "servers"]);
     let dir = ready["dir"].as_str().context("no dir")?;
     assert!(fs::exists(format!("{dir}/cluster.json"))?);
     let pid = up.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw).context("no pid")?;
