@@ -206,8 +206,18 @@ impl FormerTopic {
         let mut starts: BTreeMap<u32, StartAt> = starts.map(|(partition, start)| (partition.get(), start)).collect();
         starts.extend(consumer.positions().into_iter().map(|(partition, offset)| (partition, StartAt::Offset(offset))));
 
+        // A start time applies only to the records that were stored when the partition first opened.
+        let mut since_ms = consumer.since_ms.clone();
+        for (partition, first_end) in consumer.core.read(Subscription::first_end) {
+            if let (Some(end), Some(&StartAt::Offset(next))) = (first_end, starts.get(&partition.get()))
+                && next >= end.get()
+            {
+                since_ms.remove(&partition);
+            }
+        }
+
         let id = consumer.core.topic.view().id;
-        Self { id, starts, since_ms: consumer.since_ms.clone() }
+        Self { id, starts, since_ms }
     }
 }
 

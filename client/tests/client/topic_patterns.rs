@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use busbar_client::{PullOptions, Reason, Record};
+use busbar_client::{PullOptions, Reason, Record, StartAt};
 
 use crate::{fake::Cluster, groups::next, soon, until};
 
@@ -96,6 +96,23 @@ async fn a_topic_that_matches_again_goes_on_where_it_was() {
     cluster.create("t", 1);
     cluster.edit(0, |partition| partition.log.append_plain(1));
     assert_eq!(soon("the new topic's record", reader.next()).await.unwrap().unwrap().offset(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_time_skips_no_later_record_of_a_topic_that_matches_again() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    // A record's timestamp equals its offset.
+    cluster.edit(0, |partition| partition.log.append_plain(3));
+    let mut reader = client.multi_consumer(["t*"]).from(StartAt::Time(1_000)).build().await.unwrap();
+
+    let mut hidden = cluster.edit_all(|state| state.topics.remove("t")).unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(reader.try_next().unwrap().is_none());
+    assert!(reader.topics().is_empty());
+
+    hidden.partitions[0].log.append_plain(1);
+    cluster.edit_all(|state| state.topics.insert("t".into(), hidden));
+    assert_eq!(soon("the later record", reader.next()).await.unwrap().unwrap().offset(), 3);
 }
 
 #[tokio::test(start_paused = true)]
