@@ -8,12 +8,12 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Weak,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
 use busbar_proto::{
-    NodeId, PartitionId, Refusal, headers,
+    NodeId, PartitionId, Reason, Refusal, headers,
     v1::{
         SubscribeRequest,
         subscribe_request::{Action, Close, Open, open::From},
@@ -83,7 +83,8 @@ impl Streams {
         let id = StreamId { node, number: self.next_number.fetch_add(1, Ordering::Relaxed) };
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         let targets = Mutex::new(Some(BTreeMap::new()));
-        let stream = Arc::new(SubscribeStream { id, requests, next_id: AtomicU32::new(0), targets });
+        let capacity = AtomicUsize::new(SUBSCRIPTIONS_MAX);
+        let stream = Arc::new(SubscribeStream { id, requests, next_id: AtomicU32::new(0), capacity, targets });
         open.push(stream.clone());
         self.tasks.spawn(Kind::SubscribeStream, self.clone().run(stream.clone(), queue));
         stream
@@ -143,6 +144,8 @@ pub(super) struct SubscribeStream {
     pub(super) id: StreamId,
     requests: mpsc::Sender<SubscribeRequest>,
     next_id: AtomicU32,
+    /// The most subscriptions. It falls if the node allows fewer.
+    capacity: AtomicUsize,
     /// The open subscriptions; `None` once the stream has ended.
     targets: Mutex<Option<BTreeMap<SubscriptionId, Target>>>,
 }
@@ -150,7 +153,14 @@ pub(super) struct SubscribeStream {
 impl SubscribeStream {
     fn has_room(&self) -> bool {
         let targets = self.targets.lock();
-        !self.requests.is_closed() && targets.as_ref().is_some_and(|targets| targets.len() < SUBSCRIPTIONS_MAX)
+        let capacity = self.capacity.load(Ordering::Relaxed);
+        !self.requests.is_closed() && targets.as_ref().is_some_and(|targets| targets.len() < capacity)
+    }
+
+    /// Takes no more subscriptions than the stream has now.
+    fn mark_full(&self) {
+        let count = self.targets.lock().as_ref().map_or(0, BTreeMap::len);
+        self.capacity.fetch_min(count, Ordering::Relaxed);
     }
 
     /// An id for an opening. Ids wrap, so [`Self::subscribe`] refuses one that is still in use.
@@ -243,8 +253,13 @@ impl SubscribeStream {
 
             let id = SubscriptionId::new(response.subscription);
             let Some((core, partition)) = self.target(id) else { continue };
-            if matches!(response.event, Some(Event::Ended(_))) {
+            if let Some(Event::Ended(error)) = &response.event {
                 self.forget(id);
+                if is_stream_full(&Refusal::from_wire(error.clone())) {
+                    self.mark_full();
+                    core.stream_lost(self.id, partition, None);
+                    continue;
+                }
             }
 
             // A very large batch counts against a memory budget, if the consumer has one. Ending the stream loses
@@ -257,4 +272,10 @@ impl SubscribeStream {
             core.handle_response(self.id, partition, response);
         }
     }
+}
+
+/// Whether a node has refused a subscription that another stream could have. Only the text tells that from the limit of
+/// the whole node.
+fn is_stream_full(refusal: &Refusal) -> bool {
+    refusal.reason == Reason::LimitReached && refusal.message.contains("open another stream")
 }

@@ -311,6 +311,24 @@ async fn a_cluster_below_level_13_refuses_patterns() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reader_has_more_topics_than_a_node_allows_on_one_stream() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[("limits.subscriptions_per_stream_max", "2"), ONE_SHARD[0]]).await?;
+    let client = cluster.client().await?;
+    let topics = ["orders.eu", "orders.uk", "orders.us"];
+    for topic in topics {
+        create_with(&client, topic, 1, "before the start").await?;
+    }
+
+    let mut readers = Readers::start(&client).await?;
+    for topic in topics {
+        publish(&client, topic, topic).await?;
+    }
+    readers.expect(&topics).await?;
+    drop(readers);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sub_and_http_pulls_take_patterns() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ONE_SHARD[0]]).await?;
     let client = cluster.client().await?;

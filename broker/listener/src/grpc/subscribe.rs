@@ -179,6 +179,7 @@ fn admit(
         return Err(Refusal::new(Reason::InvalidArgument, format!("subscription {id} is open already")));
     }
     if open.len() >= limit {
+        // The Rust client looks for the last three words.
         let message = format!("a stream has at most {limit} subscriptions: open another stream");
         return Err(Refusal::new(Reason::LimitReached, message));
     }
