@@ -11,7 +11,7 @@ use std::{
 use busbar_env::{StateStore, Tasks};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, LogIndex, NodeId};
-use busbar_storage::{GroupLog, ReadError, ReadMode};
+use busbar_storage::{Entry, GroupLog, ReadError, ReadMode, ReaderState};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::Raft;
@@ -111,28 +111,31 @@ impl<M: Machine> Group<M> {
     pub async fn read_records_to(
         &self,
         from: LogIndex,
-        mut end: LogIndex,
+        end: LogIndex,
         max_bytes: usize,
     ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
+        let entries = self.log().read(from.get(), self.read_end(end), max_bytes, ReadMode::Full).await?;
+        Ok(with_records(from, entries))
+    }
+
+    /// Like [`Group::read_records_to`], for a consumer. See [`GroupLog::read_in_order`].
+    pub async fn read_records_in_order(
+        &self,
+        from: LogIndex,
+        end: LogIndex,
+        max_bytes: usize,
+        reader: &mut ReaderState,
+    ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
+        let entries = self.log().read_in_order(from.get()..self.read_end(end), max_bytes, reader).await?;
+        Ok(with_records(from, entries))
+    }
+
+    fn read_end(&self, end: LogIndex) -> u64 {
         // A deliberate bug for the simulator's self-test.
         if planted(Bug::ReadUncommitted) {
-            end = end.max(LogIndex::new(self.log().state().last.map_or(0, |last| last.index + 1)));
+            return end.get().max(self.log().state().last.map_or(0, |last| last.index + 1));
         }
-        if from >= end {
-            return Ok((Vec::new(), from));
-        }
-
-        let entries = self.log().read(from.get(), end.get(), max_bytes, ReadMode::Full).await?;
-        let next = entries.last().map_or(from, |last| LogIndex::new(last.index).next());
-        let records = entries.into_iter().filter_map(|entry| {
-            let mut body = entry.payload;
-            let is_normal = convert::is_normal(entry.kind) && entry.head_len as usize <= body.len();
-            is_normal.then(|| {
-                let head = body.split_to(entry.head_len as usize);
-                StoredEntry { index: LogIndex::new(entry.index), head, body }
-            })
-        });
-        Ok((records.collect(), next))
+        end.get()
     }
 
     /// The summary of the entry at `index`. `None` for openraft's blank and membership entries. Cancel safe.
@@ -234,4 +237,18 @@ async fn wait_until_durable(log: &GroupLog) -> io::Result<()> {
     let timed_out =
         || io::Error::new(io::ErrorKind::TimedOut, "the end of the log is not durable yet: is the disk full?");
     durable.unwrap_or_else(|_| Err(timed_out()))
+}
+
+/// The entries with records among those that were read from `from`, and the index at which to continue.
+fn with_records(from: LogIndex, entries: Vec<Entry>) -> (Vec<StoredEntry>, LogIndex) {
+    let next = entries.last().map_or(from, |last| LogIndex::new(last.index).next());
+    let records = entries.into_iter().filter_map(|entry| {
+        let mut body = entry.payload;
+        let is_normal = convert::is_normal(entry.kind) && entry.head_len as usize <= body.len();
+        is_normal.then(|| {
+            let head = body.split_to(entry.head_len as usize);
+            StoredEntry { index: LogIndex::new(entry.index), head, body }
+        })
+    });
+    (records.collect(), next)
 }

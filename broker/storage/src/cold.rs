@@ -1,5 +1,6 @@
-//! Reads long parts that are not in the page cache with direct I/O, one read ahead. Filling the page cache costs several
-//! times as much CPU as the read itself, and only a second reader gains from it (docs/internals/decisions/0009).
+//! Reads long parts or entries that are not in the page cache with direct I/O, one read ahead. Filling the page cache
+//! costs several times as much CPU as the read itself, and only a second reader gains from it
+//! (docs/internals/decisions/0009).
 //!
 //! A direct read leaves one page of its range in the page cache: the *witness*. If another reader comes while
 //! the witness is there, the page cache would have saved its read. The group's next reads then go through it. A reader
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::group::Group;
+use crate::log::GroupLog;
 use crate::segment::file::{Opened, Segment};
 use crate::shared::Core;
 use crate::vfs::Residency;
@@ -30,12 +32,12 @@ const READS_MAX: usize = 32;
 /// A part that was read ahead has lost its reader, if it is still there after this many later requests to read ahead.
 pub(crate) const STALE_AFTER: u64 = 2048;
 
-/// What one reader keeps from one read of parts to the next.
+/// What one reader keeps from one read to the next.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderState {
     pub(crate) residency: Residency,
-    /// Tells this reader's direct reads from those of others. `None` until its first blocking read.
-    pub(crate) id: Option<u64>,
+    /// Tells this reader's direct reads from those of others. `None` until its first read that may be direct.
+    id: Option<u64>,
 }
 
 impl ReaderState {
@@ -50,48 +52,93 @@ impl ReaderState {
     }
 }
 
-/// How to read a range of a segment.
-pub(crate) enum Route {
-    /// Through the page cache, which has the bytes or not.
-    PageCache(Residency),
-    Direct,
+/// The direct reads of one reader's request. All methods block.
+pub(crate) struct ColdReader {
+    pub(crate) core: Arc<Core>,
+    pub(crate) group: Arc<Group>,
+    id: u64,
+    planned: Vec<Weak<DirectRead>>,
 }
 
-/// Probes the page cache, and chooses the route of a long range. `None` if the range is too short to be worth a request
-/// of its own to the disk.
-pub(crate) fn route(core: &Core, group: &Group, opened: &Opened, place: &Range<u64>, reader: u64) -> Option<Route> {
-    let len = place.end - place.start;
-    if len < core.options.direct_run_bytes || !core.options.direct_io {
-        return None;
+impl ColdReader {
+    pub(crate) fn new(log: &GroupLog, state: &mut ReaderState) -> ColdReader {
+        let id = *state.id.get_or_insert_with(|| log.core.read_ahead.new_reader_id());
+        ColdReader { core: Arc::clone(&log.core), group: Arc::clone(&log.group), id, planned: Vec::new() }
     }
 
-    let earlier = opened.direct_reads.earlier.lock().remove(&place.start);
-    let is_repeat = earlier.is_some_and(|it| it.reader == reader);
-    // A reader that takes a part in many small pieces must not read all of that part from the disk for each piece.
-    if is_repeat && earlier.is_some_and(|it| it.is_repeat) {
-        return Some(Route::PageCache(Residency::Missed));
+    /// Reads `place` with direct I/O. A range that must go through the page cache fails with what is known of its
+    /// residency.
+    pub(crate) fn read(&self, segment: &Segment, opened: &Opened, place: &Range<u64>) -> Result<Bytes, Residency> {
+        let read = match opened.direct_reads.take(place) {
+            Some(ahead) => ahead,
+            None => Arc::new(self.route(segment, opened, place)?),
+        };
+
+        read.bytes(&self.core).ok_or_else(|| {
+            tracing::debug!(group = %self.group.id, "a direct read has failed: reading through the page cache");
+            use_page_cache(&self.group);
+            Residency::Missed
+        })
     }
 
-    // `residency` probes the middle of a range, so the witness is elsewhere.
-    let witness = place.start + len / 4;
-    if !is_repeat && opened.file.residency(witness..witness + 1) != Residency::Missed {
-        match opened.file.residency(place.clone()) {
-            Residency::Missed if earlier.is_some() => use_page_cache(group),
-            Residency::Missed => {}
-            residency => return Some(Route::PageCache(residency)),
+    /// Leaves `place` for [`Self::read_ahead`]. Fails like [`Self::read`].
+    pub(crate) fn plan_ahead(
+        &mut self,
+        segment: &Segment,
+        opened: &Arc<Opened>,
+        place: &Range<u64>,
+    ) -> Result<(), Residency> {
+        if !opened.direct_reads.is_ahead_for(self.id, place) {
+            let read = self.route(segment, opened, place)?;
+            self.planned.extend(self.core.read_ahead.keep(opened, read));
+        }
+        Ok(())
+    }
+
+    /// Makes the planned reads that their reader has not taken yet.
+    pub(crate) fn read_ahead(self) {
+        for read in self.planned.iter().filter_map(Weak::upgrade) {
+            read.bytes(&self.core);
         }
     }
 
-    if group.buffered_backlog_bytes.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(len)).is_ok() {
-        return Some(Route::PageCache(Residency::Missed));
+    /// Probes the page cache, and decides whether `place` is read directly.
+    fn route(&self, segment: &Segment, opened: &Opened, place: &Range<u64>) -> Result<DirectRead, Residency> {
+        let Self { core, group, id: reader, .. } = self;
+        let len = place.end - place.start;
+        // A short range is not worth a request of its own to the disk.
+        if len < core.options.direct_run_bytes || !core.options.direct_io {
+            return Err(Residency::Unknown);
+        }
+
+        let earlier = opened.direct_reads.earlier.lock().remove(&place.start);
+        let is_repeat = earlier.is_some_and(|it| it.reader == *reader);
+        // A reader that takes a part in many small pieces must not read all of that part from the disk for each piece.
+        if is_repeat && earlier.is_some_and(|it| it.is_repeat) {
+            return Err(Residency::Missed);
+        }
+
+        // `residency` probes the middle of a range, so the witness is elsewhere.
+        let witness = place.start + len / 4;
+        if !is_repeat && opened.file.residency(witness..witness + 1) != Residency::Missed {
+            match opened.file.residency(place.clone()) {
+                Residency::Missed if earlier.is_some() => use_page_cache(group),
+                Residency::Missed => {}
+                residency => return Err(residency),
+            }
+        }
+
+        if group.buffered_backlog_bytes.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(len)).is_ok() {
+            return Err(Residency::Missed);
+        }
+        opened.file.prefetch(witness, 1);
+        opened.direct_reads.earlier.lock().insert(place.start, EarlierRead { reader: *reader, is_repeat });
+        Ok(DirectRead::new(segment, place.clone()))
     }
-    opened.file.prefetch(witness, 1);
-    opened.direct_reads.earlier.lock().insert(place.start, EarlierRead { reader, is_repeat });
-    Some(Route::Direct)
 }
 
 /// Sends the group's next reads through the page cache.
-pub(crate) fn use_page_cache(group: &Group) {
+fn use_page_cache(group: &Group) {
     group.buffered_backlog_bytes.store(BUFFERED_BYTES, Relaxed);
 }
 
@@ -144,13 +191,13 @@ struct EarlierRead {
 
 impl DirectReads {
     /// Whether `place` is already read ahead for `reader`.
-    pub(crate) fn is_ahead_for(&self, reader: u64, place: &Range<u64>) -> bool {
+    fn is_ahead_for(&self, reader: u64, place: &Range<u64>) -> bool {
         let is_ahead = self.ahead.lock().contains_key(&place.start);
         is_ahead && self.earlier.lock().get(&place.start).is_some_and(|it| it.reader == reader)
     }
 
     /// Takes the read of `place`, if that was read ahead.
-    pub(crate) fn take(&self, place: &Range<u64>) -> Option<Arc<DirectRead>> {
+    fn take(&self, place: &Range<u64>) -> Option<Arc<DirectRead>> {
         self.ahead.lock().remove(&place.start).filter(|read| read.place == *place)
     }
 
@@ -183,7 +230,7 @@ impl ReadAheadBudget {
     }
 
     /// An id that no other reader of this engine has.
-    pub(crate) fn new_reader_id(&self) -> u64 {
+    fn new_reader_id(&self) -> u64 {
         self.readers.fetch_add(1, Relaxed)
     }
 

@@ -19,7 +19,7 @@
 //! | `engine`, `log` | the public API: the engine, and each group's log |
 //! | `read`, `parts`, `search` | reading entries and parts of them, and finding them by mark or time |
 //! | `shared`, `group`, `cache`, `page_cache`, `jobs` | in-memory state of the engine and of each group |
-//! | `pinned`, `cold` | reads that skip a copy: from the page cache to a socket, and from the disk past the page cache |
+//! | `pinned`, `cold`, `cold_entries` | reads that skip a copy: from the page cache to a socket, and past the page cache |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |
 //! | `overtaking` | light groups pass a backlog |
 //! | `segment` | each group's older entries |
@@ -36,6 +36,7 @@
 
 mod cache;
 mod cold;
+mod cold_entries;
 mod engine;
 mod erase;
 mod error;

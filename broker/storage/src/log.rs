@@ -19,7 +19,7 @@ use busbar_macros::boxed;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::cold::ReaderState;
+use crate::cold::{ColdReader, ReaderState};
 use crate::error::{AppendError, ReadError, RepairError, RewriteError};
 use crate::group::Group;
 use crate::group::state::GroupState;
@@ -399,6 +399,20 @@ impl GroupLog {
         read_with_repair(self, || read_without_repair(self, from, to_exclusive, max_bytes, mode)).await
     }
 
+    /// Like [`GroupLog::read`] of whole entries, for a reader that goes on in order. Long entries that are not cached
+    /// bypass the page cache, and the next ones are read ahead. The caller keeps `state` from one read to the next.
+    pub async fn read_in_order(
+        &self,
+        indexes: Range<u64>,
+        max_bytes: usize,
+        state: &mut ReaderState,
+    ) -> Result<Vec<Entry>, ReadError> {
+        match read::read_in_order(self, indexes.clone(), max_bytes, state).await {
+            Err(ReadError::Corrupt { .. }) => self.read(indexes.start, indexes.end, max_bytes, ReadMode::Full).await,
+            read => read,
+        }
+    }
+
     /// As [`GroupLog::read`], but only from memory; `None` when the entry at `from` is not there.
     pub fn try_read_cached(
         &self,
@@ -483,8 +497,7 @@ impl GroupLog {
             return Ok(opened);
         }
 
-        let id = *state.id.get_or_insert_with(|| self.core.read_ahead.new_reader_id());
-        let mut reader = PartReader::new(Arc::clone(&self.core), Arc::clone(&self.group), id);
+        let mut reader = PartReader::new(ColdReader::new(self, state));
         let (reply, result) = oneshot::channel();
         let read = move || {
             let opened = reader.read(&mut wanted).map(|()| open(parts::found_bytes(wanted)));
@@ -493,10 +506,7 @@ impl GroupLog {
                 reader.read_ahead();
             }
         };
-        match self.blocking_pool() {
-            Some(pool) => drop(pool.spawn_blocking(read)),
-            None => read(),
-        }
+        self.start_blocking(read);
 
         let gone = |_| ReadError::Gone { group: self.id(), why: "the reading thread has ended".to_owned() };
         let (opened, found_residency) = result.await.map_err(gone)?;
@@ -517,6 +527,14 @@ impl GroupLog {
 
     fn blocking_pool(&self) -> Option<tokio::runtime::Handle> {
         tokio::runtime::Handle::try_current().ok().filter(|_| self.core.options.threading != Threading::Manual)
+    }
+
+    /// Like [`Self::run_blocking`], but does not wait for the result.
+    pub(crate) fn start_blocking(&self, read: impl FnOnce() + Send + 'static) {
+        match self.blocking_pool() {
+            Some(pool) => drop(pool.spawn_blocking(read)),
+            None => read(),
+        }
     }
 
     /// Runs a disk read on the blocking pool, or inline with manual threading or without a runtime.

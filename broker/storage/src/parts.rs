@@ -15,11 +15,11 @@
 //! After a miss it reads on the blocking pool, and loads its next parts too, until those are cached again.
 
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::cold::{self, DirectRead, Route};
+use crate::cold::ColdReader;
 use crate::error::ReadError;
 use crate::frame::HEADER;
 use crate::group::Group;
@@ -182,21 +182,21 @@ fn cut(core: &Core, payload: &Bytes, part: &Part) -> Bytes {
 pub(crate) struct PartReader {
     core: Arc<Core>,
     group: Arc<Group>,
-    /// See [`cold::ReaderState`].
-    id: u64,
+    cold: ColdReader,
     /// The reader only starts to load the parts, and returns no bytes.
     only_prefetches: bool,
     /// Whether all parts so far were in the page cache.
     residency: Residency,
-    reads_ahead: Vec<Weak<DirectRead>>,
 }
 
 /// A part's source, and its bytes' place in a file.
 type Placed<'a> = (&'a mut Source, Range<u64>);
 
 impl PartReader {
-    pub(crate) fn new(core: Arc<Core>, group: Arc<Group>, id: u64) -> PartReader {
-        PartReader { core, group, id, only_prefetches: false, residency: Residency::Cached, reads_ahead: Vec::new() }
+    pub(crate) fn new(cold: ColdReader) -> PartReader {
+        let core = Arc::clone(&cold.core);
+        let group = Arc::clone(&cold.group);
+        PartReader { core, group, cold, only_prefetches: false, residency: Residency::Cached }
     }
 
     /// Starts to load the `next` parts. Returns whether these and the parts that were read were all in the page cache.
@@ -211,9 +211,7 @@ impl PartReader {
 
     /// Makes the direct reads that [`Self::prefetch`] has planned.
     pub(crate) fn read_ahead(self) {
-        for read in self.reads_ahead.iter().filter_map(Weak::upgrade) {
-            read.bytes(&self.core);
-        }
+        self.cold.read_ahead();
     }
 
     /// Reads each part alone if its place is known. Each remaining entry is read whole, once for all of its parts.
@@ -284,47 +282,23 @@ impl PartReader {
         self.read_buffered(&*opened.file, buffered)
     }
 
-    /// Reads a part with direct I/O, or plans that for a prefetch. A part that must go through the page cache fails with
-    /// what is known of its residency.
+    /// Reads a part with direct I/O, or plans that for a prefetch. Fails like [`ColdReader::read`].
     fn read_if_cold(
         &mut self,
         segment: &Segment,
         opened: &Arc<Opened>,
         place: &Range<u64>,
     ) -> Result<Bytes, Residency> {
-        if !self.only_prefetches
-            && let Some(read) = opened.direct_reads.take(place)
-        {
+        let result = if self.only_prefetches {
+            self.cold.plan_ahead(segment, opened, place).map(|()| Bytes::new())
+        } else {
+            self.cold.read(segment, opened, place)
+        };
+
+        if matches!(result, Ok(_) | Err(Residency::Missed)) {
             self.note(Residency::Missed);
-            return self.read_directly(&read);
         }
-
-        if self.only_prefetches && opened.direct_reads.is_ahead_for(self.id, place) {
-            self.note(Residency::Missed);
-            return Ok(Bytes::new());
-        }
-
-        let route = cold::route(&self.core, &self.group, opened, place, self.id).ok_or(Residency::Unknown)?;
-        if let Route::PageCache(residency) = route {
-            self.note(residency);
-            return Err(residency);
-        }
-
-        self.note(Residency::Missed);
-        let read = DirectRead::new(segment, place.clone());
-        if self.only_prefetches {
-            self.reads_ahead.extend(self.core.read_ahead.keep(opened, read));
-            return Ok(Bytes::new());
-        }
-        self.read_directly(&read)
-    }
-
-    fn read_directly(&self, read: &DirectRead) -> Result<Bytes, Residency> {
-        read.bytes(&self.core).ok_or_else(|| {
-            tracing::debug!(group = %self.group.id, "a direct read has failed: reading through the page cache");
-            cold::use_page_cache(&self.group);
-            Residency::Missed
-        })
+        result
     }
 
     /// Starts to load the places into the page cache. The last one stands for the residency of all. It is probed after

@@ -9,10 +9,13 @@
 //! is planned again. Only a second failure at the same location counts as damage. Entries are slices of the read
 //! buffer.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::cold::{ColdReader, ReaderState};
+use crate::cold_entries;
 use crate::error::ReadError;
 use crate::frame::FrameHeader;
 use crate::group::Group;
@@ -24,6 +27,7 @@ use crate::segment::reader::{ReadRange, read as read_segment};
 use crate::segment::view::{SegmentView, corrupt, gone, segment_view};
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
+use crate::vfs::Residency;
 
 /// A read returns from the blocking pool after this many entries, because it cannot be cancelled there.
 const ENTRIES_PER_BLOCKING_CALL: usize = 64;
@@ -186,7 +190,45 @@ pub(crate) async fn read_without_repair(
     max_bytes: usize,
     mode: ReadMode,
 ) -> Result<Vec<Entry>, ReadError> {
-    let mut reading = PartialRead::new(ReadRange::new(from..to_exclusive, max_bytes, mode));
+    finish(log, PartialRead::new(ReadRange::new(from..to_exclusive, max_bytes, mode))).await
+}
+
+/// Like [`GroupLog::read_in_order`], but does not try to repair damage.
+pub(crate) async fn read_in_order(
+    log: &GroupLog,
+    indexes: Range<u64>,
+    max_bytes: usize,
+    state: &mut ReaderState,
+) -> Result<Vec<Entry>, ReadError> {
+    let range = ReadRange::new(indexes, max_bytes, ReadMode::Full);
+    let reading = PartialRead::new(range);
+    state.residency = Residency::Unknown;
+    if !is_in_segment(&log.group, range.from) {
+        return finish(log, reading).await;
+    }
+
+    // Cached entries are read in the same call, which saves a change of threads.
+    let mut cold = ColdReader::new(log, state);
+    let first_call = move || match cold_entries::read(&mut cold, range) {
+        Some(entries) => Ok((PartialRead { entries, is_done: true, ..reading }, Some(cold))),
+        None => Ok((reading.read_from_disk(&cold.core, &cold.group)?, None)),
+    };
+    let (reading, cold) = log.run_blocking(first_call).await?;
+
+    if let Some(cold) = cold {
+        state.residency = Residency::Missed;
+        log.start_blocking(move || cold.read_ahead());
+    }
+    finish(log, reading).await
+}
+
+fn is_in_segment(group: &Group, index: u64) -> bool {
+    let inner = group.inner.lock();
+    check_readable(group, &inner, index).is_ok() && index < inner.slots.base.min(inner.cache_base())
+}
+
+/// Adds the remaining parts to a read.
+async fn finish(log: &GroupLog, mut reading: PartialRead) -> Result<Vec<Entry>, ReadError> {
     while !reading.is_done {
         match plan(&log.core, &log.group, reading.rest) {
             Ok(Plan::Memory(part)) => reading.add(Ok(part))?,

@@ -147,6 +147,7 @@ impl PartitionLog {
     /// Plans a read for [`super::reader::Reader::plan_pinning`]. Cancel safe, as [`Self::read`] is.
     pub(super) async fn plan_pinning(&self, from: &mut Cursor, limits: PinLimits) -> Option<PinPlan> {
         match &self.layout {
+            _ if from.reader.residency() == Residency::Missed => None,
             _ if from.offset >= limits.end || has_record(from.offset, self.bounds()) != Ok(true) => None,
             Layout::Own(own) => own.plan_pinning(from, limits),
             Layout::Shared(shared) => shared.plan_pinning(from, limits).await,
@@ -232,7 +233,7 @@ pub(super) struct Cursor {
     index: Option<LogIndex>,
     /// In a shared group, the sections from `offset` on; `None` if they have to be looked up.
     following: Option<Following>,
-    /// In a shared group, what the log engine has learned from the reader's previous reads.
+    /// What the log engine has learned from the reader's previous reads.
     reader: ReaderState,
 }
 

@@ -14,6 +14,7 @@ test_both_layouts!(
     what_compaction_has_left_is_pinned,
     a_reader_pins_nothing_that_was_erased_since_its_last_read,
     no_damaged_byte_is_pinned,
+    a_direct_read_is_verified,
 );
 
 /// The batches up to the reader's end, and how many of their bytes were pinned.
@@ -43,7 +44,7 @@ pub(super) async fn assert_pinned_as_copied(reader: impl Fn() -> Reader) -> usiz
     pinned_bytes
 }
 
-/// Makes the next reads of a shared group's sections direct.
+/// Makes the next reads direct.
 pub(super) fn drop_page_cache(world: &World) {
     for path in world.files.paths() {
         world.files.open(&path, Open::Existing).unwrap().drop_page_cache(0..u64::MAX);
@@ -135,9 +136,8 @@ async fn no_damaged_byte_is_pinned(partitions: u32) {
     world.stop().await;
 }
 
-#[tokio::test]
-async fn a_direct_read_is_verified() {
-    let world = World::among(2).await;
+async fn a_direct_read_is_verified(partitions: u32) {
+    let world = World::among(partitions).await;
     world.store(1_000, b"the damaged one").await;
     world.fill_segments(1_000, 2).await;
     let read = || world.driven(replay(world.replica.reader(Offset::ZERO).unwrap(), false));

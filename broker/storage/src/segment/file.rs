@@ -360,6 +360,13 @@ impl Segment {
         hint.filter(|hint| hint.0 <= index && hint.0 >= found.0).unwrap_or(found)
     }
 
+    /// Where entry `index` probably is, if that is known without a scan.
+    pub(crate) fn offset_of(&self, opened: &Opened, index: u64) -> Option<u64> {
+        // The sparse index comes first. In a promoted file, the hint may point at another group's frame.
+        let (found, offset) = self.seek(opened, index);
+        opened.offset_of(index).or((found == index).then_some(offset))
+    }
+
     /// Remembers that entry `index` is at `pos`.
     pub(crate) fn set_hint(&self, index: u64, pos: u64) {
         *self.hint.lock() = Some((index, pos));

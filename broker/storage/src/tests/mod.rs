@@ -3,6 +3,7 @@
 mod basic;
 mod calls;
 mod cold;
+mod cold_entries;
 mod crashes;
 mod erase;
 mod faults;

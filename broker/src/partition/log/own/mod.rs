@@ -93,7 +93,8 @@ impl OwnLog {
             };
 
             let is_cached = self.group.log().is_cached(index.get());
-            let (entries, read_end) = match self.group.read_records_to(index, view.end, selection.max_bytes).await {
+            let read = self.group.read_records_in_order(index, view.end, selection.max_bytes, &mut from.reader).await;
+            let (entries, read_end) = match read {
                 Ok(read) => read,
                 Err(ReadError::Purged { .. }) => {
                     // The log start passed this position between the check and the read. Check again.
@@ -112,6 +113,7 @@ impl OwnLog {
             // `collect` names the next entry only if it has stopped early. Otherwise all of `entries` are used up.
             let next_index = read.next.index.unwrap_or(read_end);
             read.next.index = Some(next_index);
+            read.next.reader = from.reader;
 
             let has_passed_records = read.next.offset > from.offset;
             let can_read_further = next_index > index;

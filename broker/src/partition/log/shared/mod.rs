@@ -124,12 +124,8 @@ impl SharedLog {
         Ok(Read { next, history_bytes: self.bytes_from_disk(&sections), ..read })
     }
 
-    /// Plans to pin the sections from the cursor on, if they are long and may be in the page cache.
+    /// Plans to pin the sections from the cursor on, if they are long.
     pub(super) async fn plan_pinning(&self, cursor: &mut Cursor, limits: PinLimits) -> Option<PinPlan> {
-        if cursor.reader.residency() == Residency::Missed {
-            return None;
-        }
-
         // An ordinary read needs the same locations.
         let following = self.following(cursor).await.ok()?;
         let following = cursor.following.insert(following);
