@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Du
 
 use anyhow::Context;
 use busbar_client::{DeadLetterPolicy, Filter, StartAt};
-use busbar_proto::TopicName;
+use busbar_proto::{TopicName, TopicSelection};
 use busbar_push::{ContentMode, Endpoint, InvalidSetting, Metrics, Options, Secrets, Sidecar};
 use tokio::net::TcpListener;
 
@@ -14,7 +14,8 @@ use crate::{
     rack::RackArgs,
     server::ServerArgs,
     signals::ShutdownSignals,
-    subscribe, units,
+    subscribe::{self, conflicts},
+    units,
 };
 
 const SERVICE: &str = "The service";
@@ -99,6 +100,19 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Refuses the flags that don't fit together, before connecting.
+    fn check(&self) -> Result<(), UsageError> {
+        if self.queue {
+            let settings =
+                [("--max-deliveries", self.max_deliveries.is_some()), ("--dead-letter", self.dead_letter.is_some())];
+            conflicts::check_queue(&self.group, self.from, &settings)?;
+        }
+        if matches!(self.from, StartAt::Offset(_)) && !TopicSelection::is_name(&self.topic) {
+            return Err(UsageError::new("--from with an offset needs one topic, not a pattern"));
+        }
+        Ok(())
+    }
+
     fn options(&self) -> Result<Options, InvalidSetting> {
         Ok(Options {
             topic: self.topic.clone(),
@@ -163,6 +177,7 @@ fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
 }
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    args.check()?;
     let options = args.options().map_err(|error| UsageError::new(error.to_string()))?;
     subscribe::check_start(args.from);
     logging::start(args.log_format)?;
@@ -184,7 +199,7 @@ async fn push(args: Args, options: Options) -> anyhow::Result<()> {
 
     let sidecar = tokio::select! {
         () = signals.next() => return Ok(()),
-        joined = args.join(options) => joined?,
+        joined = args.join(options) => joined.map_err(conflicts::blame_flags)?,
     };
     Ok(sidecar.run(Box::pin(signals.next())).await?)
 }

@@ -78,6 +78,30 @@ fn failures_say_what_where_and_what_to_do() {
 }
 
 #[test]
+fn conflicting_flags_of_a_member_are_usage_errors_before_it_connects() {
+    let sub = "sub t --group q";
+    let push = format!("push --group q --to http://{UNUSED_ADDRESS}/");
+    for (line, words) in [
+        (format!("{sub} --queue --max-deliveries 3"), "`busbar group set q --max-deliveries`"),
+        (format!("{sub} --queue --outage-grace 1s"), "`busbar group set q --outage-grace`"),
+        (format!("{sub} --queue --dead-letter d"), "`busbar group set q --dead-letter`"),
+        (format!("{sub} --queue --from 1"), "--from with an offset can't be used with --queue"),
+        (format!("{sub} --queue --read-from any"), "--read-from any can't be used with --queue"),
+        ("sub t !u".to_owned(), "'!u' leaves topics out of a pattern"),
+        (format!("{push} t --queue --max-deliveries 3"), "`busbar group set q --max-deliveries`"),
+        (format!("{push} t --queue --dead-letter d"), "`busbar group set q --dead-letter`"),
+        (format!("{push} t --queue --from 1"), "--from with an offset can't be used with --queue"),
+        (format!("{push} t.* --from 1"), "needs one topic, not a pattern"),
+    ] {
+        let args: Vec<_> = line.split(' ').chain(["--server", UNUSED_ADDRESS]).collect();
+        let output = run(&args);
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{line}: {stderr}");
+        assert!(stderr.contains(words), "{line}: {stderr}");
+    }
+}
+
+#[test]
 fn the_effective_configuration_is_a_configuration() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("node.toml");

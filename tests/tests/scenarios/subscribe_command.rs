@@ -157,3 +157,24 @@ async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> an
     ensure!(earliest.stderr.is_empty(), "stderr is not empty: it has skipped records: {earliest:?}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_option_that_the_client_refuses_is_a_usage_error() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    for command in [&["sub"][..], &["push", "--to", "http://127.0.0.1:1/"]] {
+        for (flag, words) in [("--version=a/b", "version is"), ("--dead-letter=t", "its own dead letters")] {
+            let output = busbar.run(&[command, &["t", "--group", "g", flag]].concat()).await?;
+            assert_eq!(output.code, Some(2), "{command:?} {flag}: {}", output.stderr);
+            assert!(output.stderr.contains(words), "{command:?} {flag}: {}", output.stderr);
+        }
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_flags_of_a_group_cause_a_warning_with_partition() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    let output = busbar.run(&["sub", "t", "--partition", "0", "--queue", "-n", "1"]).await?.success()?;
+    assert!(output.stderr.contains("warning: --queue is ignored with --partition"), "{}", output.stderr);
+    cluster.finish().await
+}

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context;
-use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupHandle, RemovedRecords, Worker};
+use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupHandle, ReadFrom, RemovedRecords, Worker};
 use busbar_proto::TopicName;
 use busbar_views::groups::Removed;
 use clap::value_parser;
@@ -19,7 +19,7 @@ use futures::future::join_all;
 use serde::Serialize;
 
 use super::{
-    Args,
+    Args, conflicts,
     decoder::Decoder,
     handler::Handler,
     idle::{IdleCheck, has_trouble},
@@ -87,6 +87,21 @@ pub(super) struct GroupArgs {
 }
 
 impl GroupArgs {
+    /// The given flags that have no effect without `--group`.
+    pub(super) fn given_flags(&self) -> impl Iterator<Item = &'static str> {
+        let flags = [
+            ("--queue", self.queue),
+            ("--member", self.member.is_some()),
+            ("--version", self.version.is_some()),
+            ("--max-deliveries", self.max_deliveries.is_some()),
+            ("--outage-grace", self.outage_grace.is_some()),
+            ("--dead-letter", self.dead_letter.is_some()),
+            ("--exec", self.exec.is_some()),
+            ("--rebalance-timeout", self.rebalance_timeout.is_some()),
+        ];
+        flags.into_iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| flag)
+    }
+
     fn apply(&self, builder: GroupBuilder) -> GroupBuilder {
         let may_fail = self.exec.is_some() || self.max_deliveries.is_some();
         let dead_letter = match &self.dead_letter {
@@ -122,6 +137,20 @@ impl GroupArgs {
     }
 }
 
+/// Refuses the flags that a queue's worker can't have, before connecting.
+fn check_queue_flags(args: &Args, group: &TopicName) -> Result<(), UsageError> {
+    if args.read_from == Some(ReadFrom::Any) {
+        return Err(UsageError::new("--read-from any can't be used with --queue, because only leaders lease records"));
+    }
+
+    let settings = [
+        ("--max-deliveries", args.group.max_deliveries.is_some()),
+        ("--outage-grace", args.group.outage_grace.is_some()),
+        ("--dead-letter", args.group.dead_letter.is_some()),
+    ];
+    conflicts::check_queue(group, args.from.unwrap_or_default(), &settings)
+}
+
 /// A member that reads what `args` selects, and reports its events on stderr.
 fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
     let mut builder = client.group(group).topics(args.selection()).from(args.from.unwrap_or_default());
@@ -146,6 +175,9 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     if let Some(code) = args.group.reject_exit_code.iter().find(|code| args.group.unavailable_exit_code.contains(code))
     {
         anyhow::bail!(UsageError::new(format!("{code} is in both --reject-exit-code and --unavailable-exit-code")));
+    }
+    if args.group.queue {
+        check_queue_flags(&args, group)?;
     }
 
     let client = args.connect().await?;
@@ -172,7 +204,7 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     let (consumer, limits) = tokio::select! {
         biased;
         () = signals.next() => return args.interrupted().map(|()| ExitCode::SUCCESS),
-        joined = joining => joined?,
+        joined = joining => joined.map_err(conflicts::blame_flags)?,
     };
 
     let handler = Handler::new(&args, decoder, consumer.handle());

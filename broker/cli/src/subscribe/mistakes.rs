@@ -18,11 +18,11 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const SAMPLE_RECORDS: u64 = 100;
 const CONCURRENT_SAMPLES: usize = 8;
 
-/// Warns of an ignored `--exec`, and if no record can lie between `--from` and `--until`.
+/// Warns of the ignored flags of a group, and if no record can lie between `--from` and `--until`.
 pub(super) fn check_without_group(args: &Args) {
     // Clap waives the need for `--group` when a flag that conflicts with `--group` is present.
-    if args.group.exec.is_some() {
-        diagnose("warning: --exec is ignored with --partition; use --group instead");
+    for flag in args.group.given_flags() {
+        diagnose(format_args!("warning: {flag} is ignored with --partition; use --group instead"));
     }
 
     let is_empty = match (args.from, args.until) {

@@ -1,6 +1,7 @@
 //! `busbar sub`: prints topics' records, one per line, until `--count` or `--until` is reached or a signal arrives.
 //! The `group` module reads with `--group`, and `consumer` without, or `matched` if there is a pattern.
 
+pub(crate) mod conflicts;
 mod consumer;
 mod current;
 mod decoder;
@@ -152,6 +153,15 @@ impl Args {
         }
     }
 
+    /// Refuses patterns and exclusions that don't fit together, before connecting.
+    fn check_patterns(&self) -> Result<(), UsageError> {
+        if self.has_patterns() {
+            let texts = Vec::from_iter(self.selection());
+            TopicSelection::parse(&texts).map_err(|refusal| UsageError::new(refusal.message))?;
+        }
+        Ok(())
+    }
+
     async fn connect(&self) -> anyhow::Result<Client> {
         let client = self.rack.connect(&self.server).await?;
         tokio::spawn(notices::report_racks(client.rack_events(), self.output));
@@ -188,6 +198,7 @@ impl Args {
 pub(crate) async fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     mistakes::check_positions(&args);
     args.check_topics()?;
+    args.check_patterns()?;
     let decoder = Decoder::new(&args)?;
     if args.current {
         args.until.get_or_insert(until::Until::End);
