@@ -10,7 +10,7 @@
 //! ```
 //! The last member stays, so that the console and `busbar why` show what the group waits for.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use busbar_client::{Admin, ClientError, GroupBuilder, GroupConsumer, GroupError, GroupHandle, Worker};
 use busbar_macros::boxed;
@@ -103,6 +103,7 @@ impl Sidecar {
                     }
                     never = membership.report(&worker) => match never {},
                     never = membership.pause_while_unreachable(&worker), if membership.is_queue => match never {},
+                    never = membership.advise_on_proxy(&worker), if membership.is_queue => match never {},
                     () = membership.until_replaceable(&worker), if !membership.is_queue => stands_by = true,
                 }
             };
@@ -177,6 +178,29 @@ impl Membership {
                 _ => {}
             }
         }
+    }
+
+    /// Warns once if a queue's sidecar without a health check has been paused for [`STANDBY_AFTER`] while its requests
+    /// find a connection. Behind a proxy, such a sidecar goes on leasing jobs for a dead service.
+    async fn advise_on_proxy(&self, worker: &GroupHandle) -> Infallible {
+        let poster = &self.poster;
+        if poster.endpoint.has_health_path() {
+            return pending().await;
+        }
+
+        let mut stalled_since = Instant::now();
+        while stalled_since.elapsed() < STANDBY_AFTER {
+            sleep(CHECK_INTERVAL).await;
+            if poster.status(worker).paused == 0 || poster.is_unreachable() {
+                stalled_since = Instant::now();
+            }
+        }
+
+        tracing::warn!(
+            "still leasing jobs, because the service takes connections; a proxy takes them for a dead service too, so \
+             with a proxy set --health-path and --behind-proxy"
+        );
+        pending().await
     }
 
     /// Returns when another member should get the partitions: deliveries have been paused without an ack for

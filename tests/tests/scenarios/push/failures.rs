@@ -70,12 +70,14 @@ async fn a_poison_record_makes_one_dead_letter_even_if_its_key_fills_the_window(
     let poison = ["422", "500"].map(|status| Record::new("poison").key("k").header("status", status));
     let rest = (0..1020).map(|at| Record::new("good").key(if at > 1000 && at % 2 == 0 { "other" } else { "k" }));
     setup.publish(poison.into_iter().chain(rest)).await?;
-    let _running = (setup.serve().await?, setup.push(&[]).await?);
+    let _service = setup.serve().await?;
+    let mut sidecar = setup.push(&[]).await?;
     // More than the other key has.
     setup.responded(204, 50).await?;
     assert_eq!(setup.dead_letters().await?, ["0: HTTP 422 Unprocessable Entity", "1: HTTP 500 Internal Server Error"]);
     assert_eq!(setup.responded(422, 1).await?.len(), 1);
     shows(&setup.monitor, "/metrics", r#"busbar_push_dead_letters_total{topic="orders",group="billing"} 2"#).await?;
+    sidecar.wait_for_stderr("stored dead letters; `busbar dlq show` has their causes").await?;
     setup.cluster.finish().await
 }
 

@@ -54,6 +54,19 @@ async fn a_sidecar_without_a_health_check_warns_that_a_dead_service_keeps_its_pa
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs HAProxy"]
+async fn a_sidecar_without_a_health_check_warns_that_it_leases_jobs_for_a_dead_service() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let front = free_address()?;
+    let _proxy = HaProxy::for_http(&front, &setup.service).await?;
+    let mut sidecar = setup.push_to(&format!("http://{front}/"), &["--queue"]).await?;
+
+    setup.publish([Record::new("first"), Record::new("second")]).await?;
+    sidecar.wait_for_stderr("still leasing jobs, because the service takes connections").await?;
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Node.js and HAProxy"]
 async fn every_kind_of_reader_leaves_a_hung_node() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_custom(3, &[SMALL_LOG, SLOW_FAILOVER, SETTINGS].concat(), |node| {
