@@ -27,6 +27,9 @@ go build -C benches/compare/kload -buildvcs=false -o "$work/kload"
 up --remote "file://$work/bucket"
 
 kafka_load -readers 3
+# These backlogs are long enough to leave the journal, so that they are spliced, and then read directly.
+kafka_load -records 500000 -preread -readers 2 -evict "$work/cluster"
+kafka_load -records 500000 -preread -readers 2 -evict "$work/cluster" -partitions 3
 kafka_load -size 300 -lz4
 kafka_load -size 300 -compact
 kafka_load -size 300 -producers 8 -rate 2000
@@ -56,5 +59,8 @@ rm -r "$work/cluster"
 up --secure
 # shellcheck source=/dev/null
 . "$work/cluster/admin.env"
+certs="$work/cluster/certs"
+kafka_load -readers 2 -tls-ca "$certs/ca.pem" -tls-cert "$certs/clients/admin.pem" -tls-key "$certs/clients/admin.key"
 native_load --topic bulk
+"$bench" read --server "$server" --topic bulk
 native_load --topic paced --rate 1000
