@@ -1,5 +1,5 @@
 //! Reads a partition's batches in offset order, never past the high watermark. A reader holds no lock, file or records
-//! between calls, so a slow reader costs little.
+//! between calls, so a slow reader costs little. The log engine may keep one read ahead, within the node's budget.
 //!
 //! ```text
 //!   log start                               last stable offset                          high watermark

@@ -102,6 +102,12 @@ impl ColdReader {
         }
     }
 
+    /// Counts a read with the kernel's read-ahead toward [`BUFFERED_BYTES`]. A probe seldom finds such bytes missing.
+    pub(crate) fn count_buffered(&self, bytes: u64) {
+        let rest = |left: u64| (left > 0).then(|| left.saturating_sub(bytes));
+        let _was_zero = self.group.buffered_backlog_bytes.fetch_update(Relaxed, Relaxed, rest);
+    }
+
     /// Probes the page cache, and decides whether `place` is read directly.
     fn route(&self, segment: &Segment, opened: &Opened, place: &Range<u64>) -> Result<DirectRead, Residency> {
         let Self { core, group, id: reader, .. } = self;

@@ -401,6 +401,7 @@ impl GroupLog {
 
     /// Like [`GroupLog::read`] of whole entries, for a reader that goes on in order. Long entries that are not cached
     /// bypass the page cache, and the next ones are read ahead. The caller keeps `state` from one read to the next.
+    /// Cancel safe.
     pub async fn read_in_order(
         &self,
         indexes: Range<u64>,

@@ -23,6 +23,7 @@ use crate::group::slots::Slot;
 use crate::group::state::GroupState;
 use crate::journal::reader::{RUN_MAX, Run, RunError};
 use crate::log::GroupLog;
+use crate::segment::file::Segment;
 use crate::segment::reader::{ReadRange, read as read_segment};
 use crate::segment::view::{SegmentView, corrupt, gone, segment_view};
 use crate::shared::Core;
@@ -202,16 +203,23 @@ pub(crate) async fn read_in_order(
 ) -> Result<Vec<Entry>, ReadError> {
     let range = ReadRange::new(indexes, max_bytes, ReadMode::Full);
     let reading = PartialRead::new(range);
-    state.residency = Residency::Unknown;
-    if !is_in_segment(&log.group, range.from) {
+    let previous = std::mem::take(&mut state.residency);
+    if !log.core.options.direct_io || !is_in_segment(&log.group, range.from) {
         return finish(log, reading).await;
     }
 
-    // Cached entries are read in the same call, which saves a change of threads.
+    // A lookup reads only once, and what it read ahead would take the place of a consumer's next entries.
+    let reads_ahead = previous == Residency::Missed;
     let mut cold = ColdReader::new(log, state);
-    let first_call = move || match cold_entries::read(&mut cold, range) {
-        Some(entries) => Ok((PartialRead { entries, is_done: true, ..reading }, Some(cold))),
-        None => Ok((reading.read_from_disk(&cold.core, &cold.group)?, None)),
+    let first_call = move || {
+        if let Some(entries) = cold_entries::read(&mut cold, range, reads_ahead) {
+            return Ok((PartialRead { entries, is_done: true, ..reading }, Some(cold)));
+        }
+
+        // Reading the other entries in the same call saves a change of threads.
+        let reading = reading.read_from_disk(&cold.core, &cold.group)?;
+        cold.count_buffered(reading.entries.iter().map(|entry| entry.payload.len() as u64).sum());
+        Ok((reading, None))
     };
     let (reading, cold) = log.run_blocking(first_call).await?;
 
@@ -295,6 +303,20 @@ fn take(frames: Vec<(FrameHeader, Bytes)>, range: ReadRange) -> Vec<Entry> {
 
 /// Reads from segments. Returns `None` if the entries were purged meanwhile.
 fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Option<Vec<Entry>>, ReadError> {
+    let Some((segment, range)) = locate(core, group, range)? else { return Ok(None) };
+    match read_segment(core, &segment, range) {
+        Ok(entries) => Ok(Some(entries)),
+        Err(_) if group.inner.lock().hard.first > range.from => Ok(None),
+        Err(error) => Err(corrupt(group, range.from, error)),
+    }
+}
+
+/// The segment in which `range` starts, and that segment's part of the range. `None` if the entries are purged.
+pub(crate) fn locate(
+    core: &Core,
+    group: &Arc<Group>,
+    range: ReadRange,
+) -> Result<Option<(Arc<Segment>, ReadRange)>, ReadError> {
     let SegmentView { segments, first, .. } = segment_view(core, group)?;
     if range.from < first {
         return Ok(None);
@@ -305,10 +327,5 @@ fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Op
         return Err(gone(group, range.from));
     };
     let next = segments.get(at).map_or(u64::MAX, |next| next.first);
-
-    match read_segment(core, segment, ReadRange { to: range.to.min(next), ..range }) {
-        Ok(entries) => Ok(Some(entries)),
-        Err(_) if group.inner.lock().hard.first > range.from => Ok(None),
-        Err(error) => Err(corrupt(group, range.from, error)),
-    }
+    Ok(Some((Arc::clone(segment), ReadRange { to: range.to.min(next), ..range })))
 }

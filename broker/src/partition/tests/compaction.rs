@@ -33,6 +33,12 @@ pub(super) async fn start(partitions: u32) -> World {
     World::with_partitions(config, 64 << 10, partitions).await
 }
 
+/// Like [`start`], but entries soon leave the tail cache in either layout.
+pub(super) async fn start_with_small_cache(partitions: u32) -> World {
+    let config = TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() };
+    World::with_cache(config, 64 << 10, partitions, super::SMALL_CACHE_BYTES).await
+}
+
 /// A batch with a record for each letter. A capital is a tombstone.
 pub(super) fn builder_of(keys: &str) -> BatchBuilder {
     let mut builder = BatchBuilder::new(BatchOptions::default());

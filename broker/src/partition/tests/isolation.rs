@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::{
     World,
-    compaction::{OPTIONS, builder_of, offsets_of, seal, settle, start, store},
+    compaction::{OPTIONS, builder_of, offsets_of, seal, settle, start, start_with_small_cache, store},
     read_paths,
 };
 use crate::partition::{
@@ -39,6 +39,7 @@ use crate::partition::{
 test_both_layouts!(
     each_isolation_sees_its_own_batches,
     aborted_batches_are_pinned_only_for_an_uncommitted_reader,
+    direct_reads_hide_the_same_batches,
     a_reader_waits_for_the_oldest_open_transaction,
     old_outcomes_come_from_markers_also_after_compaction,
     an_unreadable_marker_is_an_error_and_no_commit,
@@ -183,6 +184,22 @@ async fn aborted_batches_are_pinned_only_for_an_uncommitted_reader(partitions: u
         assert_eq!(pinned_bytes > 0, pins, "{isolation:?}");
     }
     assert_eq!(read(&world, 0, Committed).await, [0, 3]);
+    world.stop().await;
+}
+
+async fn direct_reads_hide_the_same_batches(partitions: u32) {
+    let world = start_with_small_cache(partitions).await;
+    for number in 1..4 {
+        begin(&world, number..number + 1, read_paths::LONG_KEYS).await;
+    }
+    end(&world, 1..3, Abort).await;
+    end(&world, 3..4, Commit).await;
+    seal(&world).await;
+
+    for isolation in [Uncommitted, Committed, CommittedWithMarkers] {
+        read_paths::assert_direct_as_cached(&world, || reader(&world, 0, isolation)).await;
+    }
+    assert_eq!(read(&world, 0, Committed).await, [40]);
     world.stop().await;
 }
 

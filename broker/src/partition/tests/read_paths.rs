@@ -5,7 +5,7 @@ use busbar_storage::vfs::{Open, Vfs as _};
 
 use super::{
     World, batch_of,
-    compaction::{OPTIONS, seal, settle, start, store},
+    compaction::{OPTIONS, seal, settle, start, start_with_small_cache, store},
 };
 use crate::partition::reader::{PinPlan, Reader};
 
@@ -15,7 +15,13 @@ test_both_layouts!(
     a_reader_pins_nothing_that_was_erased_since_its_last_read,
     no_damaged_byte_is_pinned,
     a_direct_read_is_verified,
+    what_compaction_and_erasure_have_left_is_read_directly,
 );
+
+/// An entry's header is read through the page cache, so only an entry of several blocks is read directly.
+const LONG_BYTES: usize = 20 << 10;
+/// The keys of a batch of that length.
+pub(super) const LONG_KEYS: &str = "abcdefghijklmnopqrst";
 
 /// The batches up to the reader's end, and how many of their bytes were pinned.
 async fn replay(mut reader: Reader, may_pin: bool) -> Result<(Vec<u8>, usize), Refusal> {
@@ -44,6 +50,33 @@ pub(super) async fn assert_pinned_as_copied(reader: impl Fn() -> Reader) -> usiz
     pinned_bytes
 }
 
+/// The batches up to the reader's end. No read finds anything in the page cache.
+async fn replay_from_disk(world: &World, mut reader: Reader) -> Result<Vec<u8>, Refusal> {
+    let mut batches = Vec::new();
+    while reader.next_offset() < reader.end() {
+        drop_page_cache(world);
+        world.driven(reader.next(1)).await?.iter().for_each(|run| batches.extend_from_slice(&run.batches));
+    }
+    Ok(batches)
+}
+
+/// The reader must pass a long batch that is not its first.
+pub(super) async fn assert_direct_as_cached(world: &World, reader: impl Fn() -> Reader) {
+    fill_page_cache(world);
+    let (cached, _) = world.driven(replay(reader(), false)).await.unwrap();
+    let before = world.engine.stats().direct_read_bytes;
+
+    assert!(replay_from_disk(world, reader()).await.unwrap() == cached);
+    assert!(world.engine.stats().direct_read_bytes - before >= LONG_BYTES as u64);
+}
+
+fn fill_page_cache(world: &World) {
+    for path in world.files.paths() {
+        let file = world.files.open(&path, Open::Existing).unwrap();
+        file.prefetch(0, file.len().unwrap());
+    }
+}
+
 /// Makes the next reads direct.
 pub(super) fn drop_page_cache(world: &World) {
     for path in world.files.paths() {
@@ -70,10 +103,7 @@ async fn what_compaction_has_left_is_pinned(partitions: u32) {
     settle(&world, &OPTIONS).await;
 
     // `settle` has emptied the page cache, and only cached pages are pinned.
-    for path in world.files.paths() {
-        let file = world.files.open(&path, Open::Existing).unwrap();
-        file.prefetch(0, file.len().unwrap());
-    }
+    fill_page_cache(&world);
 
     let pinned_bytes = world.driven(assert_pinned_as_copied(|| world.replica.reader(Offset::ZERO).unwrap())).await;
     assert!(pinned_bytes > 0);
@@ -137,21 +167,37 @@ async fn no_damaged_byte_is_pinned(partitions: u32) {
 }
 
 async fn a_direct_read_is_verified(partitions: u32) {
-    let world = World::among(partitions).await;
-    world.store(1_000, b"the damaged one").await;
+    let world = World::with_small_cache(partitions).await;
+    world.store(1_000, &[7; LONG_BYTES]).await;
+    world.store(1_000, &[&[7; LONG_BYTES][..], b"the damaged one"].concat()).await;
     world.fill_segments(1_000, 2).await;
-    let read = || world.driven(replay(world.replica.reader(Offset::ZERO).unwrap(), false));
-    let cached = read().await.unwrap();
+    let reader = || world.replica.reader(Offset::ZERO).unwrap();
+    let (cached, _) = world.driven(replay(reader(), false)).await.unwrap();
 
     let (path, end) = end_of(&world, b"the damaged one");
     world.files.damage(&path, end - 11, b"DAMAGED".to_vec());
-    drop_page_cache(&world);
-    assert_eq!(read().await.map(drop).unwrap_err().reason, Reason::StorageCorrupt);
-    assert!(world.engine.stats().direct_read_bytes > 0);
+    assert_eq!(replay_from_disk(&world, reader()).await.map(drop).unwrap_err().reason, Reason::StorageCorrupt);
+    assert!(world.engine.stats().direct_read_bytes >= LONG_BYTES as u64);
 
     world.files.damage(&path, end - 11, b"damaged".to_vec());
-    drop_page_cache(&world);
-    assert!(read().await.unwrap() == cached);
+    assert!(replay_from_disk(&world, reader()).await.unwrap() == cached);
+    world.stop().await;
+}
+
+async fn what_compaction_and_erasure_have_left_is_read_directly(partitions: u32) {
+    let world = start_with_small_cache(partitions).await;
+    for keys in [LONG_KEYS, "uuuuuuuuuuuuuuuuuuuu", "vwxyz", LONG_KEYS, "z"] {
+        store(&world, &[keys]).await;
+    }
+    settle(&world, &OPTIONS).await;
+    assert_direct_as_cached(&world, || world.replica.reader(Offset::ZERO).unwrap()).await;
+
+    let log_start = Offset::new(40);
+    world.driven(world.replica.trim(log_start)).await.unwrap();
+    world.replica.set().reclaimer().observe().await;
+    let (_, erased) = world.driven(world.replica.set().reclaimer().erase()).await;
+    erased.unwrap();
+    assert_direct_as_cached(&world, || world.replica.reader(log_start).unwrap()).await;
     world.stop().await;
 }
 

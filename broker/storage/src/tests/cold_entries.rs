@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::basic::{DIR, read_all};
 use super::parts::{fill, large};
@@ -29,10 +30,13 @@ impl Backlog {
         let log = fill(&engine, 2, 1..=(8 << 20) / len as u64, len);
         let entries = read_all(&log);
 
-        for path in vfs.paths() {
-            vfs.open(&path, Open::Existing).unwrap().drop_page_cache(0..u64::MAX);
-        }
+        drop_page_cache(&vfs);
         Backlog { vfs, engine, log, entries }
+    }
+
+    /// Reads up to `count` long entries.
+    fn read(&self, from: u64, count: usize, state: &mut ReaderState) -> Result<Vec<Entry>, ReadError> {
+        driven(&self.engine, self.log.read_in_order(from..self.entries.len() as u64, count * LONG, state))
     }
 
     /// Lets a new reader read and check these entries, `count` at a time.
@@ -54,6 +58,12 @@ impl Backlog {
     }
 }
 
+fn drop_page_cache(vfs: &SimVfs) {
+    for path in vfs.paths() {
+        vfs.open(&path, Open::Existing).unwrap().drop_page_cache(0..u64::MAX);
+    }
+}
+
 #[test]
 fn each_long_entry_comes_from_the_disk_once_and_without_other_groups_entries() {
     for (promote_files, count) in [(false, 1), (false, 3), (true, 1), (true, 3)] {
@@ -67,14 +77,43 @@ fn each_long_entry_comes_from_the_disk_once_and_without_other_groups_entries() {
 }
 
 #[test]
-fn the_next_entries_are_read_ahead() {
+fn a_reader_reads_ahead_from_its_second_read_on() {
     let backlog = Backlog::new(false, LONG);
     let mut state = ReaderState::new(Residency::Unknown);
 
-    let entries = driven(&backlog.engine, backlog.log.read_in_order(1..20, 2 * LONG, &mut state)).unwrap();
-    assert_eq!(entries.len(), 2);
+    assert_eq!(backlog.read(1, 2, &mut state).unwrap().len(), 2);
+    assert_eq!(backlog.direct_reads(), 2);
+    assert_eq!(backlog.read(3, 2, &mut state).unwrap().len(), 2);
+    assert_eq!(backlog.direct_reads(), 6);
+}
+
+#[test]
+fn what_was_read_ahead_is_not_served_after_a_rewrite_or_a_purge() {
+    let backlog = Backlog::new(false, LONG);
+    let Backlog { engine, log, .. } = &backlog;
+    let mut state = ReaderState::new(Residency::Missed);
+    backlog.read(1, 1, &mut state).unwrap();
+    assert_eq!(backlog.direct_reads(), 2);
+
+    let erase = |_: &Entry| Some(NewPayload { head_len: 0, payload: vec![0; LONG].into() });
+    driven(engine, log.rewrite_segment(1, Box::new(erase))).unwrap();
+    drop_page_cache(&backlog.vfs);
+    assert!(backlog.read(2, 1, &mut state).unwrap()[0].payload == vec![0; LONG]);
     assert_eq!(backlog.direct_reads(), 4);
-    assert_eq!(state.residency(), Residency::Missed);
+
+    log.purge(Position { term: 1, index: 3 });
+    assert!(matches!(backlog.read(3, 1, &mut state), Err(ReadError::Purged { first: 4 })));
+}
+
+#[test]
+fn direct_reads_resume_after_enough_bytes_through_the_page_cache() {
+    let backlog = Backlog::new(false, LONG);
+    backlog.log.group.buffered_backlog_bytes.store(4 * LONG as u64, Relaxed);
+
+    backlog.replay(1..=3, 3);
+    assert_eq!(backlog.direct_reads(), 0);
+    backlog.replay(4..=6, 3);
+    assert_eq!(backlog.direct_reads(), 3);
 }
 
 #[test]
@@ -109,8 +148,8 @@ fn a_damaged_entry_is_repaired_and_not_served() {
         let Backlog { vfs, engine, log, entries } = &backlog;
         engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: entries.len() as u64 }));
 
-        // The second entry is read ahead.
-        let pos = 380_000;
+        // This is in the third entry, which is read ahead.
+        let pos = 580_000;
         let segment = log.group.segments.get(1).unwrap();
         if is_unreadable {
             vfs.lose_block(&segment.path, pos / 4096);
@@ -119,6 +158,6 @@ fn a_damaged_entry_is_repaired_and_not_served() {
         }
 
         backlog.replay(1..=4, 1);
-        assert!(backlog.direct_reads() > 0);
+        assert!(backlog.direct_reads() >= 2);
     }
 }
