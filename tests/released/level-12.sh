@@ -14,49 +14,11 @@
 # Don't run it again: the fixture stands for what the first version with feature level 12 wrote.
 set -eu
 
-busbar=$(realpath "$1")
-here=$(cd "$(dirname "$0")" && pwd)
-dir=$(mktemp -d)
-node=
-trap 'kill "$node" 2>/dev/null || true; wait; rm -rf "$dir"' EXIT
-cd "$dir"
-# The catalog stores the URL of a restore, which must not name a directory of this machine.
-buckets=file:///proc/self/cwd
+level=12 port=10632
+# shellcheck source=tests/released/secure-node.sh
+. "$(dirname "$0")/secure-node.sh"
 
-# Only a cluster that enforces rights records owners of producer names, and manual companions.
-"$busbar" cert init >/dev/null
-"$busbar" cert node node --host 127.0.0.1 >/dev/null
-export BUSBAR_SERVER=127.0.0.1:10632 BUSBAR_TLS_CA=certs/ca.pem
-
-admin() { "$busbar" "$@" --tls-cert certs/clients/admin.pem --tls-key certs/clients/admin.key; }
 worker() { "$busbar" "$@" --token-file token; }
-
-# start BUCKET
-start() {
-    mkdir -p "$1"
-    : >out
-    certs=certs/nodes/node
-    "$busbar" serve --node.id 1 --node.data_dir node-1 --cluster.name released --listen.address "$BUSBAR_SERVER" \
-        --listen.peer_address 127.0.0.1:10732 --listen.kafka_address 127.0.0.1:10832 --groups.shards 1 \
-        --log.journal_file_bytes 16MiB --log.journal_files_max 4 --retention.check_interval_ms 100 \
-        --remote.url "$buckets/$1" --security.mode enforced --security.admins admin \
-        --tls.cert_file $certs/server.pem --tls.key_file $certs/server.key --tls.client_ca_file certs/ca.pem \
-        --tls.peer_cert_file $certs/peer.pem --tls.peer_key_file $certs/peer.key --tls.peer_ca_file certs/peer-ca.pem \
-        >out 2>log &
-    node=$!
-    until grep -q '^ready' out; do
-        kill -0 "$node" || { cat log >&2 && exit 1; }
-        sleep 0.2
-    done
-    until admin cluster status -o json | grep -q '"feature_level": *12'; do sleep 0.2; done
-}
-
-# stop SIGNAL
-stop() {
-    admin cluster upload
-    kill "-$1" "$node"
-    wait "$node" || [ "$1" = KILL ]
-}
 
 create_rotated_user() {
     admin user create "$1" >/dev/null
@@ -124,4 +86,4 @@ fill checkpoint
 stop TERM
 fill journal
 stop KILL
-tar --exclude 'LOG*' --owner 0 --group 0 -cJf "$here/level-12.tar.xz" node-1 bucket checkpoint-source journal-source
+pack node-1 bucket checkpoint-source journal-source

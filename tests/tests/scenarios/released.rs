@@ -30,6 +30,8 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use crate::released_level_12::{cluster_directory, current_catalog};
+
 pub(super) const LIMIT: Duration = Duration::from_secs(120);
 /// The catalogs of the three-node fixtures name these addresses, so the nodes must listen on them.
 const SERVERS: &str = "127.0.0.1:27601,127.0.0.1:27602,127.0.0.1:27603";
@@ -204,6 +206,30 @@ async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()>
         let letter = busbar.run(&["sub", &dead, "--count", "1", "-o", "json"]).await?.success()?.json()?;
         ensure!(letter["value"] == "bad", "value is not \"bad\": {letter}");
         ensure!(letter.to_string().contains("unreadable"), "no \"unreadable\" in: {letter}");
+    }
+    Ok(())
+}
+
+/// `level-13.sh` says what this fixture holds. A ban lasts at most a week, so the test can't expect one in force.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs xz"]
+async fn level_13_opens_whole_and_delivers_its_replays() -> anyhow::Result<()> {
+    let dir = unpack("level-13.tar.xz").await?;
+    let bucket = dir.path().join("bucket");
+    let cluster_dir = cluster_directory(&bucket)?;
+    let url = format!("file://{}", bucket.display());
+    let settings = format!("remote = {{ url = {url:?} }}");
+    let _node = start_single_node_with(dir.path(), 10633, &settings).await?;
+    let busbar = Busbar::new("127.0.0.1:10633".to_owned());
+    let catalog = current_catalog(&busbar, &cluster_dir).await?;
+
+    for prefix in ["checkpoint", "journal"] {
+        // No command shows the roles of the caller that chose a queue's dead-letter topic.
+        let queue = &catalog["entity_configs"]["queues"][format!("{prefix}-queue")];
+        assert_eq!(queue["busbar.dead.letter.roles"], format!(r#"["{prefix}-support"]"#), "{queue}");
+
+        check_level_13_settings(&busbar, prefix).await?;
+        check_level_13_groups(&busbar, prefix).await?;
     }
     Ok(())
 }
@@ -425,6 +451,57 @@ async fn check_level_11(prefix: &str, source: &str) -> anyhow::Result<()> {
     let report = busbar.run(&["restore", source, "--topic", &format!("{prefix}-restored")]).await?;
     ensure!(report.code == Some(1), "exit code is not 1: {report:?}");
     ensure!(report.stdout.contains("has no readable backup"), "no \"has no readable backup\" in: {report:?}");
+    Ok(())
+}
+
+async fn check_level_13_settings(busbar: &Busbar, prefix: &str) -> anyhow::Result<()> {
+    let jobs = format!("{prefix}-jobs.eu");
+    let support = format!("{prefix}-support");
+    let guest = format!("{prefix}-guest");
+    let allowed = busbar.text(&["acl", "check", "--subscribe", &jobs, "--role", &support]).await?;
+    ensure!(allowed.starts_with("allowed: by rule"), "{allowed}");
+
+    let denied = busbar.run(&["acl", "check", "--subscribe", &jobs, "--role", &support, "--role", &guest]).await?;
+    ensure!(denied.stdout.starts_with("denied: by rule"), "{denied:?}");
+
+    let quota = busbar.text(&["policy", "get", &format!("{prefix}-quota")]).await?;
+    ensure!(quota.contains("storage_quota: {bytes: 1GiB, topics: 20, partitions: 30}"), "{quota}");
+
+    let slow = busbar.text(&["policy", "get", &format!("{prefix}-slow")]).await?;
+    let limit = format!("groups: [{prefix}-readers], rate_limit: {{consume_records_per_second: 50}}");
+    ensure!(slow.contains(&limit), "{slow}");
+    Ok(())
+}
+
+async fn check_level_13_groups(busbar: &Busbar, prefix: &str) -> anyhow::Result<()> {
+    // The pattern leaves out the dead letters, their journal and the replay topics.
+    let pattern = format!("{prefix}-jobs.*");
+    let matched = busbar.text(&["sub", &pattern, "--until", "end"]).await?;
+    let mut matched: Vec<&str> = matched.lines().collect();
+    matched.sort_unstable();
+    assert_eq!(matched, ["one", "three", "two"], "{prefix}");
+
+    let letters = busbar.run(&["dlq", "show", &format!("{prefix}-jobs.dead"), "-o", "json"]).await?.json_lines()?;
+    let replayed = letters.iter().filter(|letter| letter["replayed"] == true).count();
+    assert_eq!(replayed, 2, "{letters:?}");
+
+    let paused = format!("{prefix}-paused");
+    let described = busbar.run(&["group", "describe", &paused, "-o", "json"]).await?.json()?;
+    assert_eq!(described["pause"]["until_ms"], 32_472_144_000_000_i64, "{described}");
+    busbar.text(&["group", "resume", &paused]).await?;
+
+    for (group, replay) in [(paused, "one\n"), (format!("{prefix}-readers"), "corrected\n")] {
+        let described = busbar.run(&["group", "describe", &group, "-o", "json"]).await?.json()?;
+        let partitions = described["partitions"].as_array().context("no partitions")?;
+        for (topic, committed) in [("eu", 2), ("us", 1)] {
+            let topic = format!("{prefix}-jobs.{topic}");
+            let partition = partitions.iter().find(|partition| partition["topic"] == topic).context("no offset")?;
+            assert_eq!(partition["committed"], committed, "{described}");
+        }
+
+        let read = busbar.text(&["sub", &pattern, "--group", &group, "--count", "1"]).await?;
+        assert_eq!(read, replay, "{group}");
+    }
     Ok(())
 }
 

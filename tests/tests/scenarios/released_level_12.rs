@@ -22,7 +22,7 @@ const PREFIXES: [&str; 2] = ["checkpoint", "journal"];
 async fn level_12_opens_whole() -> anyhow::Result<()> {
     let dir = unpack("level-12.tar.xz").await?;
     let bucket = dir.path().join("bucket");
-    let cluster_dir = entries(&bucket)?.into_iter().find(|path| path.join("catalog").is_dir()).context("no cluster")?;
+    let cluster_dir = cluster_directory(&bucket)?;
 
     // Without the manifests, only the spares lead to the records.
     for topic in entries(&cluster_dir.join("topics"))? {
@@ -78,8 +78,12 @@ fn entries(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
 }
 
+pub(super) fn cluster_directory(bucket: &Path) -> anyhow::Result<PathBuf> {
+    entries(bucket)?.into_iter().find(|path| path.join("catalog").is_dir()).context("no cluster")
+}
+
 /// Reads the node's catalog from a new backup, because no command shows expired tokens or the owners of producer names.
-async fn current_catalog(busbar: &Busbar, cluster_dir: &Path) -> anyhow::Result<Value> {
+pub(super) async fn current_catalog(busbar: &Busbar, cluster_dir: &Path) -> anyhow::Result<Value> {
     // This topic tells the new backup from the fixture's backups.
     busbar.text(&["topic", "create", "marker", "--replicas", "1"]).await?;
     busbar.text(&["cluster", "upload"]).await?;
