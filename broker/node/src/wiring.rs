@@ -224,6 +224,12 @@ pub(super) fn fit_descriptor_limit(mut config: Config) -> Result<(Arc<Config>, d
             "fewer client connections than limits.connections_max: raise the limit of open files (ulimit -n)"
         );
     }
+    if shares.pipes == 0 && config.kafka.sendfile && config.serves_kafka() {
+        tracing::warn!(
+            open_files = limit,
+            "kafka.sendfile has no effect: raise the limit of open files (ulimit -n), or lower limits.connections_max"
+        );
+    }
 
     config.limits.connections_max = connections;
     Ok((Arc::new(config), shares))

@@ -73,6 +73,11 @@ impl Raft {
 }
 
 impl Config {
+    /// Whether any listener speaks Kafka's protocol.
+    pub fn serves_kafka(&self) -> bool {
+        self.listen.kafka_address.is_some() || self.listen.named.0.iter().any(|it| it.kafka_address.is_some())
+    }
+
     /// Loads the configuration. Each source overrides those before it: the defaults, the
     /// `BUSBAR_DEFAULT_SECTION__KEY` variables in `env`, `file`, the `BUSBAR_SECTION__KEY` variables, and `flags`
     /// (`("section.key", value)`).

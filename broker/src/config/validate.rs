@@ -182,8 +182,7 @@ impl Config {
             errors.push(ConfigError::new("listen.kafka_address", advice));
         }
 
-        let serves_kafka = listen.kafka_address.is_some() || listen.named.0.iter().any(|it| it.kafka_address.is_some());
-        if let Some(id) = self.node.id.filter(|id| serves_kafka && i32::try_from(*id).is_err()) {
+        if let Some(id) = self.node.id.filter(|id| self.serves_kafka() && i32::try_from(*id).is_err()) {
             let rule = format!("{id} is too large for Kafka's protocol: the maximum is {}", i32::MAX);
             errors.push(ConfigError::new("node.id", rule));
         }

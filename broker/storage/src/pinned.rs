@@ -101,9 +101,19 @@ impl Pinned {
             }
 
             let permit = Arc::clone(&core.pipes).try_acquire_owned().map_err(io::Error::other)?;
-            self.pipes.push_back(Pipe { pipe: core.vfs.pipe()?, len: 0, _permit: permit });
+            let pipe = core.vfs.pipe().inspect_err(|error| report_refusal(core, error))?;
+            self.pipes.push_back(Pipe { pipe, len: 0, _permit: permit });
         }
         Ok(())
+    }
+}
+
+fn report_refusal(core: &Core, error: &io::Error) {
+    if error.kind() != io::ErrorKind::Unsupported && !core.was_pipe_refused.swap(true, Relaxed) {
+        tracing::warn!(
+            %error,
+            "the system refuses a pipe of 1 MiB, so records are copied: see fs.pipe-max-size and fs.pipe-user-pages-soft"
+        );
     }
 }
 

@@ -94,6 +94,8 @@ pub(crate) struct Core {
     pub(crate) read_ahead: ReadAheadBudget,
     /// The pipes that may still be opened.
     pub(crate) pipes: Arc<Semaphore>,
+    /// Whether the system has refused a pipe. Only the first refusal is a warning.
+    pub(crate) was_pipe_refused: AtomicBool,
     pub(crate) store: SegmentStore,
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
@@ -136,6 +138,7 @@ impl Core {
             buffers: BufferPool::new(IDLE_BUFFER_BYTES_MAX.min(options.tail_cache_bytes / 4)),
             read_ahead: ReadAheadBudget::new(options.read_ahead_bytes),
             pipes: Arc::new(Semaphore::new(options.pipes_max)),
+            was_pipe_refused: AtomicBool::new(false),
             store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
             shared_files: SharedFiles::new(options.file_bytes),
             file_systems: FileSystems::default(),

@@ -190,9 +190,14 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
     limit.maximum = Some(1_024);
     setrlimit(Resource::Nofile, limit)?;
     let options = TopicOptions { partitions: 300, ..single() };
-    let settings = [("log.segment_bytes", "1MiB"), ("raft.share_above_partitions", "300")];
+    let settings = [
+        ("log.segment_bytes", "1MiB"),
+        ("raft.share_above_partitions", "300"),
+        ("listen.kafka_address", "127.0.0.1:0"),
+    ];
     let (cluster, client, address) = single_node(&settings, options).await?;
     ensure!(cluster.node(1)?.log().contains("raise the limit of open files"), "the low limit is not logged");
+    ensure!(cluster.node(1)?.log().contains("kafka.sendfile has no effect"), "the lack of pipes is not logged");
     // More data than the journal holds, so that each partition has segments.
     let producer = client.producer(TOPIC).build().await?;
     let count = 300 * 40;

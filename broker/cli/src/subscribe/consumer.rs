@@ -259,7 +259,7 @@ impl Reader<'_> {
             let records = count(skipped - self.reported_skipped, "record");
             let topic = self.consumer.topic();
             diagnose(format_args!(
-                "warning: skipped {records} of {topic} that retention removed before they were read"
+                "warning: skipped {records} of {topic} that a trim or retention removed before they were read"
             ));
             self.reported_skipped = skipped;
         }

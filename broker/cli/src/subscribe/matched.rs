@@ -107,7 +107,7 @@ impl Reader {
         let skipped = self.consumer.skipped();
         if skipped > self.reported_skipped {
             let records = count(skipped - self.reported_skipped, "record");
-            diagnose(format_args!("warning: skipped {records} that retention removed before they were read"));
+            diagnose(format_args!("warning: skipped {records} that a trim or retention removed before they were read"));
             self.reported_skipped = skipped;
         }
     }

@@ -62,6 +62,7 @@ fn a_pipe_that_the_system_refuses_pins_nothing_and_is_not_counted() {
 
     vfs.refuse_pipes();
     assert!(pin(&log, 1).is_none());
+    assert!(engine.core().was_pipe_refused.load(std::sync::atomic::Ordering::Relaxed));
     assert_eq!(engine.core().pipes.available_permits(), options().pipes_max);
 }
 

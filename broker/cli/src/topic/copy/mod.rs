@@ -279,7 +279,10 @@ fn check_pair(source: &v1::DescribeTopicResponse, target: &v1::DescribeTopicResp
 fn warn_of_omissions(source: &Stored, part: &Part, comparison: &Comparison, stats: ShadowStats) {
     source.warn_if_held_back();
     if stats.removed > 0 {
-        diagnose(format_args!("warning: retention removed {} before they were read", count(stats.removed, "record")));
+        diagnose(format_args!(
+            "warning: a trim or retention removed {} before they were read",
+            count(stats.removed, "record")
+        ));
     }
     if comparison.out_of_order > 0 {
         let records = count(comparison.out_of_order, "record");
