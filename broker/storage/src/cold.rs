@@ -58,21 +58,29 @@ pub(crate) struct ColdReader {
     pub(crate) group: Arc<Group>,
     id: u64,
     planned: Vec<Weak<DirectRead>>,
+    has_missed: bool,
 }
 
 impl ColdReader {
     pub(crate) fn new(log: &GroupLog, state: &mut ReaderState) -> ColdReader {
         let id = *state.id.get_or_insert_with(|| log.core.read_ahead.new_reader_id());
-        ColdReader { core: Arc::clone(&log.core), group: Arc::clone(&log.group), id, planned: Vec::new() }
+        let core = Arc::clone(&log.core);
+        ColdReader { core, group: Arc::clone(&log.group), id, planned: Vec::new(), has_missed: false }
+    }
+
+    /// Whether any range was read directly, or is planned to be.
+    pub(crate) fn has_missed(&self) -> bool {
+        self.has_missed
     }
 
     /// Reads `place` with direct I/O. A range that must go through the page cache fails with what is known of its
     /// residency.
-    pub(crate) fn read(&self, segment: &Segment, opened: &Opened, place: &Range<u64>) -> Result<Bytes, Residency> {
+    pub(crate) fn read(&mut self, segment: &Segment, opened: &Opened, place: &Range<u64>) -> Result<Bytes, Residency> {
         let read = match opened.direct_reads.take(place) {
             Some(ahead) => ahead,
             None => Arc::new(self.route(segment, opened, place)?),
         };
+        self.has_missed = true;
 
         read.bytes(&self.core).ok_or_else(|| {
             tracing::debug!(group = %self.group.id, "a direct read has failed: reading through the page cache");
@@ -92,6 +100,7 @@ impl ColdReader {
             let read = self.route(segment, opened, place)?;
             self.planned.extend(self.core.read_ahead.keep(opened, read));
         }
+        self.has_missed = true;
         Ok(())
     }
 

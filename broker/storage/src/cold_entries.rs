@@ -9,36 +9,50 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::cold::ColdReader;
-use crate::frame::{FrameHeader, HEADER, Kind, decode};
+use crate::frame::{FrameHeader, HEADER};
 use crate::hard_state::SegmentEnd;
 use crate::read::locate;
 use crate::segment::file::{Opened, Segment};
-use crate::segment::reader::ReadRange;
+use crate::segment::reader::{ReadRange, header_without_scan};
+use crate::shared::Core;
 use crate::types::Entry;
-use crate::vfs::read_vec;
+use crate::vfs::Residency;
 
-/// The first entries of `range` that are long and not cached, verified. With `reads_ahead`, the reader also plans to
-/// read the next ones. Blocks.
-pub(crate) fn read(reader: &mut ColdReader, range: ReadRange, reads_ahead: bool) -> Option<Vec<Entry>> {
+/// The most short entries that one read takes between long ones. A scan is cheaper for a longer run.
+const SHORT_ENTRIES_MAX: usize = 8;
+
+/// The first entries of `range`, verified, if they are long and not cached. Blocks.
+///
+/// If the reader's `previous` read has missed too, short entries don't end the run, and the next entries are planned to
+/// be read ahead. A lookup reads only once, and what it read ahead would take the place of a consumer's entries.
+pub(crate) fn read(reader: &mut ColdReader, range: ReadRange, previous: Residency) -> Option<Vec<Entry>> {
     let (segment, range) = locate(&reader.core, &reader.group, range).ok()??;
     let opened = segment.opened(&reader.core.store).ok()?;
     let end = segment.end(&reader.core.store).ok()?;
     let source = Source { segment, opened, end };
+    let is_in_backlog = previous == Residency::Missed;
 
     let mut entries = Vec::new();
+    let mut short_count = 0;
     for (header, place) in source.frames(range) {
-        let Ok(payload) = reader.read(&source.segment, &source.opened, &place) else { break };
-        if crc32fast::hash(&payload) != header.payload_crc {
-            break;
-        }
+        let payload = match reader.read(&source.segment, &source.opened, &place) {
+            Err(Residency::Unknown) if is_in_backlog && short_count < SHORT_ENTRIES_MAX => {
+                short_count += 1;
+                source.read_buffered(&reader.core, &place)
+            }
+            direct => direct.ok(),
+        };
+        let Some(payload) = payload.filter(|payload| crc32fast::hash(payload) == header.payload_crc) else { break };
 
         source.segment.set_hint(header.index + 1, place.start - HEADER as u64 + header.size());
         entries.push(header.entry(payload));
     }
     let next = entries.last()?.index + 1;
 
-    if reads_ahead {
+    if is_in_backlog {
         for (_, place) in source.frames(ReadRange { from: next, ..range }) {
             if reader.plan_ahead(&source.segment, &source.opened, &place).is_err() {
                 break;
@@ -56,25 +70,23 @@ struct Source {
 }
 
 impl Source {
-    /// The consecutive frames that can be found without a scan: as many as fit into the budget, but at least one.
+    /// The header and the payload's place of the consecutive entries that can be found without a scan: as many as fit
+    /// into the budget, but at least one.
     fn frames(&self, range: ReadRange) -> impl Iterator<Item = (FrameHeader, Range<u64>)> {
         let mut bytes = 0;
-        (range.from..range.to.min(self.end.last.index + 1)).map_while(move |index| {
-            let (header, place) = self.frame(index)?;
+        (range.from..range.to).map_while(move |index| {
+            let (header, offset) = header_without_scan(&self.segment, &self.opened, &self.end, index)?;
+            let start = offset + HEADER as u64;
             bytes += header.len as usize;
-            (index == range.from || bytes <= range.bytes).then_some((header, place))
+            (index == range.from || bytes <= range.bytes).then_some((header, start..start + u64::from(header.len)))
         })
     }
 
-    /// The header of entry `index`, and the place of its payload.
-    fn frame(&self, index: u64) -> Option<(FrameHeader, Range<u64>)> {
-        let offset = self.segment.offset_of(&self.opened, index)?;
-        let encoded = read_vec(&*self.opened.file, offset, HEADER).ok()?;
-        let header = decode(&encoded, &self.segment.salt, offset)?.head;
-
-        let is_wanted = (header.group, header.kind, header.index) == (self.segment.group, Kind::Entry, index);
-        let is_within = offset + header.size() <= self.end.bytes;
-        let start = offset + HEADER as u64;
-        (is_wanted && is_within).then_some((header, start..start + u64::from(header.len)))
+    /// Reads through the page cache, without the kernel's read-ahead.
+    fn read_buffered(&self, core: &Core, place: &Range<u64>) -> Option<Bytes> {
+        let len = place.end - place.start;
+        // A miss of the next header would start that read-ahead too.
+        self.opened.file.prefetch(place.start, len + 2 * HEADER as u64);
+        core.buffers.read(&*self.opened.file, place.start, len as usize).ok()
     }
 }

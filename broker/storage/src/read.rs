@@ -208,11 +208,9 @@ pub(crate) async fn read_in_order(
         return finish(log, reading).await;
     }
 
-    // A lookup reads only once, and what it read ahead would take the place of a consumer's next entries.
-    let reads_ahead = previous == Residency::Missed;
     let mut cold = ColdReader::new(log, state);
     let first_call = move || {
-        if let Some(entries) = cold_entries::read(&mut cold, range, reads_ahead) {
+        if let Some(entries) = cold_entries::read(&mut cold, range, previous) {
             return Ok((PartialRead { entries, is_done: true, ..reading }, Some(cold)));
         }
 
@@ -223,7 +221,7 @@ pub(crate) async fn read_in_order(
     };
     let (reading, cold) = log.run_blocking(first_call).await?;
 
-    if let Some(cold) = cold {
+    if let Some(cold) = cold.filter(ColdReader::has_missed) {
         state.residency = Residency::Missed;
         log.start_blocking(move || cold.read_ahead());
     }

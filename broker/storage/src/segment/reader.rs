@@ -10,10 +10,12 @@ use bytes::Bytes;
 
 use super::file::{Opened, Segment, SegmentError};
 use super::verify::Cursor;
-use crate::frame::FrameHeader;
+use crate::frame::{FrameHeader, HEADER, Kind, decode};
+use crate::hard_state::SegmentEnd;
 use crate::scan::Found;
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
+use crate::vfs::read_vec;
 
 /// The most that one disk read takes beyond the entries that are needed.
 const CHUNK_MAX: u64 = 128 << 10;
@@ -135,6 +137,10 @@ fn find(
 /// The header of entry `index` and its offset, without reading its payload. `None` at any damage.
 pub(crate) fn header_of(core: &Core, segment: &Segment, opened: &Opened, index: u64) -> Option<(FrameHeader, u64)> {
     let end = segment.end(&core.store).ok().filter(|end| index <= end.last.index)?;
+    if let Some(found) = header_without_scan(segment, opened, &end, index) {
+        return Some(found);
+    }
+
     let (first, pos) = segment.seek(opened, index);
     let start = Cursor { index: first, pos, chain: None };
     let mut scanner = segment.scan(&*opened.file, start, end.bytes).reading(0).reusing(&core.buffers);
@@ -147,6 +153,21 @@ pub(crate) fn header_of(core: &Core, segment: &Segment, opened: &Opened, index: 
         }
         scanner.step_over(&read);
     }
+}
+
+/// Like [`header_of`], if the entry's offset is known. Reads so little that the kernel does not read ahead.
+pub(crate) fn header_without_scan(
+    segment: &Segment,
+    opened: &Opened,
+    end: &SegmentEnd,
+    index: u64,
+) -> Option<(FrameHeader, u64)> {
+    let offset = segment.offset_of(opened, index).filter(|offset| *offset < end.bytes)?;
+    let encoded = read_vec(&*opened.file, offset, HEADER).ok()?;
+    let header = decode(&encoded, &segment.salt, offset)?.head;
+
+    let is_wanted = (header.group, header.kind, header.index) == (segment.group, Kind::Entry, index);
+    (is_wanted && offset + header.size() <= end.bytes).then_some((header, offset))
 }
 
 /// The term of entry `index`. Needs only a valid header.

@@ -24,10 +24,14 @@ struct Backlog {
 impl Backlog {
     /// Two groups have written entries of `len` bytes in turns, and no segment is cached.
     fn new(promote_files: bool, len: usize) -> Backlog {
+        Backlog::of(promote_files, |engine| fill(engine, 2, 1..=(8 << 20) / len as u64, len))
+    }
+
+    fn of(promote_files: bool, write: impl Fn(&LogEngine) -> GroupLog) -> Backlog {
         let vfs = SimVfs::new();
         let options = LogOptions { direct_io: true, ..large(promote_files) };
         let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options).unwrap();
-        let log = fill(&engine, 2, 1..=(8 << 20) / len as u64, len);
+        let log = write(&engine);
         let entries = read_all(&log);
 
         drop_page_cache(&vfs);
@@ -121,6 +125,22 @@ fn short_entries_go_through_the_page_cache() {
     let backlog = Backlog::new(false, 100_000);
     backlog.replay(1..=20, 3);
     assert_eq!(backlog.engine.stats().direct_read_bytes, 0);
+}
+
+#[test]
+fn a_few_short_entries_do_not_end_a_run_of_long_ones() {
+    let backlog = Backlog::of(false, |engine| {
+        fill(engine, 1, 1..=2, LONG);
+        fill(engine, 1, 3..=5, 900);
+        fill(engine, 1, 6..=6, LONG);
+        fill(engine, 1, 7..=30, 900);
+        fill(engine, 1, 31..=70, LONG)
+    });
+    let mut state = ReaderState::new(Residency::Missed);
+
+    let entries = backlog.read(1, 5, &mut state).unwrap();
+    assert!(entries == backlog.entries[..11], "eight short entries are the most");
+    assert_eq!(backlog.direct_reads(), 3);
 }
 
 #[test]
