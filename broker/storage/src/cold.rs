@@ -136,8 +136,10 @@ impl ColdReader {
         // `residency` probes the middle of a range, so the witness is elsewhere.
         let witness = place.start + len / 4;
         if !is_repeat && opened.file.residency(witness..witness + 1) != Residency::Missed {
+            // The kernel's read-ahead may also end after the witness, but it has cached the pages before that too.
+            let is_alone = || opened.file.residency(place.start..witness) == Residency::Missed;
             match opened.file.residency(place.clone()) {
-                Residency::Missed if earlier.is_some() => use_page_cache(group),
+                Residency::Missed if earlier.is_some() && is_alone() => use_page_cache(group),
                 Residency::Missed => {}
                 residency => return Err(residency),
             }

@@ -153,6 +153,17 @@ fn a_second_reader_of_entries_makes_the_group_use_the_page_cache() {
 }
 
 #[test]
+fn the_end_of_the_kernels_read_ahead_is_not_taken_for_a_second_reader() {
+    let backlog = Backlog::new(false, LONG);
+    backlog.replay(1..=1, 1);
+
+    let file = backlog.vfs.open(&backlog.log.group.segments.get(1).unwrap().path, Open::Existing).unwrap();
+    file.prefetch(0, LONG as u64 / 3);
+    backlog.replay(1..=3, 1);
+    assert_eq!(backlog.direct_reads(), 1 + 3);
+}
+
+#[test]
 fn without_direct_io_entries_go_through_the_page_cache() {
     let backlog = Backlog::new(true, LONG);
     backlog.vfs.refuse_direct_io();
