@@ -75,7 +75,7 @@ async fn commands_share_a_partition_keep_keys_in_order_and_leave_dead_letters_to
     shows(&busbar, &["why", "jobs/0/5"], &["queue resize: done"]).await?;
 
     let refused = busbar.run(&[&sub[..], &["--max-deliveries", "3"]].concat()).await?;
-    assert!(refused.stderr.contains("share.delivery.count.limit"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("busbar group set resize --max-deliveries"), "{}", refused.stderr);
     for worker in workers {
         worker.signal(Signal::TERM)?;
         worker.wait().await?.success()?;
