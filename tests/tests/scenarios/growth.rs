@@ -83,18 +83,18 @@ async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> 
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
-    let member = async |group: &str| {
+    let member = async |group: &str, partition_count: usize| {
         let member = client.group(group).topics(["orders"]).from(StartAt::Latest).build().await?;
         let has_offsets = || async {
             let partitions = client.admin().describe_group(group).await?.partitions;
-            ensure!(partitions.len() == 2, "the group does not have both partitions: {partitions:?}");
+            ensure!(partitions.len() == partition_count, "the group does not have all partitions: {partitions:?}");
             ensure!(partitions.iter().all(|partition| partition.committed.is_some()), "{partitions:?}");
             Ok(())
         };
         eventually(LIMIT, "the group has started", has_offsets).await.map(|()| member)
     };
-    let running = member("running").await?;
-    member("stopped").await?.close().await?;
+    let running = member("running", 2).await?;
+    member("stopped", 2).await?.close().await?;
     let mut consumer = client.consumer("orders").from(StartAt::Latest).build().await?;
     let producer = client.producer("orders").build().await?;
 
@@ -117,7 +117,7 @@ async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> 
         let record = within(LIMIT, "a record", async { consumer.next().await?.context("closed") }).await?;
         ensure!(read.insert(number_in(record.value())?), "read twice");
     }
-    for mut member in [running, member("stopped").await?] {
+    for mut member in [running, member("stopped", 5).await?] {
         let mut read = BTreeSet::new();
         while read != all {
             let record = within(LIMIT, "a group's record", async { member.next().await?.context("closed") }).await?;
@@ -181,6 +181,7 @@ impl FileOutbox {
     fn relay(&self) -> io::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--exact", "growth::a_relay_that_is_killed_around_each_growth_stores_each_row_once"]);
+        command.arg("--include-ignored");
         command.env(RELAY_DIR, &self.0).stdout(Stdio::null()).kill_on_drop(true).spawn()
     }
 }
