@@ -80,8 +80,7 @@ impl CatalogVoters {
         match Step::next(node.id(), &voters, view.wanted(), |voter| view.up.contains(&voter)) {
             Step::Transfer(target) => return group.transfer_leader(target).await,
             Step::Change(wanted) => {
-                let loses_running_voter = voters.difference(&wanted).any(|voter| view.up.contains(voter));
-                if loses_running_voter && !self.are_still_up(&wanted & &view.up).await {
+                if needs_new_reports(&voters, &wanted, &view.up) && !self.are_still_up(&wanted & &view.up).await {
                     return Ok(());
                 }
                 tracing::info!(?voters, ?wanted, "changing the catalog's voters");
@@ -168,6 +167,15 @@ impl CatalogVoters {
     }
 }
 
+/// Whether a change of the voters waits for [`CatalogVoters::are_still_up`]: it removes a running voter, or raises the
+/// number of voters. Either can make the quorum rest on nodes that have just failed. Fewer than [`VOTERS_MIN`] voters
+/// survive no failure anyway, so a new cluster grows to that number without waiting.
+fn needs_new_reports(voters: &BTreeSet<NodeId>, wanted: &BTreeSet<NodeId>, up: &BTreeSet<NodeId>) -> bool {
+    let loses_running_voter = voters.difference(wanted).any(|voter| up.contains(voter));
+    let grows = voters.len() >= VOTERS_MIN && wanted.len() > voters.len();
+    loses_running_voter || grows
+}
+
 /// The next step of the catalog's leader toward the wanted voters.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
@@ -204,9 +212,25 @@ impl Step {
 mod tests {
     use super::*;
 
+    fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId::new).collect()
+    }
+
+    #[test]
+    fn a_change_waits_for_reports_if_its_quorum_may_rest_on_new_voters() {
+        for (voters, wanted, up, waits) in [
+            // If 3, 4 and 5 have just failed, the old voters have a quorum, and the new ones have none.
+            (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2, 3, 4, 5]), true),
+            (nodes(&[1, 2, 3]), nodes(&[1, 4, 5]), nodes(&[1, 2, 3, 4, 5]), true),
+            (nodes(&[1, 2, 3]), nodes(&[1, 2, 4]), nodes(&[1, 2, 4]), false),
+            (nodes(&[1]), nodes(&[1, 2, 3]), nodes(&[1, 2, 3]), false),
+        ] {
+            assert_eq!(needs_new_reports(&voters, &wanted, &up), waits, "{voters:?} to {wanted:?}");
+        }
+    }
+
     #[test]
     fn the_catalog_leader_is_removed_last() {
-        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
         let is_alive = |node: NodeId| node != NodeId::new(2);
         for (voters, wanted, want) in [
             (nodes(&[1, 2, 3]), nodes(&[1, 2, 3]), Step::Keep),
