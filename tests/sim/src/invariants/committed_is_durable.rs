@@ -25,6 +25,9 @@ struct Known {
     members: BTreeSet<NodeId>,
     /// The commit index at the last check.
     checked: u64,
+    /// Whether a replica has been closed since the commit index last rose. It may have acknowledged an entry and been
+    /// deleted between two checks.
+    has_closed_replica: bool,
 }
 
 #[derive(Default)]
@@ -36,6 +39,8 @@ pub(super) struct CommittedIsDurable {
     restored: BTreeMap<GroupOnNode, bool>,
     /// The groups that acknowledge from memory.
     lazy: BTreeSet<GroupId>,
+    /// Each node's run and open groups at the last check.
+    open: BTreeMap<NodeId, (u32, Vec<GroupId>)>,
 }
 
 impl Invariant for CommittedIsDurable {
@@ -49,6 +54,20 @@ impl Invariant for CommittedIsDurable {
 
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         self.lazy.extend(seen.sets.iter().filter(|set| !set.is_fsynced()).map(|set| set.group_id()));
+
+        let open = || seen.sets.iter().map(|set| set.group_id());
+        let (run, before) = self.open.entry(seen.node.id()).or_default();
+        if *run == seen.run && open().eq(before.iter().copied()) {
+            return Ok(());
+        }
+
+        // A restart closes replicas too, but `logs` still sees those.
+        let closed = before.iter().filter(|id| *run == seen.run && !open().any(|open| open == **id));
+        for id in closed {
+            self.groups.entry(*id).or_default().has_closed_replica = true;
+        }
+        *run = seen.run;
+        *before = open().collect();
         Ok(())
     }
 
@@ -117,6 +136,10 @@ impl Invariant for CommittedIsDurable {
                 continue;
             }
             known.checked = known.committed;
+            if std::mem::take(&mut known.has_closed_replica) {
+                continue;
+            }
+
             let holders = known.durable.values().filter(|durable| **durable >= known.committed).count();
             if holders < 2 {
                 let at = known.committed;
