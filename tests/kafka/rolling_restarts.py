@@ -64,6 +64,9 @@ class Producer:
         self._call(outcome)
         self._outcomes[self._name, self._number] = outcome
 
+    def has_ended_a_transaction(self) -> bool:
+        return (self._name, 1) in self._outcomes
+
     def run_until(self, stop: threading.Event) -> None:
         for outcome in itertools.cycle(["commit", "commit", "abort"]):
             if stop.wait(0.02):
@@ -140,6 +143,8 @@ def run(cluster: DevCluster, libraries: dict[str, Command], rounds: int, scratch
         busy = [producer(library, "busy") for library in libraries]
         busy += [producer("kafkajs", f"busy-{number}") for number in range(MORE_KAFKAJS_PRODUCERS)]
         with kept_busy(busy):
+            # kafkajs does not repeat every step of its start.
+            eventually("all busy producers have started", lambda: all(it.has_ended_a_transaction() for it in busy))
             eventually("all consumers read", lambda: all("-busy/" in (scratch / it).read_text() for it in libraries))
             for turn in range(rounds * cluster.node_count):
                 restart(cluster, turn % cluster.node_count + 1, slow)
