@@ -26,6 +26,8 @@ struct Client {
     reading: BTreeSet<PartitionKey>,
     must_report: bool,
     must_repeat: bool,
+    /// The next heartbeat leaves before the client starts to read its first partitions, as librdkafka's can.
+    is_list_stale: bool,
     /// A lost response ends one.
     connection: u32,
 }
@@ -57,8 +59,17 @@ impl Model {
         if heartbeat.owned.is_some() || client.must_report {
             heartbeat.owned = Some(client.reading.clone());
         }
+        if std::mem::take(&mut client.is_list_stale) {
+            heartbeat.owned = Some(BTreeSet::new());
+        }
+        self.send(index, heartbeat, is_response_lost);
+    }
+
+    fn send(&mut self, index: usize, mut heartbeat: Heartbeat, is_response_lost: bool) {
+        let client = &mut self.clients[index];
         let timeouts = Timeouts { gathering: Duration::ZERO, consumer_session: Duration::from_secs(45) };
         self.timers.update(&self.world.shard, |_| timeouts, self.now);
+        self.timers.drop_doubtful_list(&self.world.name, &mut heartbeat);
         let is_asked = self.timers.asks_for_partitions(&self.world.name, &heartbeat, &client.connection.to_string());
         client.connection += u32::from(is_response_lost);
         client.must_repeat = if is_response_lost { client.must_repeat || self.repeats } else { is_asked };
@@ -149,17 +160,50 @@ impl Client {
     }
 }
 
+/// Lets the clients `a` and `c` divide all partitions.
+fn settle(model: &mut Model) {
+    for index in [0, 2].repeat(6) {
+        model.revoke(index);
+        model.heartbeat(index, false);
+    }
+    assert!(model.read().len() == 7, "{:#?}", model.clients);
+    assert!(model.world.consumer().is_stable(), "{:#?}", model.clients);
+}
+
+#[test]
+fn a_list_from_before_the_first_assignment_confirms_no_revocation() {
+    let mut model = Model::new(Assignor::Range, false);
+    model.heartbeat(0, false);
+    model.heartbeat(2, false);
+
+    model.clients[0].must_repeat = true;
+    model.clients[0].is_list_stale = true;
+    model.heartbeat(0, false);
+    model.heartbeat(2, false);
+    assert_eq!(model.clients[2].reading, BTreeSet::new());
+
+    settle(&mut model);
+}
+
+#[test]
+fn a_member_whose_empty_list_was_right_is_asked_again() {
+    let mut model = Model::new(Assignor::Range, false);
+    model.heartbeat(0, false);
+    model.heartbeat(0, false);
+    model.heartbeat(2, false);
+
+    // The client takes none of its first partitions, and all of them get another target.
+    let client = &mut model.clients[0];
+    client.reading.clear();
+    let unsubscribed = Heartbeat { epoch: client.epoch, ..subscribe("a", &[]) };
+    model.send(0, unsubscribed, false);
+
+    settle(&mut model);
+}
+
 #[test]
 fn a_partition_moves_on_from_a_member_that_never_learnt_of_it() {
     let mut model = Model::new(Assignor::Range, false);
-    let settle = |model: &mut Model| {
-        for index in [0, 2].repeat(6) {
-            model.revoke(index);
-            model.heartbeat(index, false);
-        }
-        assert!(model.read().len() == 7, "{:#?}", model.clients);
-        assert!(model.world.consumer().is_stable(), "{:#?}", model.clients);
-    };
     settle(&mut model);
     model.world.heartbeat(beat("c", Heartbeat::LEAVE)).unwrap();
     model.clients[2].lose_partitions();

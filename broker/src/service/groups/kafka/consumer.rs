@@ -60,6 +60,8 @@ pub async fn heartbeat(
     }
     subscribed?;
 
+    led.shard.kafka_timers().lock().drop_doubtful_list(&led.name, &mut heartbeat);
+
     // A response may have been lost with the member's previous connection. The member must then list its partitions.
     let address = context.remote_address.as_deref().unwrap_or_default();
     if led.shard.kafka_timers().lock().asks_for_partitions(&led.name, &heartbeat, address) {
