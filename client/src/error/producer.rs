@@ -74,6 +74,9 @@ pub enum SendError {
         /// The cause.
         refusal: Refusal,
     },
+    /// The tokio runtime that created the client has ended, and the producer's tasks with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
     /// A [`MultiTopicProducer`](crate::MultiTopicProducer) can't look up the topic: it does not exist, the principal may
     /// not use it, or no broker responded within the delivery timeout.
     #[error("topic {topic:?} can't be used: {refusal}")]
@@ -83,9 +86,6 @@ pub enum SendError {
         /// The cause.
         refusal: Refusal,
     },
-    /// The tokio runtime that created the client has ended, and the producer's tasks with it.
-    #[error("{RUNTIME_ENDED}")]
-    RuntimeEnded,
 }
 
 /// `try_send` did not accept the record.
