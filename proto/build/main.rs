@@ -35,6 +35,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     write_layouts()?;
 
     let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
+    // 0.5.0 released these traits, which prost does not derive for a message with a list of messages.
+    let extensible = extensible.type_attribute(".busbar.ops.v1.StoredTopic", "#[derive(Eq, Hash)]");
     compile(EXTENSIBLE, extensible.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
     compile(FROZEN, tonic_prost_build::configure())?;
 

@@ -155,9 +155,10 @@ pub enum SettleError {
         /// The delivery's number, from 1.
         delivery: u32,
     },
-    /// An operator has skipped the record, which is not delivered again.
-    #[error("offset {offset} of partition {partition} of {topic:?}: an operator has skipped the record")]
-    Skipped {
+    /// No broker confirmed the member's session or the queue's lease in time, so another member may have the record.
+    /// Only [`Received::keep_leased`](crate::Received::keep_leased) reports this.
+    #[error("offset {offset} of partition {partition} of {topic:?}: no broker has confirmed the lease in time")]
+    Unconfirmed {
         /// The topic.
         topic: String,
         /// The partition.
@@ -165,10 +166,9 @@ pub enum SettleError {
         /// The record's offset.
         offset: u64,
     },
-    /// No broker confirmed the member's session or the queue's lease in time, so another member may have the record.
-    /// Only [`Received::keep_leased`](crate::Received::keep_leased) reports this.
-    #[error("offset {offset} of partition {partition} of {topic:?}: no broker has confirmed the lease in time")]
-    Unconfirmed {
+    /// An operator has skipped the record, which is not delivered again.
+    #[error("offset {offset} of partition {partition} of {topic:?}: an operator has skipped the record")]
+    Skipped {
         /// The topic.
         topic: String,
         /// The partition.
