@@ -139,6 +139,20 @@ impl ConsumerGroup {
         if has_missed_epoch && heartbeat.owned.is_none() { member.epoch } else { heartbeat.epoch }
     }
 
+    /// Adds a member's assignment to the partitions that it lists with all other fields, and returns whether any lacked.
+    ///
+    /// In such a heartbeat, librdkafka lists the assignment that it last acknowledged, while it may be about to read a
+    /// newer one. So that list must not confirm a revocation that the same heartbeat starts.
+    pub fn complete_list(&self, heartbeat: &mut Heartbeat) -> bool {
+        let repeats_all_fields = heartbeat.epoch > Heartbeat::JOIN && heartbeat.rebalance_timeout_ms.is_some();
+        let Ok(number) = heartbeat.identity.find(self.identities()) else { return false };
+        let Some(owned) = heartbeat.owned.as_mut().filter(|_| repeats_all_fields) else { return false };
+
+        let listed = owned.len();
+        owned.extend(self.assignment(number));
+        owned.len() > listed
+    }
+
     /// The response to a heartbeat that would change nothing; `None` if it must be proposed.
     ///
     /// # Errors

@@ -129,23 +129,6 @@ impl Timers {
         }
     }
 
-    /// Removes a heartbeat's empty list of partitions if the member may be about to read some.
-    ///
-    /// Until librdkafka has looked up the topics of its first partitions, it repeats all fields and lists none. Such a
-    /// list must not confirm a revocation that the same heartbeat starts, or two members would read the partitions.
-    /// A later list confirms it, and [`asks_for_partitions`](Self::asks_for_partitions) makes sure that one comes.
-    pub fn drop_doubtful_list(&mut self, group: &GroupName, heartbeat: &mut Heartbeat) {
-        let member = self.groups.get_mut(group).and_then(|it| it.members.get_mut(&heartbeat.identity.member_id));
-        let Some(MemberTimers { connection, revocation: None, .. }) = member else { return };
-
-        let repeats_all_fields = heartbeat.epoch > Heartbeat::JOIN && heartbeat.rebalance_timeout_ms.is_some();
-        let lists_none = heartbeat.owned.as_ref().is_some_and(BTreeSet::is_empty);
-        if repeats_all_fields && lists_none {
-            heartbeat.owned = None;
-            connection.has_listed = false;
-        }
-    }
-
     /// Whether to ask a member to list its partitions. A member that has listed them on its connection is not asked.
     ///
     /// The response that assigned a partition may have been lost with the member's previous connection. If that
@@ -164,6 +147,13 @@ impl Timers {
             connection.has_listed = true;
         }
         asks
+    }
+
+    /// Lets [`asks_for_partitions`](Self::asks_for_partitions) ask a member again, whose last list did not count.
+    pub fn forget_list(&mut self, group: &GroupName, member_id: &str) {
+        if let Some(member) = self.groups.get_mut(group).and_then(|timers| timers.members.get_mut(member_id)) {
+            member.connection.has_listed = false;
+        }
     }
 
     /// When a member last sent a request.

@@ -26,8 +26,6 @@ struct Client {
     reading: BTreeSet<PartitionKey>,
     must_report: bool,
     must_repeat: bool,
-    /// The next heartbeat leaves before the client starts to read its first partitions, as librdkafka's can.
-    is_list_stale: bool,
     /// A lost response ends one.
     connection: u32,
 }
@@ -59,9 +57,6 @@ impl Model {
         if heartbeat.owned.is_some() || client.must_report {
             heartbeat.owned = Some(client.reading.clone());
         }
-        if std::mem::take(&mut client.is_list_stale) {
-            heartbeat.owned = Some(BTreeSet::new());
-        }
         self.send(index, heartbeat, is_response_lost);
     }
 
@@ -69,7 +64,6 @@ impl Model {
         let client = &mut self.clients[index];
         let timeouts = Timeouts { gathering: Duration::ZERO, consumer_session: Duration::from_secs(45) };
         self.timers.update(&self.world.shard, |_| timeouts, self.now);
-        self.timers.drop_doubtful_list(&self.world.name, &mut heartbeat);
         let is_asked = self.timers.asks_for_partitions(&self.world.name, &heartbeat, &client.connection.to_string());
         client.connection += u32::from(is_response_lost);
         client.must_repeat = if is_response_lost { client.must_repeat || self.repeats } else { is_asked };
@@ -77,6 +71,9 @@ impl Model {
             return;
         }
         client.must_report &= is_response_lost;
+        if Group::consumer(self.world.group()).is_ok_and(|group| group.complete_list(&mut heartbeat)) {
+            self.timers.forget_list(&self.world.name, &heartbeat.identity.member_id);
+        }
         heartbeat.epoch = Group::consumer(self.world.group()).map_or(client.epoch, |group| group.epoch_of(&heartbeat));
         let response = self.world.heartbeat(heartbeat);
         match response {
@@ -171,18 +168,19 @@ fn settle(model: &mut Model) {
 }
 
 #[test]
-fn a_list_from_before_the_first_assignment_confirms_no_revocation() {
-    let mut model = Model::new(Assignor::Range, false);
-    model.heartbeat(0, false);
-    model.heartbeat(2, false);
+fn a_list_from_before_an_assignment_confirms_no_revocation() {
+    for stale in [BTreeSet::new(), BTreeSet::from([key(0, 0)])] {
+        let mut model = Model::new(Assignor::Range, false);
+        model.heartbeat(0, false);
+        model.heartbeat(2, false);
 
-    model.clients[0].must_repeat = true;
-    model.clients[0].is_list_stale = true;
-    model.heartbeat(0, false);
-    model.heartbeat(2, false);
-    assert_eq!(model.clients[2].reading, BTreeSet::new());
+        let full = subscribe("a", SUBSCRIPTIONS[0]);
+        model.send(0, Heartbeat { epoch: model.clients[0].epoch, owned: Some(stale), ..full }, false);
+        model.heartbeat(2, false);
+        assert_eq!(model.clients[2].reading, BTreeSet::new());
 
-    settle(&mut model);
+        settle(&mut model);
+    }
 }
 
 #[test]

@@ -60,8 +60,6 @@ pub async fn heartbeat(
     }
     subscribed?;
 
-    led.shard.kafka_timers().lock().drop_doubtful_list(&led.name, &mut heartbeat);
-
     // A response may have been lost with the member's previous connection. The member must then list its partitions.
     let address = context.remote_address.as_deref().unwrap_or_default();
     if led.shard.kafka_timers().lock().asks_for_partitions(&led.name, &heartbeat, address) {
@@ -69,6 +67,7 @@ pub async fn heartbeat(
         return Err(Refusal::new(Reason::NoLeader, "send a heartbeat with the member's partitions").into());
     }
 
+    complete_list(&led, &mut heartbeat);
     let answer = answer_without_change(&led, &mut heartbeat)?;
     let resubscribes = answer.is_none() && heartbeat.epoch > Heartbeat::JOIN && heartbeat.topics.is_some();
     let reply = match answer {
@@ -82,6 +81,15 @@ pub async fn heartbeat(
         tokio::time::sleep(SUBSCRIPTION_DELAY.min(interval / 10)).await;
     }
     Ok(Answered { member_id, reply, interval })
+}
+
+/// Keeps a stale list from releasing partitions. A member that never takes them sees no change when they are revoked,
+/// so it may have to be asked for another list.
+fn complete_list(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) {
+    let was_stale = Group::consumer(led.shard.read().group(&led.name)).is_ok_and(|it| it.complete_list(heartbeat));
+    if was_stale {
+        led.shard.kafka_timers().lock().forget_list(&led.name, &heartbeat.identity.member_id);
+    }
 }
 
 /// The reply from the applied state; `None` if the heartbeat changes the group, and must be proposed. Also corrects the
