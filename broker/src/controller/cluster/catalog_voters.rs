@@ -172,7 +172,7 @@ impl CatalogVoters {
 /// survive no failure anyway, so a new cluster grows to that number without waiting.
 fn needs_new_reports(voters: &BTreeSet<NodeId>, wanted: &BTreeSet<NodeId>, up: &BTreeSet<NodeId>) -> bool {
     let loses_running_voter = voters.difference(wanted).any(|voter| up.contains(voter));
-    let grows = voters.len() >= VOTERS_MIN && wanted.len() > voters.len();
+    let grows = wanted.len() > voters.len().max(VOTERS_MIN);
     loses_running_voter || grows
 }
 
@@ -224,6 +224,7 @@ mod tests {
             (nodes(&[1, 2, 3]), nodes(&[1, 4, 5]), nodes(&[1, 2, 3, 4, 5]), true),
             (nodes(&[1, 2, 3]), nodes(&[1, 2, 4]), nodes(&[1, 2, 4]), false),
             (nodes(&[1]), nodes(&[1, 2, 3]), nodes(&[1, 2, 3]), false),
+            (nodes(&[1]), nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2, 3, 4, 5]), true),
         ] {
             assert_eq!(needs_new_reports(&voters, &wanted, &up), waits, "{voters:?} to {wanted:?}");
         }
