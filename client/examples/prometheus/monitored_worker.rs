@@ -75,14 +75,17 @@ mod tests {
         let broker = TestBroker::start();
         let client = broker.client().await;
         client.ensure_topic("orders", TopicOptions::default()).await?;
-        client.producer("orders").build().await?.send_and_wait("nonsense").await?;
 
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        tokio::spawn(serve(client, listener, std::future::pending::<()>()));
+        tokio::spawn(serve(client.clone(), listener, std::future::pending::<()>()));
 
         let checks = async {
-            for text in ["busbar_client_consumer_lag{", "busbar_client_dead_lettered_messages_total{", "\"reject\""] {
+            // The client keeps the provider that is set at its first measurement, so the producer waits for `serve`.
+            wait_for(address, "/metrics", "busbar_client_consumer_lag{").await?;
+            client.producer("orders").build().await?.send_and_wait("nonsense").await?;
+
+            for text in ["busbar_client_dead_lettered_messages_total{", "\"reject\""] {
                 wait_for(address, "/metrics", text).await?;
             }
             wait_for(address, "/health", "200 OK").await?;
