@@ -3,15 +3,22 @@
 //! Another history is what a second copy of the same cluster has uploaded, such as one started from copied disks. A
 //! cluster that finds such objects stops writing to the bucket until an operator chooses which copy to keep.
 
-use anyhow::bail;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
 use serde::Serialize;
 
 use super::CommonArgs;
 use crate::output::printable;
 
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
+const UNFINISHED: &str = "the take-over has begun, but may not have set all of the other history aside. Before you \
+                          export that history, repeat `busbar cluster upload` until it succeeds";
+
 #[derive(clap::Args)]
 pub(super) struct TakeOverArgs {
-    /// Take over. Without this flag, the command only says whether there is another history
+    /// Take over, and wait up to 10m until the bucket is current. Without this flag, the command only says whether
+    /// there is another history
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -30,6 +37,14 @@ pub(super) async fn run(args: TakeOverArgs) -> anyhow::Result<()> {
     let other_history = if args.yes { restores.take_over().await? } else { restores.other_history().await? };
     let is_stopped = other_history.is_some() && !args.yes;
     let report = Report { taken_over: other_history.is_some() && args.yes, other_history };
+
+    // Each Raft group sets the other history aside with its next upload. An export before that would lack records.
+    if report.taken_over {
+        let uploads = restores.upload_all(UPLOAD_TIMEOUT).await.context(UNFINISHED)?;
+        if let Some(pending) = uploads.pending.first() {
+            bail!("{UNFINISHED}: {}", printable(&format!("{}: {}", pending.name, pending.cause)));
+        }
+    }
     args.common.output.print(&report, text)?;
 
     if is_stopped {

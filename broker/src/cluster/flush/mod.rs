@@ -269,7 +269,7 @@ impl<'a> Flush<'a> {
         let ends = goal.high_watermarks.iter().zip(&report.uploaded_ends);
         let offsets = ends.map(|(wanted, uploaded)| wanted.saturating_sub(*uploaded)).sum();
         // `has_publishes` means that an admitted publish still awaits its response, and so may add records. A manifest
-        // is unfit if it is missing, lists lost objects or still has deleted records, and during a restore.
+        // is unfit if it is missing, lists lost objects or has deleted records, and during a restore or take-over.
         let is_draining = is_closed && report.has_publishes;
         let has_gap = offsets > 0 || is_draining || report.is_manifest_unfit;
         has_gap.then_some(Gap { offsets: Some(offsets), obstacle })

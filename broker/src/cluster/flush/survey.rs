@@ -81,7 +81,7 @@ pub(crate) fn respond(node: &LocalNode, request: &DescribeUploadsRequest) -> Des
 
     let mut sets = node.replicas.sets();
     sets.retain(|set| set.config().remote.is_enabled && topic.is_none_or(|topic| topic == set.topic()));
-    let mut groups: Vec<_> = sets.iter().map(describe_records).collect();
+    let mut groups: Vec<_> = sets.iter().map(|set| describe_records(node, set)).collect();
     if topic.is_none() {
         groups.push(describe_backups(node, node.catalog.group()));
         groups.extend(node.replicas.shards().iter().map(|shard| describe_backups(node, shard.group())));
@@ -107,7 +107,7 @@ fn follow(node: &LocalNode, order: &FlushOrder) {
 
     for set in order.hurried_groups.iter().filter_map(local_set) {
         // A request to an idle uploader would stay, and cause a small upload of the next record.
-        let has_work = set.has_records_to_upload() || set.remote().is_manifest_outdated(&set.bounds());
+        let has_work = set.has_records_to_upload() || needs_manifest(node, &set);
         if has_work && set.require_leading().is_ok() {
             set.remote().hurry();
         }
@@ -126,7 +126,7 @@ fn follow(node: &LocalNode, order: &FlushOrder) {
     }
 }
 
-fn describe_records(set: &Arc<PartitionSet>) -> GroupUploads {
+fn describe_records(node: &LocalNode, set: &Arc<PartitionSet>) -> GroupUploads {
     // `has_publishes` and `mark` are read before the high watermarks, which must cover every finished publish and every
     // record that the mark counts.
     let has_publishes = set.has_publishes();
@@ -140,9 +140,20 @@ fn describe_records(set: &Arc<PartitionSet>) -> GroupUploads {
     let committed = set.group().machine().read().partitions().find_map(|(_, state)| state.remote()?.manifest);
     let manifest = committed.map(|id| id.to_string()).unwrap_or_default();
 
-    let is_manifest_unfit = set.config().remote.is_restoring || set.remote().is_manifest_outdated(&set.bounds());
+    let is_manifest_unfit = set.config().remote.is_restoring || needs_manifest(node, set);
     let obstacle = find_obstacle(set).unwrap_or_default();
     GroupUploads { has_publishes, mark, manifest, is_manifest_unfit, obstacle, ..report }
+}
+
+/// Whether the bucket is not current even without new records: the manifest is outdated, or another history of the
+/// cluster may be in the group's directory, until a take-over has been ordered and carried out there.
+fn needs_manifest(node: &LocalNode, set: &PartitionSet) -> bool {
+    let take_overs = set.group().machine().read().partitions().next().map(|(_, state)| state.lineage().take_overs());
+    let awaits_take_over = node.catalog.read(|catalog| {
+        let bucket = catalog.bucket();
+        bucket.other_history.is_some() || take_overs.is_some_and(|done| done < bucket.take_overs)
+    });
+    awaits_take_over || set.remote().is_manifest_outdated(&set.bounds())
 }
 
 /// Why a leader can't upload all that the group has.

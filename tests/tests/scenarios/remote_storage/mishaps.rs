@@ -173,9 +173,14 @@ async fn start_from_old_disks(site: &mut Site, backups: &Path) -> anyhow::Result
     wait_until_stopped(&site.busbar).await?;
     ensure!(site.metric("busbar_remote_other_history").await? > 0.0);
     site.busbar.text(&["cluster", "take-over-bucket", "--yes"]).await?;
+    check_lost_history(site).await?;
     site.wait_for(OFFLOADED, "local_start").await?;
     site.wait_for_heartbeats(7).await?;
     check_records(&site.busbar, OFFLOADED, &lines([0..100, 1000..1300])).await?;
+    check_lost_history(site).await
+}
+
+async fn check_lost_history(site: &Site) -> anyhow::Result<()> {
     let mut exported = String::new();
     for line in site.log(&["export", "--topic", OFFLOADED, "--diverged"]).await?.lines() {
         exported += serde_json::from_str::<Value>(line)?["value"].as_str().context("a record has no value")?;

@@ -1,6 +1,6 @@
 //! A bucket that loses objects, or has another history.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_broker::{
     config::Millis,
@@ -143,6 +143,34 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     assert!(!is_stopped(&world));
     world.bucket.objects.lock().remove(diverged);
     until("the lost record is swept", || !world.bucket_has("lost record")).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_upload_after_a_take_over_waits_for_a_group_without_new_records() {
+    let world = backed_up(1, Cleanup::Delete).await;
+    let upload = async |world: &World| {
+        let response = world.node.broker().uploads.upload_all(&CONTEXT, Duration::from_mins(1)).await.unwrap();
+        assert!(response.is_current, "{response:?}");
+    };
+    world.publish(0..4).await;
+    upload(&world).await;
+    let (world, old) = back_up(world).await;
+    let shared = world.bucket.objects.lock().clone();
+    world.publish(4..5).await;
+    upload(&world).await;
+    world.node.shutdown().await;
+    // With the old disks' manifest in place, the group seems to be uploaded.
+    world.bucket.objects.lock().extend(shared);
+
+    let mut config = world.config;
+    config.retention.check_interval_ms = Millis::new(3_600_000);
+    let world = World::open(old, config, world.buckets).await.leading().await;
+    until("it has stopped", || is_stopped(&world)).await;
+    world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
+    upload(&world).await;
+
+    assert!(world.paths("/diverged/").len() == 1, "{:?}", world.paths("/"));
     world.node.shutdown().await;
 }
 
