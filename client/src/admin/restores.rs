@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::ops;
+use busbar_proto::{Reason, Refusal, ops};
 use futures::TryFutureExt as _;
 
 use crate::{
@@ -82,27 +82,48 @@ impl Restores {
     /// The catalog has no quorum.
     pub async fn other_history(&self) -> Result<Option<String>, ClientError> {
         let dry_run = true;
-        self.ask_to_take_over(dry_run).await
+        self.ask_to_take_over(dry_run).await.map(evidence)
     }
 
     /// Lets this cluster write to its bucket again. What the other history has written is set aside, and stays
     /// readable. If another copy of the cluster is running, stop that copy first. Returns what [`Self::other_history`]
-    /// returned before the take-over.
+    /// returned before the take-over. To read the other history next, use [`Self::take_over_and_wait`].
     ///
     /// # Errors
     /// The catalog has no quorum.
     pub async fn take_over(&self) -> Result<Option<String>, ClientError> {
         let dry_run = false;
-        self.ask_to_take_over(dry_run).await
+        self.ask_to_take_over(dry_run).await.map(evidence)
     }
 
-    async fn ask_to_take_over(&self, dry_run: bool) -> Result<Option<String>, ClientError> {
+    /// Like [`Self::take_over`], and waits up to `timeout` until all of the other history is set aside. A repeated call
+    /// returns `None`, and waits again. With brokers before release 0.6.0, it does not wait.
+    ///
+    /// # Errors
+    /// As [`Self::take_over`] and [`Self::upload_all`]; [`Reason::OutcomeUnknown`] if the bucket is not current yet. An
+    /// error does not stop a take-over that has begun, so repeat the call.
+    pub async fn take_over_and_wait(&self, timeout: Duration) -> Result<Option<String>, ClientError> {
+        let dry_run = false;
+        let response = self.ask_to_take_over(dry_run).await?;
+        if !response.has_taken_over {
+            return Ok(evidence(response));
+        }
+
+        // Each Raft group sets the other history aside with its next upload.
+        let uploads = self.upload_all(timeout).await?;
+        if let Some(pending) = uploads.pending.first() {
+            let message = format!("the take-over is not finished: {}: {}", pending.name, pending.cause);
+            return Err(ClientError::Refused(Refusal::new(Reason::OutcomeUnknown, message)));
+        }
+        Ok(evidence(response))
+    }
+
+    async fn ask_to_take_over(&self, dry_run: bool) -> Result<ops::TakeOverBucketResponse, ClientError> {
         let mut request = ops::TakeOverBucketRequest::default();
         request.dry_run = dry_run;
         let repeat = if dry_run { Repeat::Safe } else { Repeat::Unsent };
         let call = Call { what: "take over the bucket", repeat, timeout: self.cluster.request_timeout };
-        let evidence = self.call(call, &request).await?.other_history;
-        Ok((!evidence.is_empty()).then_some(evidence))
+        self.call(call, &request).await
     }
 
     /// Uploads the records of all topics with remote storage, the groups' offsets and the catalog, and waits up to
@@ -132,4 +153,9 @@ impl Restores {
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
         self.cluster.call(call, |channel| request.send(channel).map_err(|it| explain_old_broker(call, it))).await
     }
+}
+
+/// The object of another history that a response names.
+fn evidence(response: ops::TakeOverBucketResponse) -> Option<String> {
+    Some(response.other_history).filter(|name| !name.is_empty())
 }

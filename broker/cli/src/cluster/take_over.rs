@@ -12,8 +12,7 @@ use super::CommonArgs;
 use crate::output::printable;
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
-const UNFINISHED: &str = "the take-over has begun, but may not have set all of the other history aside. Before you \
-                          export that history, repeat `busbar cluster upload` until it succeeds";
+const UNFINISHED: &str = "repeat this command until it succeeds, before you export the other history";
 
 #[derive(clap::Args)]
 pub(super) struct TakeOverArgs {
@@ -34,17 +33,13 @@ struct Report {
 pub(super) async fn run(args: TakeOverArgs) -> anyhow::Result<()> {
     args.common.server.name_cluster();
     let restores = args.common.server.connect().await?.admin().restores();
-    let other_history = if args.yes { restores.take_over().await? } else { restores.other_history().await? };
+    let other_history = if args.yes {
+        restores.take_over_and_wait(UPLOAD_TIMEOUT).await.context(UNFINISHED)?
+    } else {
+        restores.other_history().await?
+    };
     let is_stopped = other_history.is_some() && !args.yes;
     let report = Report { taken_over: other_history.is_some() && args.yes, other_history };
-
-    // Each Raft group sets the other history aside with its next upload. An export before that would lack records.
-    if report.taken_over {
-        let uploads = restores.upload_all(UPLOAD_TIMEOUT).await.context(UNFINISHED)?;
-        if let Some(pending) = uploads.pending.first() {
-            bail!("{UNFINISHED}: {}", printable(&format!("{}: {}", pending.name, pending.cause)));
-        }
-    }
     args.common.output.print(&report, text)?;
 
     if is_stopped {

@@ -10,6 +10,7 @@ use futures::future::join_all;
 
 use crate::{
     cluster::{LocalNode, uploads},
+    controller::remote::awaits_take_over,
     partition::{PartitionSet, remote::RemoteJob},
     raft::GroupHandle,
 };
@@ -146,14 +147,9 @@ fn describe_records(node: &LocalNode, set: &Arc<PartitionSet>) -> GroupUploads {
 }
 
 /// Whether the bucket is not current even without new records: the manifest is outdated, or another history of the
-/// cluster may be in the group's directory, until a take-over has been ordered and carried out there.
+/// cluster may be in the group's directory.
 fn needs_manifest(node: &LocalNode, set: &PartitionSet) -> bool {
-    let take_overs = set.group().machine().read().partitions().next().map(|(_, state)| state.lineage().take_overs());
-    let awaits_take_over = node.catalog.read(|catalog| {
-        let bucket = catalog.bucket();
-        bucket.other_history.is_some() || take_overs.is_some_and(|done| done < bucket.take_overs)
-    });
-    awaits_take_over || set.remote().is_manifest_outdated(&set.bounds())
+    awaits_take_over(node, set) || set.remote().is_manifest_outdated(&set.bounds())
 }
 
 /// Why a leader can't upload all that the group has.

@@ -238,6 +238,11 @@ pub(super) fn first_epoch_of_term(set: &PartitionSet) -> u64 {
     set.group().leadership().term.get().saturating_mul(EPOCHS_PER_TERM)
 }
 
+/// Whether a group's directory may have another history, until a take-over has been ordered and carried out there.
+pub(crate) fn awaits_take_over(node: &LocalNode, set: &PartitionSet) -> bool {
+    require_not_stopped(node).is_err() || History::new(node, Owner::Set(set)).is_take_over_due()
+}
+
 /// Fails if any node has met another history. Returns the number of take-overs.
 pub(super) fn require_not_stopped(node: &LocalNode) -> Result<u64, RemoteError> {
     node.catalog.read(|catalog| match &catalog.bucket().other_history {

@@ -137,12 +137,15 @@ impl RestoreHandler {
         self.authorizer.catch_up().await?;
         let standing = self.node.catalog.read(|catalog| catalog.bucket().clone());
         let mut response = ops::TakeOverBucketResponse::default();
+        let has_bucket = self.node.config.remote.url.is_some();
+        response.has_taken_over = has_bucket && standing.take_overs > 0;
         let Some(evidence) = standing.other_history else { return Ok(response) };
 
         if !is_dry_run {
             let command = Command::Bucket(BucketCommand::TakeOver { take_overs: standing.take_overs });
             let submitted = self.node.catalog.submit(command);
             let _: Outcome = self.authorizer.audit().record(context, "bucket.take_over", &evidence, submitted).await?;
+            response.has_taken_over = has_bucket;
         }
         response.other_history = evidence;
         Ok(response)

@@ -167,7 +167,10 @@ async fn an_upload_after_a_take_over_waits_for_a_group_without_new_records() {
     config.retention.check_interval_ms = Millis::new(3_600_000);
     let world = World::open(old, config, world.buckets).await.leading().await;
     until("it has stopped", || is_stopped(&world)).await;
-    world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
+    let take_over = async |is_dry_run| world.node.broker().restores.take_over(&CONTEXT, is_dry_run).await.unwrap();
+    assert!(!take_over(true).await.has_taken_over);
+    assert!(take_over(false).await.has_taken_over);
+    assert!(take_over(false).await.has_taken_over, "a repeated call must wait for the upload, too");
     upload(&world).await;
 
     assert!(world.paths("/diverged/").len() == 1, "{:?}", world.paths("/"));
