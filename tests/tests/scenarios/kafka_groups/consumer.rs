@@ -3,7 +3,10 @@
 use anyhow::ensure;
 use busbar_kafka::{
     ErrorCode,
-    messages::{ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, incremental_alter_configs::*},
+    messages::{
+        ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+        incremental_alter_configs::*,
+    },
 };
 use busbar_tests::wait::eventually;
 
@@ -117,4 +120,41 @@ async fn a_group_grows_beyond_512_members_and_its_coordinator_assigns() -> anyho
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_stale_list_of_partitions_releases_none_to_another_member() -> anyhow::Result<()> {
+    let (cluster, _) = start(1).await?;
+    let group = Group::new(&cluster, "g");
+    let partitions_of = |response: &ConsumerGroupHeartbeatResponse| -> usize {
+        response.assignment.iter().flat_map(|it| &it.topic_partitions).map(|topic| topic.partitions.len()).sum()
+    };
+    let all_fields = |member: &str, member_epoch| ConsumerGroupHeartbeatRequest {
+        member_epoch,
+        rebalance_timeout_ms: 600_000,
+        ..join_request("g", member, "orders")
+    };
+    let a = eventually(LIMIT, "the first member has all partitions", || async {
+        let response = group.call(1, all_fields("a", 0)).await?;
+        ensure!(partitions_of(&response) == 4, "{response:?}");
+        Ok(response)
+    })
+    .await?;
+    let b = group.call(1, all_fields("b", 0)).await?;
+
+    // librdkafka repeats all fields with the list that it last acknowledged, here an empty one.
+    let revoked = eventually(LIMIT, "half of the partitions are revoked", || async {
+        let response = group.call(1, all_fields("a", a.member_epoch)).await?;
+        ensure!(partitions_of(&response) == 2, "{response:?}");
+        Ok(response)
+    })
+    .await?;
+    ensure!(revoked.member_epoch == a.member_epoch, "the stale list has ended the revocation");
+    let b = group.call(1, all_fields("b", b.member_epoch)).await?;
+    ensure!(b.error_code.is_ok() && partitions_of(&b) == 0, "{b:?}");
+
+    let confirmation = ConsumerGroupHeartbeatRequest { rebalance_timeout_ms: -1, ..all_fields("a", a.member_epoch) };
+    ensure!(group.call(1, confirmation).await?.member_epoch > a.member_epoch);
+    ensure!(partitions_of(&group.call(1, all_fields("b", b.member_epoch)).await?) == 2);
+    cluster.finish().await
 }
