@@ -11,13 +11,14 @@ use serde_json::Value;
 
 use crate::command_reference::{documents, help};
 
-/// Each file has what its release added. The last one has the keys that `-o json` printed in 0.5.0.
+/// Each file has what its release added. The keys that `-o json` printed in 0.5.0 have a file of their own.
 const RELEASED: &str = concat!(
     include_str!("../../released/interface-0.2.0.txt"),
     include_str!("../../released/interface-0.3.0.txt"),
     include_str!("../../released/interface-0.4.0.txt"),
     include_str!("../../released/interface-0.5.0.txt"),
-    include_str!("../../released/interface-0.5.0-output.txt")
+    include_str!("../../released/interface-0.5.0-output.txt"),
+    include_str!("../../released/interface-0.6.0.txt")
 );
 
 #[tokio::test]
