@@ -3,7 +3,10 @@
 use std::{ops::Deref, sync::Arc, time::Duration};
 
 use busbar_env::util::erased::Erased;
-use busbar_machine::catalog::{Catalog, FeatureLevel};
+use busbar_machine::{
+    catalog::{Catalog, FeatureLevel},
+    remote::Lineage,
+};
 use busbar_peer::leaders::NamedListener;
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
 use busbar_storage::{LogEngine, vfs::Vfs};
@@ -166,6 +169,11 @@ impl LocalNode {
     pub(crate) fn remote_dir(&self) -> Dir {
         let cluster_id = self.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
         self.remote.own_dir(self.config.remote.url.as_deref().unwrap_or_default(), &cluster_id.unwrap_or_default())
+    }
+
+    /// Whether the operator has taken the bucket over, and no writer has carried that out in the lineage's directory.
+    pub(crate) fn is_take_over_due(&self, lineage: &Lineage) -> bool {
+        lineage.take_overs() < self.catalog.read(|catalog| catalog.bucket().take_overs)
     }
 
     /// The addresses of a registered node.

@@ -10,7 +10,6 @@ use futures::future::join_all;
 
 use crate::{
     cluster::{LocalNode, uploads},
-    controller::remote::awaits_take_over,
     partition::{PartitionSet, remote::RemoteJob},
     raft::GroupHandle,
 };
@@ -147,9 +146,12 @@ fn describe_records(node: &LocalNode, set: &Arc<PartitionSet>) -> GroupUploads {
 }
 
 /// Whether the bucket is not current even without new records: the manifest is outdated, or another history of the
-/// cluster may be in the group's directory.
+/// cluster may be in the group's directory, until a take-over has been ordered and carried out there.
 fn needs_manifest(node: &LocalNode, set: &PartitionSet) -> bool {
-    awaits_take_over(node, set) || set.remote().is_manifest_outdated(&set.bounds())
+    let has_other_history = node.catalog.read(|catalog| catalog.bucket().other_history.is_some());
+    let lineage = set.group().machine().read().partitions().next().map(|(_, state)| state.lineage().clone());
+    let awaits_take_over = has_other_history || lineage.is_some_and(|lineage| node.is_take_over_due(&lineage));
+    awaits_take_over || set.remote().is_manifest_outdated(&set.bounds())
 }
 
 /// Why a leader can't upload all that the group has.

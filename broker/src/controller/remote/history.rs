@@ -93,8 +93,7 @@ impl<'a> History<'a> {
 
     /// Whether the operator has taken over, and no writer has carried that out here.
     pub(super) fn is_take_over_due(&self) -> bool {
-        let ordered = self.node.catalog.read(|catalog| catalog.bucket().take_overs);
-        self.lineage().take_overs() < ordered
+        self.node.is_take_over_due(&self.lineage())
     }
 
     /// Begins a writer, with an epoch above `floor` and above every listed or announced epoch. Another history's names
@@ -236,11 +235,6 @@ impl<'a> History<'a> {
 /// The lowest epoch of a group's writers in its current term.
 pub(super) fn first_epoch_of_term(set: &PartitionSet) -> u64 {
     set.group().leadership().term.get().saturating_mul(EPOCHS_PER_TERM)
-}
-
-/// Whether a group's directory may have another history, until a take-over has been ordered and carried out there.
-pub(crate) fn awaits_take_over(node: &LocalNode, set: &PartitionSet) -> bool {
-    require_not_stopped(node).is_err() || History::new(node, Owner::Set(set)).is_take_over_due()
 }
 
 /// Fails if any node has met another history. Returns the number of take-overs.

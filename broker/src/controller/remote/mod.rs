@@ -43,7 +43,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_machine::{catalog::Durability, partition::PartitionMachine, remote::ObjectId};
 use busbar_proto::{Refusal, Term};
 
-pub(crate) use self::history::awaits_take_over;
 use crate::{
     cluster::LocalNode,
     env::{BucketError, Tasks},

@@ -151,7 +151,8 @@ async fn a_stale_list_of_partitions_releases_none_to_another_member() -> anyhow:
     .await?;
     ensure!(revoked.member_epoch == a.member_epoch, "the stale list has ended the revocation");
     let b = group.call(1, all_fields("b", b.member_epoch)).await?;
-    ensure!(b.error_code.is_ok() && partitions_of(&b) == 0, "{b:?}");
+    ensure!(b.error_code.is_ok(), "{b:?}");
+    ensure!(partitions_of(&b) == 0, "{b:?}");
 
     let confirmation = ConsumerGroupHeartbeatRequest { rebalance_timeout_ms: -1, ..all_fields("a", a.member_epoch) };
     ensure!(group.call(1, confirmation).await?.member_epoch > a.member_epoch);
