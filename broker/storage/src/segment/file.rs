@@ -265,7 +265,7 @@ impl Segment {
         let mut points = self.read_points(store, end.bytes).unwrap_or_default();
         let has_too_few_points = (points.len() as u64) < self.points_min(store, &end);
         if has_too_few_points || !self.is_index_of(&points, &*file)? {
-            points = self.rebuild_points(store, &*file, end.bytes)?;
+            points = self.rebuild_points(store, &*file, &end)?;
         }
 
         let (positions, direct_reads) = Default::default();
@@ -329,18 +329,24 @@ impl Segment {
         &self,
         store: &SegmentStore,
         file: &dyn VfsFile,
-        end: u64,
+        end: &SegmentEnd,
     ) -> Result<Vec<IndexPoint>, SegmentError> {
         tracing::warn!(segment = %self.path.display(), "index is missing or damaged, rebuilding it in memory");
         let start = Cursor { chain: None, ..self.start() };
         let mut indexer = IndexBuilder::new(store.options.index_interval_bytes, start.pos, 0, i64::MIN);
         let mut points = Vec::new();
-        let mut scanner = self.scan(file, start, end);
+        let mut scanner = self.scan(file, start, end.bytes);
+        let mut expected_index = self.first;
 
-        while scanner.pos() < end {
+        while scanner.pos() < end.bytes {
             match scanner.next()? {
                 Found::Frame(read, _) | Found::BadPayload(read) => {
                     let head = read.head;
+                    if head.index != expected_index {
+                        indexer.pass_unreadable(head.mark, end.max_time_ms);
+                    }
+                    expected_index = head.index.saturating_add(1);
+
                     let point = indexer.pass(head.index, scanner.found_at(), head.mark, head.time_ms);
                     points.extend(point);
                 }

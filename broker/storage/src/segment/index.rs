@@ -4,8 +4,8 @@
 //!  file: points of 40 bytes, one after the other
 //!   0 index u64 · 8 pos u64 · 16 mark u64 · 24 max time i64 · 32 crc u32 of (segment seed, bytes 0..32) · 36 zero u32
 //! ```
-//! `mark` and `max time` describe the entries *before* `index`. So a forward scan from the last point at or below the
-//! search key always finds the result.
+//! `mark` and `max time` are upper bounds for the entries *before* `index`. So a forward scan from the last point at
+//! or below the search key always finds the result.
 //!
 //! A point is a hint that the frame at `pos` must confirm, and any subset of the points is a valid index. So the file
 //! is synced only when its segment is sealed, points with a bad crc are skipped, and a lost index is rebuilt by a scan.
@@ -84,6 +84,13 @@ impl IndexBuilder {
         self.mark = mark;
         self.max_time_ms = self.max_time_ms.max(time_ms);
         point
+    }
+
+    /// Records entries that can't be read, by upper bounds of their marks and times. With values that are too low, a
+    /// search would begin after those entries, and a reader would skip their records.
+    pub(crate) fn pass_unreadable(&mut self, mark: u64, max_time_ms: i64) {
+        self.mark = mark;
+        self.max_time_ms = self.max_time_ms.max(max_time_ms);
     }
 }
 
