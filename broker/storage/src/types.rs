@@ -126,7 +126,7 @@ pub struct SegmentInfo {
     pub last_mark: u64,
     /// Bytes on disk.
     pub bytes: u64,
-    /// The largest `time_ms` of the segment's entries.
+    /// The largest `time_ms` of the segment's entries; `i64::MAX` if damage has made it unknown.
     pub last_time_ms: i64,
     /// True when no more entries will be added to the segment.
     pub sealed: bool,

@@ -28,7 +28,7 @@ impl Slot {
         Slot { term, mark, time_ms, tag: generation as u32, pos8: (pos / 8) as u32, len }
     }
 
-    /// The slot of an entry that is in no file. `mark` and `time_ms` are upper bounds.
+    /// The slot of an entry that is in no file. `mark` is an upper bound, and `time_ms` an estimate.
     pub(crate) fn lost(term: u64, mark: u64, time_ms: i64) -> Slot {
         Slot::new(0, 0, (term, mark, time_ms), 0)
     }
@@ -139,9 +139,8 @@ impl Slots {
         (at < self.run.len()).then(|| self.base + at as u64)
     }
 
-    /// First index from `from` on whose time is at least `time_ms`.
-    pub(crate) fn find_time(&self, from: u64, time_ms: i64) -> Option<u64> {
-        let skip = usize::try_from(from.saturating_sub(self.base)).ok()?;
-        self.iter().skip(skip).find(|(_, slot)| slot.time_ms >= time_ms).map(|(index, _)| index)
+    /// The slots from index `from` on.
+    pub(crate) fn iter_from(&self, from: u64) -> impl Iterator<Item = (u64, &Slot)> {
+        self.iter().skip(usize::try_from(from.saturating_sub(self.base)).unwrap_or(usize::MAX))
     }
 }

@@ -293,10 +293,8 @@ impl Segment {
 
     /// The fewest points that a complete index has. Two points are at most an interval plus one entry apart.
     fn points_min(&self, store: &SegmentStore, end: &SegmentEnd) -> u64 {
-        let indexed_bytes = match self.origin {
-            Origin::Journal { bytes, .. } if bytes > 0 => bytes, // other groups' frames need no points
-            _ => end.bytes.saturating_sub(self.start().pos),
-        };
+        // Other groups' frames need no points.
+        let indexed_bytes = self.origin.frame_bytes().unwrap_or(end.bytes.saturating_sub(self.start().pos));
         let distance_max = store.options.index_interval_bytes + store.options.max_payload_bytes() as u64;
         let entries_after_first = end.last.index.saturating_sub(self.first);
         (indexed_bytes / distance_max).min(entries_after_first) // an oversized entry still has only one point
@@ -388,18 +386,12 @@ impl Segment {
 
     /// The size on disk. For a promoted file, only this group's share.
     pub(crate) fn bytes(&self, store: &SegmentStore) -> io::Result<u64> {
-        match self.origin {
-            Origin::Journal { bytes, .. } if bytes > 0 => Ok(bytes),
-            _ => store.vfs.file_len(&self.path),
-        }
+        self.origin.frame_bytes().map_or_else(|| store.vfs.file_len(&self.path), Ok)
     }
 
     /// Like [`Segment::bytes`], computed from `end` without I/O.
     pub(crate) fn bytes_to(&self, end: &SegmentEnd, sealed: bool) -> u64 {
-        match self.origin {
-            Origin::Journal { bytes, .. } if bytes > 0 => bytes,
-            _ => end.bytes + if sealed { FOOTER } else { 0 },
-        }
+        self.origin.frame_bytes().unwrap_or(end.bytes + if sealed { FOOTER } else { 0 })
     }
 }
 

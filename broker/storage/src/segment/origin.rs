@@ -42,6 +42,14 @@ impl Origin {
         !end.promoted || *self != Origin::Written
     }
 
+    /// The total size of the group's frames in a promoted file, if its name has that size.
+    pub(crate) fn frame_bytes(&self) -> Option<u64> {
+        match *self {
+            Origin::Journal { bytes, .. } if bytes > 0 => Some(bytes),
+            _ => None,
+        }
+    }
+
     /// Parses a file name into the first index and the origin. Returns `None` for other files.
     pub(crate) fn parse(name: &str) -> Option<(u64, Origin)> {
         let name = name.strip_suffix(".log")?;

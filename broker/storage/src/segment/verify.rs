@@ -146,7 +146,10 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
     let mut found: Option<SegmentEnd> = None;
     let first = segment.first;
     let mut scanner = segment.scan(file, Cursor { chain: None, ..segment.start() }, len);
-    while scanner.pos() < len {
+
+    // In a promoted file, entries that were never committed may follow the segment's own.
+    let mut bytes_left = segment.origin.frame_bytes().unwrap_or(u64::MAX);
+    while scanner.pos() < len && bytes_left > 0 {
         let read = match scanner.next()? {
             Found::Frame(read, _) | Found::BadPayload(read) => read,
             Found::Bad => {
@@ -159,13 +162,19 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
             break; // the remains of the footer
         }
 
+        bytes_left = bytes_left.saturating_sub(head.size());
+
+        // An unreadable entry may have any time, and a search by time must not pass its segment.
+        let expected_index = found.map_or(first, |end| end.last.index.saturating_add(1));
+        let time_ms = if head.index == expected_index { head.time_ms } else { i64::MAX };
+
         let begin = || SegmentEnd { first_mark: head.mark, ..SegmentEnd::empty(first) };
         let end = found.get_or_insert_with(begin);
         end.bytes = scanner.pos();
         end.chain = read.crc;
         end.mark = head.mark;
         end.last = Position { term: head.term, index: head.index };
-        end.max_time_ms = end.max_time_ms.max(head.time_ms);
+        end.max_time_ms = end.max_time_ms.max(time_ms);
     }
 
     // If the truncation cut into the last payload, that entry is lost too.

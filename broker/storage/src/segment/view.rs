@@ -46,9 +46,13 @@ impl Deref for Segments {
 
 impl Segments {
     /// How many of the oldest segments a search for `time_ms` can pass. The last segment may still grow, and never
-    /// counts.
+    /// counts. The count ends before the first segment that a gap follows.
     pub(crate) fn count_before_time(&self, core: &Core, time_ms: i64) -> usize {
-        let max_time_of = |segment: &Segment| segment.end(&core.store).ok().map(|end| end.max_time_ms);
+        let max_time_of = |segment: &Segment| {
+            let end = segment.end(&core.store).ok()?;
+            let next = self.list.get(self.list.partition_point(|other| other.first <= segment.first))?;
+            (next.first <= end.last.index + 1).then_some(end.max_time_ms)
+        };
         let sealed_count = self.numbers.end.saturating_sub(1);
         self.list.count_before_time(time_ms, sealed_count, max_time_of).saturating_sub(self.numbers.start)
     }

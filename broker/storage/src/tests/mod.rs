@@ -22,5 +22,6 @@ mod repair;
 mod replica_tombstone;
 mod restart;
 mod rewrite;
+mod searches;
 mod shared_files;
 mod unreadable;

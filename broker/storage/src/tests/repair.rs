@@ -41,10 +41,14 @@ pub(super) fn peer() -> Arc<Peer> {
 
 /// A closed engine with several segments and a journal. Entries have about 900 bytes.
 pub(super) fn filled() -> SimVfs {
+    filled_with(intact())
+}
+
+pub(super) fn filled_with(entries: Vec<Entry>) -> SimVfs {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
-    for entry in intact() {
+    for entry in entries {
         let at = entry.position();
         log.append(vec![entry], Box::new(|_| ())).unwrap();
         log.save_committed(Some(at));
@@ -366,31 +370,4 @@ fn file_names_match_the_test_helpers() {
     assert!(segments.iter().all(|path| closed.contains(path)), "{closed:?}");
     let journals = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal")).count();
     assert!((segments.len() + 1..segments.len() + journals).contains(&closed.len()), "one file is active: {closed:?}");
-}
-
-/// An index that is rebuilt during damage knows nothing of the unreadable entries, and must not lead a search past them.
-#[test]
-fn a_search_finds_entries_that_were_unreadable_when_the_index_was_rebuilt() {
-    let whole = filled();
-    let path = &segments(&whole)[0];
-    let len = whole.content(path).unwrap().len() as u64;
-    for at in (0..len - 10_000).step_by(4096) {
-        for by_time in [false, true] {
-            let vfs = whole.fork();
-            vfs.damage(path, at, vec![0; 9000]);
-            vfs::Vfs::remove_file(&vfs, &path.with_extension("index")).unwrap();
-            let (engine, _) = open(&vfs);
-            engine.set_repair_source(peer());
-            let log = engine.group(GROUP).unwrap();
-
-            for entry in intact() {
-                let found = if by_time {
-                    driven(&engine, log.find_time(entry.time_ms))
-                } else {
-                    driven(&engine, log.find_mark(entry.mark - 1))
-                };
-                assert_eq!(found.unwrap(), Some(entry.index), "damage at byte {at}, by time: {by_time}");
-            }
-        }
-    }
 }

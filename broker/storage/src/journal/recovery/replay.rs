@@ -258,7 +258,7 @@ fn complete(
     for (index, slot) in entries.iter().map(|(index, slot)| (index, *slot)).chain([end_marker]) {
         let gap_start = from + slots.len() as u64;
         for lost in gap_start..index {
-            // Use the next entry's mark and time as upper bounds, so that a search never skips a lost entry.
+            // The next entry's mark is an upper bound, so a search by mark never skips a lost entry.
             slots.push_back(Slot::lost(slot.term, slot.mark, slot.time_ms));
             damaged.insert(lost);
             // Terms never decrease, so equal terms around a gap fix its term. The hard state has the last entry's term.
