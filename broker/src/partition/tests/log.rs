@@ -205,7 +205,7 @@ async fn records_expire_although_their_file_holds_newer_ones(partitions: u32) {
         world.fill_segments(1_000, 2).await;
     }
     world.driven(world.replica.trim(Offset::new(2))).await.unwrap();
-    world.files.fail_reads(Some("groups"));
+    fail_reads_of_segments(&world).await;
     assert!(log.oldest_time_ms().await >= Some(before_ms), "an idle partition's check reads no file");
     world.files.fail_reads(None);
     world.stop().await;
@@ -225,6 +225,12 @@ async fn a_batch_without_a_maximum_timestamp_is_never_skipped(partitions: u32) {
     world.stop().await;
 }
 
+/// A shared group's section index reads the log in the background. A search for the oldest record waits for it.
+async fn fail_reads_of_segments(world: &World) {
+    world.replica.offset_at(0).await.unwrap();
+    world.files.fail_reads(Some("groups"));
+}
+
 /// A trim entry must not enter the time index with its own time. A search for a later time than the records have would
 /// then read everything from that entry to the end of the log.
 async fn searching_for_a_time_after_all_records_reads_none_of_them(partitions: u32) {
@@ -233,7 +239,7 @@ async fn searching_for_a_time_after_all_records_reads_none_of_them(partitions: u
     world.store(1_000, b"x").await;
     world.driven(world.replica.trim(Offset::new(1))).await.unwrap();
     world.fill_segments(1_000, 3).await;
-    world.files.fail_reads(Some("groups"));
+    fail_reads_of_segments(&world).await;
     assert_eq!(world.replica.offset_at(5_000).await.unwrap(), world.replica.bounds().1);
     world.files.fail_reads(None);
     world.stop().await;
