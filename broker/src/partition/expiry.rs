@@ -8,7 +8,7 @@ use std::sync::Arc;
 use busbar_machine::partition::records::OpenBatch;
 use busbar_proto::{Offset, Reason, Refusal, batch};
 
-use super::{Replica, record_times::NO_TIMESTAMP};
+use super::{Replica, log::OnMissing, record_times::NO_TIMESTAMP};
 
 /// The first read takes one entry, because usually that one stays. Later ones take this much.
 const READ_BYTES: usize = 1 << 20;
@@ -17,7 +17,7 @@ const READ_BYTES: usize = 1 << 20;
 /// remove. `by_append_time` is the start that their append times give. Once `has_time` is false, it returns what it has
 /// confirmed so far. Cancel safe.
 ///
-/// The *append time* is the leader's clock when it stored a batch. `offset_at` finds the first batch whose maximum
+/// The *append time* is the leader's clock when it stored a batch. The search finds the first batch whose maximum
 /// timestamp is not before the given time, without decompressing any batch.
 pub(crate) async fn start_by_record_time(
     replica: &Arc<Replica>,
@@ -27,9 +27,10 @@ pub(crate) async fn start_by_record_time(
 ) -> Result<Option<Offset>, Refusal> {
     let (log_start, end) = replica.bounds();
 
-    // Batches that are old by both their append time and their maximum timestamp need not be read.
+    // Batches that are old by both their append time and their maximum timestamp need not be read. Lost batches go
+    // by their append time, or they would stop retention for good.
     let mut start = match by_append_time {
-        Some(offset) => replica.offset_at(before_ms).await?.min(offset).max(log_start),
+        Some(offset) => replica.first_batch_at(before_ms, OnMissing::Pass).await?.min(offset).max(log_start),
         None => log_start,
     };
 

@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId, batch};
 use super::{
     PartitionSet, PublishBatch, Respond,
     compactor::Compactor,
-    log::PartitionLog,
+    log::{OnMissing, PartitionLog},
     reader::{Reader, out_of_range},
     times::{self, TimedOffset, Wanted},
     visibility::{self, Visibility},
@@ -173,8 +173,14 @@ impl Replica {
     /// Returns the base offset of the first batch with a record at or after `time_ms`, or the high watermark if there
     /// is none. A batch whose maximum timestamp is not known matches every time.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
+        self.first_batch_at(time_ms, OnMissing::Fail).await
+    }
+
+    /// Like [`Replica::offset_at`], with a choice for lost entries.
+    pub(super) async fn first_batch_at(&self, time_ms: i64, missing: OnMissing) -> Result<Offset, Refusal> {
         let high_watermark = self.bounds().1;
-        Ok(times::search(self, time_ms, Wanted::FirstBatch).await?.map_or(high_watermark, |found| found.offset))
+        let found = times::search(self, time_ms, Wanted::FirstBatch, missing).await?;
+        Ok(found.map_or(high_watermark, |found| found.offset))
     }
 
     /// The first record whose timestamp is at or after `time_ms`. Cancel safe.
@@ -182,7 +188,7 @@ impl Replica {
     /// # Errors
     /// The log can't be read.
     pub async fn first_record_at(&self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        times::search(self, time_ms, Wanted::First).await
+        times::search(self, time_ms, Wanted::First, OnMissing::Fail).await
     }
 
     /// The first record with the largest timestamp; `None` if no record has a timestamp. Cancel safe.
@@ -190,7 +196,7 @@ impl Replica {
     /// # Errors
     /// The log can't be read.
     pub async fn record_with_max_timestamp(&self) -> Result<Option<TimedOffset>, Refusal> {
-        times::search(self, 0, Wanted::Latest).await
+        times::search(self, 0, Wanted::Latest, OnMissing::Fail).await
     }
 
     /// The time that the leader gave the batch at `base_offset`; `None` if it gave none, or the batch is removed, is

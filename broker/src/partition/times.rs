@@ -15,7 +15,11 @@ use busbar_proto::{Offset, Reason, Refusal, Term};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::{Replica, log::Span, remote::with_tree};
+use super::{
+    Replica,
+    log::{OnMissing, Span},
+    remote::with_tree,
+};
 use crate::{raft::group::StoredEntry, remote::Tree};
 
 /// The first read takes one entry. Later ones grow to this size, because many candidates in a row can be placeholders.
@@ -51,9 +55,10 @@ pub(super) fn search(
     replica: &Replica,
     min_ms: i64,
     wanted: Wanted,
+    missing: OnMissing,
 ) -> BoxFuture<'_, Result<Option<TimedOffset>, Refusal>> {
     Box::pin(async move {
-        let search = TimeSearch { replica, log_start: replica.bounds().0, wanted };
+        let search = TimeSearch { replica, log_start: replica.bounds().0, wanted, missing };
         if wanted == Wanted::Latest { search.latest().await } else { search.first(min_ms).await }
     })
 }
@@ -63,6 +68,7 @@ struct TimeSearch<'a> {
     replica: &'a Replica,
     log_start: Offset,
     wanted: Wanted,
+    missing: OnMissing,
 }
 
 /// The best record so far, and the earliest time of a better one; `None` if there can't be any.
@@ -116,7 +122,7 @@ impl TimeSearch<'_> {
         while let Some(min_ms) = progress.min_ms
             && !span.is_empty()
         {
-            for entry in span.read_by_time(min_ms, read_bytes).await? {
+            for entry in span.read_by_time(min_ms, self.missing, read_bytes).await? {
                 self.scan_batches(batches_of(entry)?, &mut progress).await?;
             }
             read_bytes = (read_bytes * READ_GROWTH).min(READ_BYTES_MAX);

@@ -4,14 +4,14 @@
 //! An entry's **mark** is a number from the caller that never decreases along the log. **Slots** describe the entries
 //! that are in the journal. A **gap** is a range of entries whose segment file is missing or truncated.
 //!
-//! Times are in no order, so a lost entry may have any. A search by time stops at it, until a repair has found no copy.
+//! Times are in no order, so a lost entry may have any, and a search by time always stops at it.
 
 use std::sync::Arc;
 
 use crate::error::ReadError;
 use crate::group::Group;
-use crate::group::slots::Slot;
 use crate::group::state::GroupState;
+use crate::segment::file::{Segment, SegmentError};
 use crate::segment::reader::{OnDamage, find_mark, find_time};
 use crate::segment::view::{corrupt, gap_before, gone, segment_view};
 use crate::shared::Core;
@@ -40,11 +40,7 @@ pub(crate) fn find_time_in_memory(inner: &GroupState, from: u64, time_ms: i64) -
     let located = inner.slots.end().max(from);
     let unwritten = inner.cache.iter().skip_while(|entry| entry.index < located);
     let in_unwritten = unwritten.filter(|entry| entry.time_ms >= time_ms).map(|entry| entry.index).next();
-
-    let may_match =
-        |(index, slot): &(u64, &Slot)| slot.time_ms >= time_ms || slot.is_lost() && !inner.is_missing(*index);
-    let in_slots = inner.slots.iter_from(inner.hard.first.max(from)).find(may_match);
-    in_slots.map(|(index, _)| index).or(in_unwritten)
+    inner.slots.find_time(inner.hard.first.max(from), time_ms).or(in_unwritten)
 }
 
 /// The first entry in segments whose mark is above `mark`, or `None` if there is none.
@@ -59,8 +55,18 @@ pub(crate) fn segment_mark(
     damage: OnDamage,
 ) -> Result<Option<u64>, ReadError> {
     let view = segment_view(core, group)?;
-    let segments = &view.segments;
     let first = view.first;
+
+    // A segment without a valid frame has no end to compare.
+    let has_end = |segment: &&Arc<Segment>| !matches!(segment.end(&core.store), Err(SegmentError::Damaged(_)));
+    let with_end: Vec<_>;
+    let segments = match damage {
+        OnDamage::Fail => &view.segments[..],
+        OnDamage::Skip => {
+            with_end = view.segments.iter().filter(has_end).cloned().collect();
+            &with_end
+        }
+    };
 
     // A binary search for the first segment that ends above `mark` and is not wholly purged.
     let mut low = 0;
@@ -100,23 +106,24 @@ pub(crate) fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: 
         Some(gap) if gap.end > first => Err(gone(group, gap.start)),
         _ => Ok(()),
     };
-    // A gap before a segment with only earlier times seldom has a match, so it must not end all searches for good.
-    let require_no_repairable_gap_before = |at: usize| match gap_before(core, group, &view, at)? {
-        Some(gap) if gap.end > first && !group.inner.lock().is_missing(gap.start) => Err(gone(group, gap.start)),
-        _ => Ok(()),
-    };
 
     let passed = view.segments.count_before_time(core, time_ms);
     if passed > 0 {
-        require_no_repairable_gap_before(0)?;
+        require_no_gap_before(0)?;
     }
     for (at, segment) in view.segments.iter().enumerate().skip(passed) {
-        let end = segment.end(&core.store).map_err(|error| corrupt(group, segment.first, error))?;
-        if end.max_time_ms < time_ms || end.last.index < first {
-            require_no_repairable_gap_before(at)?;
+        require_no_gap_before(at)?;
+
+        // A segment before `first` need not be readable.
+        let index_after = view.segments.get(at + 1).map_or(view.end, |next| next.first);
+        if index_after <= first {
             continue;
         }
-        require_no_gap_before(at)?;
+
+        let end = segment.end(&core.store).map_err(|error| corrupt(group, segment.first, error))?;
+        if end.max_time_ms < time_ms || end.last.index < first {
+            continue;
+        }
 
         let found = find_time(core, segment, first, time_ms).map_err(|f| corrupt(group, segment.first, f))?;
         if found.is_some() {

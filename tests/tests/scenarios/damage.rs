@@ -5,6 +5,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, Compression, Record, StartAt, TopicOptions};
+use busbar_proto::v1;
 use busbar_tests::{
     node::{ServerNode, busbar},
     process::ProcessCluster,
@@ -217,4 +218,50 @@ async fn a_record_without_an_intact_copy_is_reported_and_never_skipped() -> anyh
     let producer = client.producer(TOPIC).build().await?;
     producer.send(Record::new("more")).await?.await?;
     cluster.finish().await
+}
+
+/// Asks the leader for an offset by a time that no record has.
+async fn seek_by_time(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<tonic::Result<()>> {
+    let topic_id = wire::topic_id(client, TOPIC).await?;
+    let request = v1::OffsetsRequest { topic_id, partition: 0, at_time_ms: Some(i64::MAX) };
+    let leader = cluster.leader_of(client, TOPIC, 0).await?;
+    let mut broker = wire::connect(&cluster.node(leader)?.address).await?;
+    Ok(broker.offsets(request).await.map(drop))
+}
+
+/// Lost records may have any timestamp, so a seek by time must not start after them. Their deletion ends that.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
+async fn a_lost_segment_fails_seeks_by_time_until_a_trim_or_retention() -> anyhow::Result<()> {
+    for is_trimmed in [true, false] {
+        let (mut cluster, client, _) = filled(&[("retention.check_interval_ms", "200")]).await?;
+        for id in cluster.ids() {
+            // The start must not need the segment. A clean stop writes a checkpoint, and Raft's binary search for the
+            // start of a term reads no entry of the third segment.
+            cluster.stop(id).await?;
+            fs::remove_file(&closed_segments(cluster.node(id)?)?[2])?;
+        }
+        cluster.restart_all().await?;
+
+        // The second seek follows a repair that has found no copy.
+        for _ in 0..2 {
+            eventually(LIMIT, "the seek reports the loss", || async {
+                let response = seek_by_time(&cluster, &client).await?;
+                ensure!(response.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss), "{response:?}");
+                Ok(())
+            })
+            .await?;
+        }
+
+        if is_trimmed {
+            client.admin().trim_topic(TOPIC, StartAt::Offset(RECORDS / 3)).run().await?;
+        } else {
+            let configs = [("busbar.retention.by", "record_time"), ("retention.ms", "1000")];
+            let changes = configs.map(|(name, value)| (name.to_owned(), Some(value.to_owned())));
+            client.admin().topic_configs().alter(TOPIC, changes.into()).await?;
+        }
+        eventually(LIMIT, "the seek succeeds", || async { Ok(seek_by_time(&cluster, &client).await??) }).await?;
+        cluster.finish().await?;
+    }
+    Ok(())
 }

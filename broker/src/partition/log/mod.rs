@@ -31,7 +31,7 @@ use busbar_machine::{
     remote::LoggedBatch,
 };
 use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter::Filter};
-use busbar_storage::{ReadError, ReaderState, Residency};
+use busbar_storage::{GroupLog, ReadError, ReaderState, Residency};
 use tokio::sync::watch;
 
 pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
@@ -314,6 +314,25 @@ impl Watch {
 #[derive(Clone)]
 pub(super) struct Span<'a>(Positions<'a>);
 
+/// What a search by time does at lost entries of which the last repair found no copy. A repair also finds none while
+/// the replicas that have one are down.
+#[derive(Clone, Copy)]
+pub(super) enum OnMissing {
+    /// Fail, as at any lost entry. A reader that started later could skip records that come back.
+    Fail,
+    /// Go on, so that records that never come back can expire.
+    Pass,
+}
+
+impl OnMissing {
+    fn passed_entries(self, log: &GroupLog) -> Vec<Range<u64>> {
+        match self {
+            OnMissing::Fail => Vec::new(),
+            OnMissing::Pass => log.missing(),
+        }
+    }
+}
+
 #[derive(Clone)]
 enum Positions<'a> {
     Entries(&'a OwnLog, Range<LogIndex>),
@@ -344,10 +363,15 @@ impl Span<'_> {
 
     /// Reads about `max_bytes` from the first entry that may have a record at or after `min_ms`, and moves the start
     /// past them. The result can be empty before the span is. Cancel safe.
-    pub(super) async fn read_by_time(&mut self, min_ms: i64, max_bytes: usize) -> Result<Vec<StoredEntry>, Refusal> {
+    pub(super) async fn read_by_time(
+        &mut self,
+        min_ms: i64,
+        missing: OnMissing,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredEntry>, Refusal> {
         let read = match &mut self.0 {
-            Positions::Entries(own, indexes) => own.read_by_time(indexes, min_ms, max_bytes).await,
-            Positions::Offsets(shared, offsets) => shared.read_by_time(offsets, min_ms, max_bytes).await,
+            Positions::Entries(own, indexes) => own.read_by_time(indexes, min_ms, missing, max_bytes).await,
+            Positions::Offsets(shared, offsets) => shared.read_by_time(offsets, min_ms, missing, max_bytes).await,
         };
         read.map_err(|error| unreadable(&error))
     }

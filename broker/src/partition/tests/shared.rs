@@ -10,6 +10,7 @@ use bytes::{BufMut as _, Bytes};
 use super::{World, batch_of, compaction::OPTIONS};
 use crate::{
     env::StateStore as _,
+    partition::log::OnMissing,
     raft::{Applied, Proposal},
 };
 
@@ -141,13 +142,13 @@ async fn a_search_by_time_skips_the_locations_before_its_time() {
     world.store(1_000, b"out of order").await;
 
     let mut span = world.replica.log().committed();
-    assert!(world.driven(span.read_by_time(5_000, 1)).await.unwrap().is_empty());
-    assert_eq!(world.driven(span.read_by_time(5_000, 1)).await.unwrap().len(), 1);
+    assert!(world.driven(span.read_by_time(5_000, OnMissing::Fail, 1)).await.unwrap().is_empty());
+    assert_eq!(world.driven(span.read_by_time(5_000, OnMissing::Fail, 1)).await.unwrap().len(), 1);
     let found = world.driven(world.replica.first_record_at(1_001)).await.unwrap();
     assert_eq!(found.unwrap().offset, late);
 
     let mut span = world.replica.log().committed();
-    assert!(world.driven(span.read_by_time(5_001, 1)).await.unwrap().is_empty());
+    assert!(world.driven(span.read_by_time(5_001, OnMissing::Fail, 1)).await.unwrap().is_empty());
     assert!(span.is_empty());
     world.stop().await;
 }

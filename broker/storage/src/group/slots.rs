@@ -28,9 +28,10 @@ impl Slot {
         Slot { term, mark, time_ms, tag: generation as u32, pos8: (pos / 8) as u32, len }
     }
 
-    /// The slot of an entry that is in no file. `mark` is an upper bound, and `time_ms` an estimate.
-    pub(crate) fn lost(term: u64, mark: u64, time_ms: i64) -> Slot {
-        Slot::new(0, 0, (term, mark, time_ms), 0)
+    /// The slot of an entry that is in no file. `mark` is an upper bound. The entry may have any time, so it matches
+    /// every search by time, also after it has moved to a segment.
+    pub(crate) fn lost(term: u64, mark: u64) -> Slot {
+        Slot::new(0, 0, (term, mark, i64::MAX), 0)
     }
 
     /// Whether the entry is in no file.
@@ -100,11 +101,6 @@ impl Slots {
     }
 
     pub(super) fn push(&mut self, slot: Slot) {
-        // Lost entries at the log's end have no upper bound on their time, so `slot`'s time becomes that bound. Without
-        // a bound, retention would never delete their segment.
-        let lost = self.run.iter_mut().rev().take_while(|before| before.is_lost() && before.time_ms == i64::MAX);
-        lost.for_each(|before| before.time_ms = slot.time_ms);
-
         self.bytes += slot.size();
         self.run.push_back(slot);
     }
@@ -139,8 +135,9 @@ impl Slots {
         (at < self.run.len()).then(|| self.base + at as u64)
     }
 
-    /// The slots from index `from` on.
-    pub(crate) fn iter_from(&self, from: u64) -> impl Iterator<Item = (u64, &Slot)> {
-        self.iter().skip(usize::try_from(from.saturating_sub(self.base)).unwrap_or(usize::MAX))
+    /// First index from `from` on whose time is at least `time_ms`.
+    pub(crate) fn find_time(&self, from: u64, time_ms: i64) -> Option<u64> {
+        let skip = usize::try_from(from.saturating_sub(self.base)).ok()?;
+        self.iter().skip(skip).find(|(_, slot)| slot.time_ms >= time_ms).map(|(index, _)| index)
     }
 }

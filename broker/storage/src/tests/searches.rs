@@ -92,8 +92,48 @@ fn a_search_by_time_finds_an_unreadable_entry_of_a_segment_without_a_footer() {
     assert_eq!(find_late_entry(&vfs, with_late_entry(late)), Some(late));
 }
 
+/// A repair finds no copy while the other replicas are down, but their records come back.
 #[test]
-fn a_search_by_time_passes_a_missing_segment_only_if_no_replica_has_it() {
+fn a_search_by_time_stops_at_a_lost_entry_of_the_journal_that_a_repair_has_not_found() {
+    let late = COUNT - 5;
+    let vfs = filled_with(with_late_entry(late));
+    wipe_header_of_late_entry(&vfs);
+    let (engine, _) = open(&vfs);
+    engine.set_repair_source(Arc::new(Peer::default()));
+    let log = engine.group(GROUP).unwrap();
+    assert!(!driven(&engine, log.repair(late)).unwrap().missing.is_empty());
+
+    assert_eq!(driven(&engine, log.find_time(LATE_MS)).unwrap(), Some(late));
+
+    // More entries make the journal move the lost one to a segment.
+    for index in COUNT + 1..2 * COUNT {
+        let entry = entry(index, 1 + index / 100, 904);
+        let position = entry.position();
+        log.append(vec![entry], Box::new(|_| ())).unwrap();
+        log.save_committed(Some(position));
+        engine.drive();
+    }
+    assert!(log.oldest_segments().iter().any(|segment| segment.last_index >= late));
+    assert_eq!(driven(&engine, log.find_time(LATE_MS)).unwrap(), Some(late));
+}
+
+#[test]
+fn searches_after_a_segment_without_a_valid_frame_succeed() {
+    let vfs = filled();
+    let path = &segments(&vfs)[0];
+    vfs.set_content(path, Vec::new());
+    let (engine, _) = open(&vfs);
+    engine.set_repair_source(Arc::new(Peer::default()));
+    let log = engine.group(GROUP).unwrap();
+    assert!(driven(&engine, log.find_time(0)).is_err());
+
+    let next = intact().into_iter().find(|entry| entry.index == log.missing()[0].end).unwrap();
+    assert_eq!(driven(&engine, log.find_time_from(next.index, 0)).unwrap(), Some(next.index));
+    assert_eq!(driven(&engine, log.find_mark_past_damage(next.mark - 1)).unwrap(), Some(next.index));
+}
+
+#[test]
+fn a_search_by_time_fails_at_a_missing_segment_until_it_is_repaired_or_purged() {
     for (number, late) in [(0, 20), (1, 80)] {
         let vfs = filled_with(with_late_entry(late));
         vfs.remove_file(&segments(&vfs)[number]).unwrap();
@@ -103,7 +143,16 @@ fn a_search_by_time_passes_a_missing_segment_only_if_no_replica_has_it() {
         engine.set_repair_source(Arc::new(Peer::default()));
         let log = engine.group(GROUP).unwrap();
         let last = intact().pop().unwrap();
-        assert!(driven(&engine, log.find_time(last.time_ms)).is_err(), "the first search reports the loss");
+        for search in 1..=2 {
+            let found = driven(&engine, log.find_time(last.time_ms));
+            assert!(matches!(found, Err(ReadError::Corrupt { .. })), "search {search}: {found:?}");
+        }
+
+        let missing_end = log.missing()[0].end;
+        assert_eq!(driven(&engine, log.find_time_from(missing_end, last.time_ms)).unwrap(), Some(last.index));
+
+        let last_missing = intact().into_iter().find(|entry| entry.index + 1 == missing_end).unwrap();
+        log.purge(last_missing.position());
         assert_eq!(driven(&engine, log.find_time(last.time_ms)).unwrap(), Some(last.index));
     }
 }

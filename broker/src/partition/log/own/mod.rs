@@ -16,7 +16,7 @@ use busbar_proto::{LogIndex, Offset, Reason, Refusal};
 use busbar_storage::ReadError;
 
 use self::retention::Cache;
-use super::{Cursor, PinLimits, PinPlan, Read, Selection, bounds, has_record, runs, unreadable};
+use super::{Cursor, OnMissing, PinLimits, PinPlan, Read, Selection, bounds, has_record, runs, unreadable};
 use crate::raft::{Group, group::StoredEntry};
 
 pub(super) struct OwnLog {
@@ -136,6 +136,39 @@ impl OwnLog {
     }
 
     pub(super) async fn read_by_time(
+        &self,
+        indexes: &mut Range<LogIndex>,
+        min_ms: i64,
+        missing: OnMissing,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredEntry>, ReadError> {
+        let read = self.read_next_by_time(indexes, min_ms, max_bytes).await;
+        if let Err(ReadError::Corrupt { index, .. }) = read
+            && let Some(next) = self.entry_after_damage(LogIndex::new(index), missing).await
+            && next > indexes.start
+        {
+            indexes.start = next.min(indexes.end);
+            return Ok(Vec::new());
+        }
+        read
+    }
+
+    /// Where a search by time may go on after it has failed at the entry `damaged`. A log is purged only up to a
+    /// checkpoint, so damage can remain long after its records are deleted.
+    async fn entry_after_damage(&self, damaged: LogIndex, missing: OnMissing) -> Option<LogIndex> {
+        if let Some(passed) = missing.passed_entries(self.group.log()).iter().find(|it| it.contains(&damaged.get())) {
+            return Some(LogIndex::new(passed.end));
+        }
+
+        let view = self.view(damaged);
+        let (local_start, high_watermark) = view.bounds;
+        if local_start == high_watermark {
+            return Some(view.end);
+        }
+        self.entry_at(local_start).await.ok()?
+    }
+
+    async fn read_next_by_time(
         &self,
         indexes: &mut Range<LogIndex>,
         min_ms: i64,

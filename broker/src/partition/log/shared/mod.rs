@@ -19,7 +19,9 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use self::index::SectionIndex;
-use super::{Cursor, Listing, PinLimits, PinPlan, Read, Selection, bounds, has_record, out_of_range, runs, unreadable};
+use super::{
+    Cursor, Listing, OnMissing, PinLimits, PinPlan, Read, Selection, bounds, has_record, out_of_range, runs, unreadable,
+};
 use crate::{
     env::{StateStore, Tasks},
     partition::sequencer::require_leading,
@@ -177,13 +179,14 @@ impl SharedLog {
         &self,
         offsets: &mut Range<Offset>,
         min_ms: i64,
+        missing: OnMissing,
         max_bytes: usize,
     ) -> Result<Vec<StoredEntry>, ReadError> {
         offsets.start = offsets.start.max(self.bounds().0);
         if offsets.is_empty() {
             return Ok(Vec::new());
         }
-        let (sections, next) = match self.sections_by_time(offsets.clone(), min_ms, max_bytes).await {
+        let (sections, next) = match self.sections_by_time(offsets.clone(), min_ms, missing, max_bytes).await {
             Err(ReadError::Purged { .. }) if self.bounds().0 > offsets.start => return Ok(Vec::new()),
             read => read?,
         };
@@ -250,12 +253,17 @@ impl SharedLog {
         &self,
         offsets: Range<Offset>,
         min_ms: i64,
+        missing: OnMissing,
         max_bytes: usize,
     ) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
         let mut locations = self.index.locations(self.partition, offsets.start).await?;
         let next = locations.last().map_or(offsets.end, Location::next_offset);
         let entries = locations.first().zip(locations.last()).map(|(first, last)| (first.index, last.index));
         locations.retain(|it| it.base_offset < offsets.end && it.latest_time_ms >= min_ms && !it.is_removed());
+
+        let passed = missing.passed_entries(self.group.log());
+        locations.retain(|it| !passed.iter().any(|entries| entries.contains(&it.index.get())));
+
         if let Some((first, last)) = entries
             && locations.is_empty()
             && next < offsets.end

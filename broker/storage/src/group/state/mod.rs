@@ -400,12 +400,7 @@ impl GroupState {
     /// because a guessed term must never be written.
     pub(crate) fn is_unrepairable(&self, index: u64) -> bool {
         let is_known = self.damaged.contains(&index) && !self.unknown_term.contains(&index);
-        is_known && self.is_missing(index)
-    }
-
-    /// Whether the last repair found no intact copy of an entry, in the journal or in a segment.
-    pub(crate) fn is_missing(&self, index: u64) -> bool {
-        self.missing.iter().any(|missing| missing.contains(&index))
+        is_known && self.missing.iter().any(|missing| missing.contains(&index))
     }
 
     /// Records a repair attempt on the entries `seen`, of which `missing` remain damaged.

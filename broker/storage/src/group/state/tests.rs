@@ -36,15 +36,6 @@ fn entries_truncated_while_queued_get_no_slot() {
 }
 
 #[test]
-fn lost_entries_take_the_time_of_the_next_entry() {
-    let lost = Slot::lost(1, 0, i64::MAX);
-    let mut slots = Slots::from_run(1, [slot(1, 0), lost, lost].into());
-    slots.push(Slot::new(1, 80, (2, 0, 7), 1));
-    slots.push(Slot::new(1, 160, (2, 0, 9), 1));
-    assert!(slots.iter().map(|(_, slot)| slot.time_ms).eq([0, 7, 7, 7, 9]));
-}
-
-#[test]
 fn eviction_keeps_unwritten_entries() {
     let mut inner = GroupState::default();
     let cost = inner.push(&[entry(5, 1), entry(6, 1), entry(7, 1)]);

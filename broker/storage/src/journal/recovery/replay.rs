@@ -254,12 +254,12 @@ fn complete(
     let mut unknown_term = BTreeSet::new();
 
     // Each found entry closes the gap before it. A marker made from the hard state closes the gap at the log's end.
-    let end_marker = (hard.next, Slot::lost(hard.last_term, hard.last_mark, i64::MAX));
+    let end_marker = (hard.next, Slot::lost(hard.last_term, hard.last_mark));
     for (index, slot) in entries.iter().map(|(index, slot)| (index, *slot)).chain([end_marker]) {
         let gap_start = from + slots.len() as u64;
         for lost in gap_start..index {
             // The next entry's mark is an upper bound, so a search by mark never skips a lost entry.
-            slots.push_back(Slot::lost(slot.term, slot.mark, slot.time_ms));
+            slots.push_back(Slot::lost(slot.term, slot.mark));
             damaged.insert(lost);
             // Terms never decrease, so equal terms around a gap fix its term. The hard state has the last entry's term.
             let is_term_known = previous_term == Some(slot.term) || lost + 1 == hard.next;
