@@ -38,7 +38,12 @@ pub(crate) async fn start_by_record_time(
     let mut reader = replica.reader(start)?;
     let mut read_bytes = 1;
     'reads: while start < end && has_time() {
-        for run in reader.next(read_bytes).await? {
+        let runs = match reader.next(read_bytes).await {
+            // What is confirmed can go. The next pass begins at the failure, and reports it.
+            Err(_) if start > log_start => break,
+            read => read?,
+        };
+        for run in runs {
             for found in batch::split(run.batches) {
                 let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
                 if header.attributes.is_control() {

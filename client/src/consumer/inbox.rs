@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use busbar_proto::{Offset, PartitionId, Refusal};
+use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
@@ -48,6 +48,16 @@ impl Inbox {
     pub(crate) fn denial(&self) -> Option<Refusal> {
         self.items.lock().iter().find_map(|item| match item {
             Item::Error(.., ConsumeError::Refused { refusal, .. }) if refusal.denies_access() => Some(refusal.clone()),
+            _ => None,
+        })
+    }
+
+    /// The first error in the inbox that says that the partition's stored records are damaged.
+    pub(crate) fn damage(&self, partition: PartitionId) -> Option<Refusal> {
+        self.items.lock().iter().find_map(|item| match item {
+            Item::Error(of, _, ConsumeError::Refused { refusal, .. }) if *of == partition => {
+                (refusal.reason == Reason::StorageCorrupt).then(|| refusal.clone())
+            }
             _ => None,
         })
     }

@@ -471,6 +471,9 @@ impl Consumer {
             if let Some(denial) = self.core.inbox.denial() {
                 return Err(denial.into());
             }
+            if let Some(damage) = self.core.inbox.damage(partition) {
+                return Err(damage.into());
+            }
 
             if crate::time::timeout_at(deadline, changed).await.is_err() {
                 let topic = self.topic();

@@ -5,7 +5,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, Compression, Record, StartAt, TopicOptions};
-use busbar_proto::v1;
+use busbar_proto::{Reason, v1};
 use busbar_tests::{
     node::{ServerNode, busbar},
     process::ProcessCluster,
@@ -229,17 +229,25 @@ async fn seek_by_time(cluster: &ProcessCluster, client: &Client) -> anyhow::Resu
     Ok(broker.offsets(request).await.map(drop))
 }
 
+/// The offset after the last lost record, from the leader's log.
+async fn end_of_loss(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<u64> {
+    let log = cluster.node(cluster.leader_of(client, TOPIC, 0).await?)?.log();
+    let (before, _) = log.rsplit_once(" (exclusive) can't be read").context("no such line")?;
+    Ok(before.rsplit(' ').next().unwrap_or_default().parse()?)
+}
+
 /// Lost records may have any timestamp, so a seek by time must not start after them. Their deletion ends that.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
 async fn a_lost_segment_fails_seeks_by_time_until_a_trim_or_retention() -> anyhow::Result<()> {
+    const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+    let check_interval_ms = CHECK_INTERVAL.as_millis().to_string();
     for is_trimmed in [true, false] {
-        let (mut cluster, client, _) = filled(&[("retention.check_interval_ms", "200")]).await?;
+        let (mut cluster, client, _) = filled(&[("retention.check_interval_ms", &check_interval_ms)]).await?;
         for id in cluster.ids() {
-            // The start must not need the segment. A clean stop writes a checkpoint, and Raft's binary search for the
-            // start of a term reads no entry of the third segment.
+            // A clean stop writes a checkpoint, so that the start does not replay the segment.
             cluster.stop(id).await?;
-            fs::remove_file(&closed_segments(cluster.node(id)?)?[2])?;
+            fs::remove_file(&closed_segments(cluster.node(id)?)?[1])?;
         }
         cluster.restart_all().await?;
 
@@ -254,13 +262,26 @@ async fn a_lost_segment_fails_seeks_by_time_until_a_trim_or_retention() -> anyho
         }
 
         if is_trimmed {
-            client.admin().trim_topic(TOPIC, StartAt::Offset(RECORDS / 3)).run().await?;
+            let built = client.consumer(TOPIC).from(StartAt::Time(i64::MAX)).build().await;
+            let error = built.err().context("a consumer has started after the loss")?;
+            ensure!(error.reason() == Some(Reason::StorageCorrupt), "{error}");
+
+            let end = eventually(LIMIT, "the loss is logged", || end_of_loss(&cluster, &client)).await?;
+            client.admin().trim_topic(TOPIC, StartAt::Offset(end)).run().await?;
         } else {
             let configs = [("busbar.retention.by", "record_time"), ("retention.ms", "1000")];
             let changes = configs.map(|(name, value)| (name.to_owned(), Some(value.to_owned())));
             client.admin().topic_configs().alter(TOPIC, changes.into()).await?;
         }
         eventually(LIMIT, "the seek succeeds", || async { Ok(seek_by_time(&cluster, &client).await??) }).await?;
+
+        // The purged log must not start with a lost entry.
+        tokio::time::sleep(5 * CHECK_INTERVAL).await;
+        for id in cluster.ids() {
+            cluster.stop(id).await?;
+        }
+        cluster.restart_all().await?;
+        eventually(LIMIT, "the replicas open", || async { Ok(seek_by_time(&cluster, &client).await??) }).await?;
         cluster.finish().await?;
     }
     Ok(())

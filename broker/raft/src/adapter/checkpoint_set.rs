@@ -89,7 +89,11 @@ impl Checkpoints {
     fn candidate(&self, rows: &[LogId]) -> Option<LogId> {
         let limit = self.purge_limit.load(Ordering::Acquire);
         let purged = self.log.state().purged.map_or(0, |at| at.index);
-        rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged).copied()
+
+        // openraft reads the log's first entry when it starts, so that entry must not be a lost one.
+        let missing = self.log.missing();
+        let precedes_lost = |row: &LogId| missing.iter().any(|lost| lost.contains(&(row.index() + 1)));
+        rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged && !precedes_lost(row)).copied()
     }
 
     /// Selects the row that the log starts with from now on.

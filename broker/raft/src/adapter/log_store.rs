@@ -23,7 +23,7 @@ use std::{
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::limits;
-use busbar_storage::{Entry, GroupLog, ReadError, ReadMode};
+use busbar_storage::{Entry, GroupLog, Position, ReadError, ReadMode};
 use futures::{Stream, stream};
 use openraft::{
     OptionalSend,
@@ -81,6 +81,25 @@ impl LogStore {
                 read => return read.map_err(read_failed),
             }
         }
+    }
+
+    /// An entry with a readable term, near the middle between `low` and `high`. A probe beside lost entries serves a
+    /// binary search as well, so they keep a group from starting only if a term ends among them.
+    async fn position_between(&self, low: u64, high: u64) -> Result<Position, ReadError> {
+        let middle = low.midpoint(high);
+        let damage = match self.log.term_of(middle).await {
+            Err(damage @ ReadError::Corrupt { .. }) => damage,
+            read => return read.map(|term| Position { term, index: middle }),
+        };
+
+        let lost = self.log.missing().into_iter().find(|lost| lost.contains(&middle));
+        let neighbours = lost.into_iter().flat_map(|lost| [lost.start.saturating_sub(1), lost.end]);
+        for index in neighbours.filter(|index| low < *index && *index < high) {
+            if let Ok(term) = self.log.term_of(index).await {
+                return Ok(Position { term, index });
+            }
+        }
+        Err(damage)
     }
 
     /// Clamps `range` to the entries in the log, and returns it as `[from, to)`.
@@ -181,18 +200,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let mut high = last.index;
             let mut next_term = last.term;
             while high - low > 1 {
-                let middle = low + (high - low) / 2;
-                let middle_term = self.log.term_of(middle).await.map_err(read_failed)?;
-                if middle_term == at.term {
-                    low = middle;
+                let middle = self.position_between(low, high).await.map_err(read_failed)?;
+                if middle.term == at.term {
+                    low = middle.index;
                 } else {
-                    high = middle;
-                    next_term = middle_term;
+                    high = middle.index;
+                    next_term = middle.term;
                 }
             }
 
             ids.push(convert::log_id(at.term, low));
-            at = busbar_storage::Position { term: next_term, index: high };
+            at = Position { term: next_term, index: high };
         }
 
         ids.push(convert::from_position(last));
