@@ -291,7 +291,7 @@ impl GroupHandle {
 
     /// The last entry that [`GroupHandle::allow_purge_to`] would purge for `index`.
     pub fn purge_end(&self, index: LogIndex) -> Option<LogIndex> {
-        self.checkpoints.position_to(index.get()).map(|at| LogIndex::new(at.index()))
+        self.checkpoints.purge_end(index.get()).map(|at| LogIndex::new(at.index()))
     }
 
     /// Stores the applied state so that a restart replays little. For a clean shutdown, before [`GroupHandle::stop`].

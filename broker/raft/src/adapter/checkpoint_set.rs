@@ -89,11 +89,22 @@ impl Checkpoints {
     fn candidate(&self, rows: &[LogId]) -> Option<LogId> {
         let limit = self.purge_limit.load(Ordering::Acquire);
         let purged = self.log.state().purged.map_or(0, |at| at.index);
+        self.purge_end_among(rows, limit).filter(|row| row.index() > purged)
+    }
 
-        // openraft reads the log's first entry when it starts, so that entry must not be a lost one.
-        let missing = self.log.missing();
-        let precedes_lost = |row: &LogId| missing.iter().any(|lost| lost.contains(&(row.index() + 1)));
-        rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged && !precedes_lost(row)).copied()
+    /// The row up to which the log would be purged if `limit` allowed it.
+    pub(crate) fn purge_end(&self, limit: u64) -> Option<LogId> {
+        self.purge_end_among(&self.rows.lock(), limit)
+    }
+
+    /// openraft reads the log's first entry when it starts, so the purge avoids ending among lost entries that are all
+    /// deleted. If some are retained, it goes on: peers that have purged the earlier ones can then repair the rest.
+    fn purge_end_among(&self, rows: &[LogId], limit: u64) -> Option<LogId> {
+        let mut deleted = self.log.missing();
+        deleted.retain(|lost| lost.end <= limit.saturating_add(1));
+
+        let precedes_lost = |row: &LogId| deleted.iter().any(|lost| lost.contains(&(row.index() + 1)));
+        rows.iter().rev().find(|row| row.index() <= limit && !precedes_lost(row)).copied()
     }
 
     /// Selects the row that the log starts with from now on.
@@ -164,7 +175,7 @@ impl Checkpoints {
     }
 
     /// The position of the newest stored row at or before `index`.
-    pub(crate) fn position_to(&self, index: u64) -> Option<LogId> {
+    fn position_to(&self, index: u64) -> Option<LogId> {
         self.rows.lock().iter().rev().find(|row| row.index() <= index).copied()
     }
 
