@@ -253,12 +253,15 @@ async fn a_lost_segment_fails_seeks_by_time_until_a_trim_or_retention() -> anyho
 
         // The second seek follows a repair that has found no copy.
         for _ in 0..2 {
-            eventually(LIMIT, "the seek reports the loss", || async {
-                let response = seek_by_time(&cluster, &client).await?;
-                ensure!(response.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss), "{response:?}");
-                Ok(())
+            let has_passed_loss = eventually(LIMIT, "the leader answers the seek", || async {
+                match seek_by_time(&cluster, &client).await? {
+                    Ok(()) => Ok(true),
+                    Err(status) if status.code() == tonic::Code::DataLoss => Ok(false),
+                    Err(status) => Err(status.into()),
+                }
             })
             .await?;
+            ensure!(!has_passed_loss, "a seek has passed the lost records");
         }
 
         if is_trimmed {

@@ -97,8 +97,8 @@ impl Checkpoints {
         self.purge_end_among(&self.rows.lock(), limit)
     }
 
-    /// openraft reads the log's first entry when it starts, so the purge avoids ending among lost entries that are all
-    /// deleted. If some are retained, it goes on: peers that have purged the earlier ones can then repair the rest.
+    /// Skips a row just before a lost entry, because openraft reads the log's first entry when it starts. A lost range
+    /// that goes on past `limit` is exempt: only after the purge can peers that have purged its start repair the rest.
     fn purge_end_among(&self, rows: &[LogId], limit: u64) -> Option<LogId> {
         let mut deleted = self.log.missing();
         deleted.retain(|lost| lost.end <= limit.saturating_add(1));
