@@ -32,6 +32,9 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
+/// Kafka's value for a leader epoch that the broker does not know.
+const UNKNOWN_EPOCH: i32 = -1;
+
 /// The searches of one request that run at a time, if they may need the bucket.
 const BUCKET_SEARCHES_MAX: usize = 32;
 /// The deletions of one request that run at a time.
@@ -115,10 +118,13 @@ async fn offset_at(
     let (local_start, upload_start) = replica.read_state(|state| (state.local_start(), state.upload_start()));
     let is_remote = replica.config().remote.is_enabled;
     let is_visible = |found: &TimedOffset| !is_committed || found.offset < replica.log().stable_bounds().1;
-    let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch }));
+    let latest = if is_committed { last_stable } else { high_watermark };
+    // Only a read of the log could tell an older offset's epoch. The current one must not stand in for it: librdkafka
+    // can repeat a lookup after a change of leader, and reads the partition again if the epoch differs.
+    let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch: UNKNOWN_EPOCH }));
 
     let found = match (time_ms, version) {
-        (LATEST, _) => untimed(if is_committed { last_stable } else { high_watermark }),
+        (LATEST, _) => Ok(Some(TimedOffset { offset: latest, timestamp_ms: -1, leader_epoch })),
         (EARLIEST, _) => untimed(log_start),
         (EARLIEST_LOCAL, 8..) => untimed(local_start),
         (LATEST_TIERED, 9..) if is_remote && upload_start > log_start => untimed(Offset::new(upload_start.get() - 1)),

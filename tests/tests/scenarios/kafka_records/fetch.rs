@@ -212,12 +212,17 @@ async fn a_consumer_advances_over_batches_that_compaction_has_removed() -> anyho
     cluster.finish().await
 }
 
-/// The offset and the timestamp for a time.
-pub(super) async fn offset_at(kafka: &mut KafkaClient, timestamp: i64) -> anyhow::Result<(i64, i64)> {
+async fn list_offset(kafka: &mut KafkaClient, timestamp: i64) -> anyhow::Result<ListOffsetsPartitionResponse> {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
     let found = &kafka.call(8, ListOffsetsRequest { topics, ..Default::default() }).await?.topics[0].partitions[0];
     ensure!(found.error_code.is_ok(), "{found:?}");
+    Ok(found.clone())
+}
+
+/// The offset and the timestamp for a time.
+pub(super) async fn offset_at(kafka: &mut KafkaClient, timestamp: i64) -> anyhow::Result<(i64, i64)> {
+    let found = list_offset(kafka, timestamp).await?;
     Ok((found.offset, found.timestamp))
 }
 
@@ -253,5 +258,25 @@ async fn offsets_are_exact_and_follow_deletions() -> anyhow::Result<()> {
     let earliest = eventually(LIMIT, "the node leads", || async { offset_at(&mut connect(&cluster).await?, -2).await });
     assert_eq!(earliest.await?, (4, -1));
     assert_eq!(delete_below(&mut connect(&cluster).await?, -1).await?, (ErrorCode::NONE, 6));
+    cluster.finish().await
+}
+
+/// librdkafka can repeat its lookup after a change of leader, and goes back to the log start if the result differs.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_lists_the_same_earliest_offset_and_epoch() -> anyhow::Result<()> {
+    let (mut cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    produce(&mut kafka, 0, wire::batch(&["a", "b"])).await?;
+    let latest_before = list_offset(&mut kafka, -1).await?;
+    let earliest = list_offset(&mut kafka, -2).await?;
+    let earliest_local = list_offset(&mut kafka, -4).await?;
+
+    cluster.kill(1).await?;
+    cluster.restart(1).await?;
+    let latest = eventually(LIMIT, "the node leads", || async { list_offset(&mut connect(&cluster).await?, -1).await });
+    assert!(latest.await?.leader_epoch > latest_before.leader_epoch);
+
+    let mut kafka = connect(&cluster).await?;
+    assert_eq!(list_offset(&mut kafka, -2).await?, earliest);
+    assert_eq!(list_offset(&mut kafka, -4).await?, earliest_local);
     cluster.finish().await
 }
