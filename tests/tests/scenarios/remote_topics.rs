@@ -43,6 +43,7 @@ async fn kafka_offsets(cluster: &ProcessCluster) -> anyhow::Result<Vec<i64>> {
         let topics = vec![ListOffsetsTopic { name: "t".to_owned(), partitions }];
         let found = &kafka.call(11, ListOffsetsRequest { topics, ..Default::default() }).await?.topics[0].partitions[0];
         ensure!(found.error_code.is_ok(), "{found:?}");
+        ensure!(found.leader_epoch == -1, "{found:?}");
         offsets.push(found.offset);
     }
     Ok(offsets)

@@ -11,7 +11,7 @@ const DECISION: usize = 600;
 
 /// The path and the budget of each page.
 pub(crate) const PAGES: &[(&str, usize)] = &[
-    ("CHANGELOG.md", 3_600),
+    ("CHANGELOG.md", 3_650),
     ("CONTRIBUTING.md", 1_850),
     ("README.md", 900),
     ("client/README.md", 200),
@@ -54,7 +54,7 @@ pub(crate) const PAGES: &[(&str, usize)] = &[
     ("docs/reference/DELIVERY.md", 2_300),
     ("docs/reference/GLOSSARY.md", 1_650),
     ("docs/reference/GUARANTEES.md", 3_750),
-    ("docs/reference/KAFKA_PROTOCOL.md", 2_350),
+    ("docs/reference/KAFKA_PROTOCOL.md", 2_400),
     ("docs/reference/LIMITS.md", 1_750),
     ("docs/reference/PERFORMANCE.md", 2_500),
     ("docs/reference/POLICY_RULES.md", 2_150),

@@ -32,9 +32,6 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Kafka's value for a leader epoch that the broker does not know.
-const UNKNOWN_EPOCH: i32 = -1;
-
 /// The searches of one request that run at a time, if they may need the bucket.
 const BUCKET_SEARCHES_MAX: usize = 32;
 /// The deletions of one request that run at a time.
@@ -121,7 +118,7 @@ async fn offset_at(
     let latest = if is_committed { last_stable } else { high_watermark };
     // Only a read of the log could tell an older offset's epoch. The current one must not stand in for it: librdkafka
     // can repeat a lookup after a change of leader, and reads the partition again if the epoch differs.
-    let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch: UNKNOWN_EPOCH }));
+    let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch: topics::NO_EPOCH }));
 
     let found = match (time_ms, version) {
         (LATEST, _) => Ok(Some(TimedOffset { offset: latest, timestamp_ms: -1, leader_epoch })),
