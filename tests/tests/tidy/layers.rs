@@ -20,7 +20,7 @@ const PRODUCT: &[&str] = &["proto/", "broker/", "client/", "benches/"];
 
 /// What the simulator runs of a node.
 const NODE: &[&str] = &[
-    "broker/src/",
+    "broker/core/src/",
     "broker/env/",
     "broker/listener/",
     "broker/machine/src/",
@@ -63,7 +63,7 @@ const RULES: &[Rule] = &[
     },
     Rule {
         names: &["v1", "busbar_peer", "prost"],
-        within: &["broker/machine/src/", "broker/src/partition/"],
+        within: &["broker/machine/src/", "broker/core/src/partition/"],
         except: &[],
         why: "state machines and partitions take domain types: translate generated messages in the caller",
     },
@@ -195,7 +195,7 @@ fn lines_naming(name: &str, tokens: &[Token], used: &[(String, usize)]) -> Vec<u
 
 /// Uses of a broker module by one of a lower layer, and modules without a layer.
 pub(crate) fn upward_paths(source: &Source) -> Vec<Violation> {
-    let Some(own) = source.path.strip_prefix("broker/src/").and_then(|path| path.split(['/', '.']).next()) else {
+    let Some(own) = source.path.strip_prefix("broker/core/src/").and_then(|path| path.split(['/', '.']).next()) else {
         return Vec::new();
     };
     if own == "lib" {
@@ -234,18 +234,18 @@ mod tests {
     #[test]
     fn misplaced_words_are_found() {
         for (path, code, count) in [
-            ("broker/src/partition/replica.rs", "use rocksdb::DB;", 1),
+            ("broker/core/src/partition/replica.rs", "use rocksdb::DB;", 1),
             ("broker/rocks/src/lib.rs", "use rocksdb::DB;", 0),
             ("broker/env/src/clock.rs", "type D = rocksdb::DB;", 1),
-            ("broker/src/service/produce.rs", "use openraft::Raft;", 1),
+            ("broker/core/src/service/produce.rs", "use openraft::Raft;", 1),
             ("broker/raft/src/types.rs", "use openraft::Raft;", 0),
             ("broker/raft/src/group.rs", "fn f() -> tonic::Status {}", 1),
             ("broker/raft/src/network/link.rs", "use tonic::Status;", 0),
             ("broker/machine/src/a.rs", "use busbar_proto::{Reason, v1};", 1),
-            ("broker/src/partition/a.rs", "use {busbar_peer, busbar_proto::Offset};", 1),
-            ("broker/src/partition/a.rs", "use busbar_proto::{Offset, v1::Error};", 1),
-            ("broker/src/partition/a.rs", "fn f(peer: busbar_peer::Cleaned) {}", 1),
-            ("broker/src/partition/a.rs", "let peer = busbar_proto::NodeId::new(1);", 0),
+            ("broker/core/src/partition/a.rs", "use {busbar_peer, busbar_proto::Offset};", 1),
+            ("broker/core/src/partition/a.rs", "use busbar_proto::{Offset, v1::Error};", 1),
+            ("broker/core/src/partition/a.rs", "fn f(peer: busbar_peer::Cleaned) {}", 1),
+            ("broker/core/src/partition/a.rs", "let peer = busbar_proto::NodeId::new(1);", 0),
             ("broker/listener/src/grpc/data.rs", "use busbar_raft::Group;", 1),
             ("client/src/pool.rs", "use tonic::Status;", 0),
             ("client/src/pool.rs", "use {a, busbar_broker::Node};", 1),
@@ -273,14 +273,14 @@ mod tests {
     #[test]
     fn upward_paths_are_found() {
         for (path, code, count) in [
-            ("broker/src/admission/mod.rs", "use crate::{env::Clock, partition::Replica};", 1),
-            ("broker/src/admission/mod.rs", "fn f(a: crate::service::Broker) {}", 1),
-            ("broker/src/partition/replica.rs", "use crate::raft::Group;", 0),
-            ("broker/src/partition/replica.rs", "use crate::cluster::LocalNode;", 1),
-            ("broker/src/controller/placement/moves.rs", "use crate::service::Broker;", 1),
-            ("broker/src/service.rs", "use crate::{env, raft, controller::*, tls::Tls};", 0),
-            ("broker/src/lib.rs", "pub use crate::service::Broker;", 0),
-            ("broker/src/attic/dust.rs", "", 1),
+            ("broker/core/src/admission/mod.rs", "use crate::{env::Clock, partition::Replica};", 1),
+            ("broker/core/src/admission/mod.rs", "fn f(a: crate::service::Broker) {}", 1),
+            ("broker/core/src/partition/replica.rs", "use crate::raft::Group;", 0),
+            ("broker/core/src/partition/replica.rs", "use crate::cluster::LocalNode;", 1),
+            ("broker/core/src/controller/placement/moves.rs", "use crate::service::Broker;", 1),
+            ("broker/core/src/service.rs", "use crate::{env, raft, controller::*, tls::Tls};", 0),
+            ("broker/core/src/lib.rs", "pub use crate::service::Broker;", 0),
+            ("broker/core/src/attic/dust.rs", "", 1),
             ("client/src/pool.rs", "use crate::service;", 0),
         ] {
             let found = upward_paths(&Source::new(path, code));

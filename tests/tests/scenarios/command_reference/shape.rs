@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
 /// The directories below `broker` that define documents.
-const SOURCE_DIRS: [&str; 3] = ["cli/src", "views/src", "src/offline"];
+const SOURCE_DIRS: [&str; 3] = ["cli/src", "views/src", "core/src/offline"];
 
 #[derive(Debug)]
 pub(super) enum Shape {

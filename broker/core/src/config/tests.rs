@@ -377,7 +377,7 @@ fn every_key_has_a_description_and_a_valid_default() {
 
 const PAGE_INTRODUCTION: &str = r#"# Configuration
 
-This page is generated from `broker/src/config/schema.rs` by `make manual`.
+This page is generated from `broker/core/src/config/schema.rs` by `make manual`.
 
 A node reads these sources at its start, and a later one overrides an earlier one. Only the contents of certificate, key
 set and token files are [reloaded](../operating/SECURITY.md#rotation).
@@ -416,7 +416,7 @@ fn the_generated_page_lists_every_key() {
     let rows: String = Config::KEYS.iter().map(row).collect();
     let text = format!("{PAGE_INTRODUCTION}{rows}");
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/CONFIGURATION.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/CONFIGURATION.md");
     if std::env::var_os("UPDATE_MANUAL").is_some() {
         std::fs::write(path, &text).unwrap();
     }

@@ -193,7 +193,7 @@ fn size_depth_and_aliases_are_limited() {
 
 #[test]
 fn the_committed_schema_is_current() {
-    let committed = include_str!("../../../../../docs/policy.schema.json");
+    let committed = include_str!("../../../../../../docs/policy.schema.json");
     assert!(committed == format!("{:#}\n", schema()), "run `busbar policy schema > docs/policy.schema.json`");
     assert_eq!(schema()["definitions"]["Fault"]["additionalProperties"], false);
 }

@@ -1,7 +1,7 @@
 //! Admission control: the limits that a publish passes before it reaches the disk.
 //!
 //! A publish passes nine gates, in this order. A gate that waits stops the stream from being read, which is the
-//! backpressure. Paths are relative to `broker/src`; sizes are those without `limits.memory_bytes`.
+//! backpressure. Paths are relative to `broker/core/src`; sizes are those without `limits.memory_bytes`.
 //!
 //! | gate | file | limit |
 //! |---|---|---|
