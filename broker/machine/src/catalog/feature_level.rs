@@ -43,11 +43,16 @@ pub enum FeatureLevel {
     V12 = 12,
     /// All formats that release 0.6.0 adds.
     V13 = 13,
+    /// All formats that release 0.7.0 adds.
+    V14 = 14,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V13;
+    pub const LATEST: Self = Self::V14;
+    /// The lowest level at which a node serves clients. Apply still knows the levels below it, because a catalog
+    /// replays its log from level 1.
+    pub const FLOOR: Self = Self::V13;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -111,6 +116,7 @@ impl TryFrom<u32> for FeatureLevel {
             11 => Ok(Self::V11),
             12 => Ok(Self::V12),
             13 => Ok(Self::V13),
+            14 => Ok(Self::V14),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

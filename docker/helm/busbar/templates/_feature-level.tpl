@@ -1,4 +1,4 @@
-{{- define "busbar.latestLevel" }}13{{ end }}
+{{- define "busbar.latestLevel" }}14{{ end }}
 
 {{/* The highest level that the image supports. A tag that names no earlier release counts as the latest. */}}
 {{- define "busbar.imageLevel" -}}
