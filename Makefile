@@ -12,7 +12,8 @@ PYTHON_SOURCES := $(PYTHON_SERVICES) .ci/site tests/openapi tests/python tests/k
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
 GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false' ./...
-SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
+SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh
+SHELL_SOURCES += $(addprefix tests/released/,build.sh commands.sh compat.sh rolling-upgrade.sh)
 SHELL_SOURCES += $(wildcard broker/cli/dist/*.sh) tests/released/level-11-cluster.sh tests/openapi/run.sh
 SHELL_SOURCES += tests/released/level-12.sh tests/released/level-13.sh
 LINTERS := python node go shellcheck actionlint
@@ -46,7 +47,7 @@ MISSING := ($$(.ci/deps missing-filter))
 
 .DEFAULT_GOAL := help
 .PHONY: help deps tools busbar build programs demo shop unit check test ci test-all lint lint-all doc doc-all fix compat
-.PHONY: test-programs test-build test-run test-sample test-extras test-ignored
+.PHONY: test-programs test-build test-run test-sample test-extras test-ignored release-programs
 .PHONY: docs manual cross shipped dist installcheck deny
 .PHONY: kafka-conformance kafka-mirroring kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
@@ -178,9 +179,12 @@ fix: ## format and apply clippy's suggestions
 	! .ci/deps has node || tests/console/lint.sh --fix
 	$(ENV); ! .ci/deps has go || gofmt -w $(GO_SOURCES) tests/openapi tests/kafka/clients
 
-compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade (RELEASE: only this version)
-	@.ci/deps compat
-	@$(ENV); tests/released/compat.sh $(RELEASE)
+release-programs:
+	@.ci/deps build
+	@$(ENV); tests/released/build.sh
+
+compat: programs release-programs ## the latest release's clients on new brokers, a rolling upgrade from it, and a rollback
+	@$(ENV); tests/released/compat.sh
 
 cross: ## type-check the client for macOS and Windows, and the command for macOS
 	@.ci/deps cross
@@ -239,7 +243,7 @@ queue-chaos: tools programs ## 30 kills under 100 workers of three protocols on 
 queue-bench: tools build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)
 	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu benches/compare/queues.py $(ARGS)
 
-kubernetes: programs ## the Helm chart under load, on Kubernetes' control plane with real brokers (ARGS: --help)
+kubernetes: programs release-programs ## the Helm chart under load, on Kubernetes' control plane with real brokers (ARGS: --help)
 	@.ci/deps kubernetes
 	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu tests/kubernetes/lane.py $(ARGS)
 

@@ -232,14 +232,6 @@ impl ServerNode {
         Ok(())
     }
 
-    /// The binary that the process is running, as the kernel reports it.
-    ///
-    /// # Errors
-    /// The node is not running.
-    pub fn running_binary(&self) -> anyhow::Result<PathBuf> {
-        Ok(fs::read_link(format!("/proc/{}/exe", self.pid()?.as_raw_nonzero()))?)
-    }
-
     /// The size of the data directory in bytes.
     pub fn disk_bytes(&self) -> u64 {
         disk_bytes(&self.data())

@@ -16,7 +16,6 @@
 //! | `faults` | injecting and healing faults |
 //! | `fault_policy` | the faults that brokers inject for Kafka clients |
 //! | `transfers` | an application with transactions, whose processes are killed too |
-//! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
 //! | `attached` | the load on a cluster that another program runs |
 //! | `paced` | faults when and where another program asks for them |
 //! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
@@ -45,7 +44,6 @@ mod report;
 mod run;
 mod target;
 mod transfers;
-mod upgrade;
 
 pub use busbar_checker::Class;
 

@@ -24,7 +24,7 @@ pub struct Options {
     /// Number of consecutive runs, each with a new cluster and the next seed
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
-    /// Minimum duration of the fault schedule, or of the upgrade, in each run
+    /// Minimum duration of the fault schedule in each run
     #[arg(long, default_value_t = 1.0, value_name = "N")]
     pub minutes: f64,
     /// Minimum number of processes to kill in each run; the run continues until it is reached
@@ -40,20 +40,16 @@ pub struct Options {
     /// Inject one fault at a time, never two; this measures the cost of losing a leader while a quorum is up
     #[arg(long)]
     pub single: bool,
-    /// Instead of injecting faults, start on this `busbar` binary and upgrade the nodes one at a time to the current
-    /// one, stopping them alternately with SIGTERM and SIGKILL
-    #[arg(long, value_name = "PATH", conflicts_with_all = ["kills", "faults", "stretch", "single"])]
-    pub upgrade_from: Option<PathBuf>,
     /// Busbar only: use TLS on all ports, and run the load as a user that has only the ACL rules that it needs
-    #[arg(long, conflicts_with = "upgrade_from")]
+    #[arg(long)]
     pub secure: bool,
     /// With Kafka clients: also apply a policy that injects delays, aborts and lost responses; the run is void unless
     /// the brokers report each kind
-    #[arg(long, conflicts_with = "upgrade_from")]
+    #[arg(long)]
     pub fault_policy: bool,
     /// Busbar only: also run an application that books transfers between accounts in transactions, and kill its
     /// processes too; each transfer must be booked exactly once
-    #[arg(long, conflicts_with_all = ["upgrade_from", "secure", "target"])]
+    #[arg(long, conflicts_with_all = ["secure", "target"])]
     pub transfers: bool,
     /// Act as a process of that application
     #[arg(long, hide = true, num_args = 2, value_names = ["NAME", "SERVERS"])]
@@ -61,13 +57,13 @@ pub struct Options {
     /// Instead of starting nodes and injecting faults, load this running cluster until standard input ends. Each line
     /// of the input goes into the history as a fault. Credentials come from the variables of `busbar`
     #[arg(long, value_name = "ADDRESS,..", conflicts_with_all = [
-        "target", "runs", "minutes", "kills", "faults", "upgrade_from", "secure", "transfers", "nodes", "raft_groups",
+        "target", "runs", "minutes", "kills", "faults", "secure", "transfers", "nodes", "raft_groups",
     ])]
     pub attach: Option<String>,
     /// Let another program load the cluster too, and pace the faults. The nodes' addresses are printed as a line of
     /// JSON. Each line of standard input names a node for one fault, and is answered once that is healed
     #[arg(long, conflicts_with_all = [
-        "target", "runs", "minutes", "kills", "upgrade_from", "secure", "transfers", "attach",
+        "target", "runs", "minutes", "kills", "secure", "transfers", "attach",
     ])]
     pub paced: bool,
 
@@ -86,7 +82,7 @@ pub struct Options {
     pub partitions: u32,
     /// Busbar only: number of Raft groups that the partitions share [default: one for each, or the brokers' choice for
     /// many partitions]
-    #[arg(long, value_name = "N", conflicts_with = "upgrade_from", value_parser = clap::value_parser!(u32).range(1..=256))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub raft_groups: Option<u32>,
     /// Number of producers
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -106,7 +102,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The minimum duration of the fault schedule or the upgrade.
+    /// The minimum duration of the fault schedule.
     pub(crate) fn duration(&self) -> Duration {
         Duration::try_from_secs_f64(self.minutes * 60.0).unwrap_or_default()
     }

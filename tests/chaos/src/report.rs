@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf};
 
 use busbar_checker::{HashedReport, Report, Totals, Verdict};
 
-use crate::{options::Options, plan::Fault, upgrade};
+use crate::{options::Options, plan::Fault};
 
 /// The verdict and the parameters of one or more runs.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ impl Outcome {
     pub fn kills(&self) -> u64 {
         let killing = [Fault::KillLeader, Fault::Kill, Fault::KillAll, Fault::Rot].map(|fault| fault.to_string());
         let faults = self.checked.report.totals.faults.iter();
-        faults.filter(|(name, _)| killing.contains(name) || *name == upgrade::AFTER_KILL).map(|(_, count)| count).sum()
+        faults.filter(|(name, _)| killing.contains(name)).map(|(_, count)| count).sum()
     }
 
     /// Combines this outcome with that of the next run.

@@ -23,7 +23,6 @@ use crate::{
     report::Outcome,
     target::{Clients, Nodes, busbar::BusbarNodes},
     transfers::Bank,
-    upgrade::Upgrade,
 };
 
 /// Time under load before the first fault.
@@ -72,14 +71,6 @@ async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Res
         let ended = attached::run(servers, &recorder, options, print).await;
         let checked = history.check(&recorder, ended)?;
         return Ok(history.into_outcome(checked, seed, options));
-    }
-    if let Some(old) = &options.upgrade_from {
-        let upgrade = Upgrade::new(old, options)?;
-        let (nodes, clients) = BusbarNodes::start(options).await?;
-        let disrupt = async |nodes: &mut BusbarNodes, recorder: &Recorder, print: Print<'_>| {
-            upgrade.run(nodes, recorder, print).await
-        };
-        return run_on(nodes, &clients, options, seed, print, disrupt).await;
     }
     match options.target {
         Target::Busbar if options.transfers => run_transfers(options, seed, print).await,

@@ -2,7 +2,7 @@
 //! `make soak` runs it for longer and with every kind of fault.
 
 use anyhow::{Context as _, ensure};
-use busbar_tests::node::{busbar, program};
+use busbar_tests::node::program;
 use tokio::process::Command;
 
 const KILLS: u64 = 5;
@@ -37,15 +37,5 @@ async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::
     let kills = report.lines().find_map(|line| line.strip_prefix("killed ")?.split_whitespace().next());
     let kills: u64 = kills.with_context(|| format!("no count of kills in:\n{report}"))?.parse()?;
     ensure!(kills >= kills_min, "{report}");
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs an optimised build"]
-async fn an_upgrade_from_the_current_binary_is_rejected() -> anyhow::Result<()> {
-    let output = Command::new(program("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(2), "exit code is not 2: {error}");
-    ensure!(error.contains("no node would be upgraded"), "no \"no node would be upgraded\" in: {error}");
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Each command, flag, configuration key, HTTP route, parameter and JSON key of the releases is still listed.
+//! Each command, flag, configuration key, HTTP route, parameter and JSON key of the latest release is still listed,
+//! unless the upgrade notes name its removal.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, env, fs};
 
 use anyhow::ensure;
 use busbar_tests::{
@@ -11,15 +12,8 @@ use serde_json::Value;
 
 use crate::command_reference::{documents, help};
 
-/// Each file has what its release added. The keys that `-o json` printed in 0.5.0 have a file of their own.
-const RELEASED: &str = concat!(
-    include_str!("../../released/interface-0.2.0.txt"),
-    include_str!("../../released/interface-0.3.0.txt"),
-    include_str!("../../released/interface-0.4.0.txt"),
-    include_str!("../../released/interface-0.5.0.txt"),
-    include_str!("../../released/interface-0.5.0-output.txt"),
-    include_str!("../../released/interface-0.6.0.txt")
-);
+const RELEASED: &str = include_str!("../../released/interface.txt");
+const UPGRADE_NOTES: &str = include_str!("../../../docs/operating/UPGRADING.md");
 
 #[tokio::test]
 async fn everything_released_is_listed() -> anyhow::Result<()> {
@@ -31,14 +25,51 @@ async fn everything_released_is_listed() -> anyhow::Result<()> {
     listed.extend(routes_and_keys(&serde_json::from_str(&document)?));
     listed.extend(documents::keys()?);
 
-    let gone: Vec<&str> = RELEASED.lines().filter(|line| !listed.contains(*line)).collect();
-    ensure!(gone.is_empty(), "these are missing: {gone:#?}");
-    // The list for the next release, shown with `--no-capture`.
-    let released: BTreeSet<&str> = RELEASED.lines().collect();
-    for line in listed.iter().filter(|line| !released.contains(line.as_str())) {
-        println!("added: {line}");
+    if env::var_os("UPDATE_INTERFACE").is_some() {
+        let text: String = listed.iter().map(|line| format!("{line}\n")).collect();
+        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/released/interface.txt"), text)?;
     }
+
+    let unannounced = unannounced_removals(RELEASED, &listed, UPGRADE_NOTES);
+    ensure!(unannounced.is_empty(), "these are gone, and UPGRADING.md does not name them: {unannounced:#?}");
     cluster.finish().await
+}
+
+#[test]
+fn a_removal_passes_only_if_the_notes_name_it() {
+    let released = "busbar pub --key\nbusbar pub --keys\nbusbar sub --key\nbusbar top --help\noutput top: rates\n\
+                    output top: rates[].bytes\nbusbar check-config --log.direct\nbusbar serve --log.direct\n\
+                    get /v1/topics\nget /v1/topics limit\nget /v1/topics/{topic}";
+    let listed = BTreeSet::from(["busbar sub --key".to_owned()]);
+    let excused = |notes: &str| -> Vec<&str> {
+        let left = unannounced_removals(released, &listed, notes);
+        released.lines().filter(|line| !listed.contains(*line) && !left.contains(line)).collect()
+    };
+
+    assert_eq!(excused("`busbar pub --key` is gone."), ["busbar pub --key"]);
+    assert_eq!(excused("`busbar top`"), ["busbar top --help", "output top: rates", "output top: rates[].bytes"]);
+    assert_eq!(excused("`output top: rates`"), ["output top: rates", "output top: rates[].bytes"]);
+    assert_eq!(excused("`log.direct`"), ["busbar check-config --log.direct", "busbar serve --log.direct"]);
+    assert_eq!(excused("`get /v1/topics`"), ["get /v1/topics", "get /v1/topics limit"]);
+    // A mention of something that remains excuses none of its parts.
+    assert_eq!(excused("Run `busbar` with `--key`, as busbar pub --key did."), Vec::<&str>::new());
+}
+
+/// The released lines that are no longer listed, and that `notes` do not name between backticks. The notes can name a
+/// line, a configuration key, or a command, route or JSON object that is gone as a whole.
+fn unannounced_removals<'a>(released: &'a str, listed: &BTreeSet<String>, notes: &str) -> Vec<&'a str> {
+    let names = notes.split('`').skip(1).step_by(2);
+    let removed: Vec<&str> = names.filter(|name| !listed.iter().any(|line| covers(name, line))).collect();
+    let gone = released.lines().filter(|line| !listed.contains(*line));
+    gone.filter(|line| !removed.iter().any(|name| covers(name, line))).collect()
+}
+
+/// Whether `line` is about `name` or a part of it.
+fn covers(name: &str, line: &str) -> bool {
+    let is_part = line.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '.', '[']));
+    let is_key = name.contains('.') && line.ends_with(&format!(" --{name}"));
+    let is_output = name.strip_prefix("busbar ").is_some_and(|command| line.starts_with(&format!("output {command}:")));
+    is_part || is_key || is_output
 }
 
 /// `busbar COMMAND.. --FLAG` for each flag in the help of each command. The flags of `serve` are the configuration keys.

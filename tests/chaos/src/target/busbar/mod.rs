@@ -61,7 +61,6 @@ impl BusbarNodes {
         let mut routes = Vec::new();
         let certificates = if options.secure { Some(Certificates::new().await?) } else { None };
         let cluster = ProcessCluster::start_with_certificates(options.nodes, certificates, &settings, |node| {
-            node.binary.clone_from(&options.upgrade_from);
             if options.paced {
                 // By default, the HTTP port changes with each start.
                 node.variables.push(("BUSBAR_LISTEN__HTTP_ADDRESS".to_owned(), free_address()?));
@@ -113,7 +112,7 @@ impl BusbarNodes {
     }
 
     /// Stops a node with SIGTERM, and fails unless it exits cleanly.
-    pub(crate) async fn stop(&mut self, id: u64) -> anyhow::Result<()> {
+    async fn stop(&mut self, id: u64) -> anyhow::Result<()> {
         let status = self.cluster.stop(id).await?;
         ensure!(status.success(), "node {id} exited with {status} after SIGTERM");
         Ok(())
