@@ -55,6 +55,8 @@ class Pod:
 class Kubelet:
     api: Api
     program: Path
+    # The program of the image whose tag is the latest release.
+    released_program: Path
     state: Path
     logs: Path
     dns_delay: float
@@ -179,7 +181,9 @@ class Kubelet:
     def _sandbox(self, pod: Pod) -> list[str]:
         config_maps = self.api.all("configmaps")
         variables = pods.variables(pod.object, pod.ip, config_maps)
-        return sandbox(pod.object, variables, self.program, dict(self._volumes(pod, config_maps)))
+        is_released = pods.busbar_container(pod.object)["image"].endswith(f":{pods.RELEASE_VERSION}")
+        program = self.released_program if is_released else self.program
+        return sandbox(pod.object, variables, program, dict(self._volumes(pod, config_maps)))
 
     def _run_container(self, pod: Pod) -> None:
         command = self._sandbox(pod)

@@ -3,7 +3,8 @@
 etcd, the API server, the controller manager and the scheduler are real, with six machines in three zones. kubelet.py
 runs each pod with its rendered arguments, variables, volumes, probes and grace period, and a read-only root. Meanwhile
 busbar-chaos publishes, reads and runs a consumer group. At the end it reads every replica, and checks the history. A
-step's pause is the longest time between two acknowledgements of one partition. It needs micromamba and user namespaces.
+step's pause is the longest time between two acknowledgements of one partition. Before that, and without load, clusters
+of the latest release's chart and program are upgraded. It needs micromamba and user namespaces.
 """
 
 import argparse
@@ -29,19 +30,19 @@ from confluent_kafka.admin import AdminClient
 import feature_level
 import load
 from control_plane import NAMESPACE, ZONES, control_plane
+from feature_level import OLD_CHART, RELEASED, TOO_LOW
 from install import TARGET
 from kubelet import Kubelet
-from pods import LATEST_LEVEL, ROOT, Object
+from pods import LATEST_LEVEL, LOWEST_LEVEL, RELEASE_LEVEL, RELEASE_VERSION, ROOT, Object
 from processes import eventually, output_of
 
 MANUAL = ROOT / "docs/operating/KUBERNETES.md"
 PROGRAMS = TARGET / "tools/kubernetes/bin"
 DOMAIN = "busbar.test"
-FIRST_LEVEL = 8
 # What differs from the chart's defaults. The feature level is lower, so that raising it is a real step.
 VALUES: Object = {
     "listenHost": "$(POD_IP)",
-    "featureLevel": FIRST_LEVEL,
+    "featureLevel": LOWEST_LEVEL,
     "openShift": True,
     "stopWaitSeconds": 45,
     "external": {"enabled": True, "type": "ClusterIP", "domain": DOMAIN},
@@ -124,16 +125,55 @@ class Lane:
         files = {"CA": "ca.pem", "CERT": "clients/admin.pem", "KEY": "clients/admin.key"} if self.is_secure else {}
         return {f"BUSBAR_TLS_{name}": f"certs/{file}" for name, file in files.items()}
 
-    def install(self) -> None:
+    def create_secrets(self) -> None:
+        self.follow("From Secrets")
+        self.shell(f"""busbar cert node outside --host '*.{DOMAIN}'
+            cd certs/nodes/outside && kubectl create secret tls outside --cert server.pem --key server.key
+        """)
+
+    def write_values(self) -> None:
         values = VALUES
         if self.is_secure:
-            self.follow("From Secrets")
-            self.shell(f"""busbar cert node outside --host '*.{DOMAIN}'
-                cd certs/nodes/outside && kubectl create secret tls outside --cert server.pem --key server.key
-            """)
             external = {**VALUES["external"], "tlsSecret": "outside"}
             values = {**VALUES, "tls": {"enabled": True}, "security": {"mode": "enforced"}, "external": external}
         Path("values.yaml").write_text(json.dumps(values))
+
+    @contextlib.contextmanager
+    def released_cluster(self, level: int | str) -> Iterator[None]:
+        """Installs the latest release. Its record must outlast the block, and the cluster is then erased."""
+        self.write_values()
+        flags = f"--values values.yaml --set featureLevel={level},stopWaitSeconds=5"
+        self.shell(f"helm install busbar {OLD_CHART} {flags} --wait")
+        self.shell("kubectl exec busbar-0 -- busbar pub audit kept")
+        yield
+        expect(self.shell("kubectl exec busbar-0 -- busbar sub audit --until end"), "kept\n", "the records")
+        self.uninstall()
+        self.shell("kubectl delete pvc,job,configmap --selector app.kubernetes.io/instance=busbar")
+        self.expect_failures()
+
+    def expect_version(self, version: str) -> None:
+        expect({node["version"] for node in self.status()["nodes"]}, {version}, "the nodes' versions")
+
+    def upgrade_from_the_release(self) -> None:
+        with self.released_cluster("keep"):
+            self.roll("Upgrade", RELEASE_LEVEL)
+            self.expect_version(self.shell("busbar --version").split()[1])
+            self.roll("Rollback", RELEASE_LEVEL)
+            self.expect_version(RELEASE_VERSION)
+            self.roll("Upgrade", RELEASE_LEVEL)
+            self.roll("Raising the feature level", LATEST_LEVEL)
+
+    def open_older_data(self) -> None:
+        with self.released_cluster(TOO_LOW):
+            # Without the recorded level, as under Argo CD, only the Job can find out.
+            self.shell("kubectl delete configmap busbar-feature-level")
+            self.expect_refusal("--set image.tag=new,featureLevel=keep", "busbar-check-config")
+            is_named = f"feature level {TOO_LOW}" in (self.kubelet.logs / "jobs.log").read_text()
+            expect(is_named, True, "the Job names the level")
+            self.roll("Older data", LOWEST_LEVEL)
+
+    def install(self) -> None:
+        self.write_values()
         self.follow("Install")
         racks = sorted(node.get("rack") for node in self.wait_until_healthy(3)["nodes"])
         expect(racks, list(ZONES), "the racks")
@@ -165,7 +205,7 @@ class Lane:
         expect(self.kubelet.api.request("POST", f"{NAMESPACE}/pods/busbar-0/eviction", eviction)[0], 429, "an eviction")
         last = self.kubelet.pods["busbar-2"]
         with ThreadPoolExecutor() as threads:
-            upgrade = threads.submit(self.roll, "Upgrade", FIRST_LEVEL)
+            upgrade = threads.submit(self.roll, "Upgrade", LOWEST_LEVEL)
             try:
                 eventually("the controller deletes a second pod", lambda: last.is_deleted or upgrade.done())
                 time.sleep(DOWN_SECONDS)
@@ -287,8 +327,8 @@ class Lane:
     def steps(self) -> dict[str, Callable[[], None]]:
         return {
             "no change": lambda: time.sleep(10),
-            "upgrade": lambda: self.roll("Upgrade", FIRST_LEVEL),
-            "rollback": lambda: self.roll("Rollback", FIRST_LEVEL),
+            "upgrade": lambda: self.roll("Upgrade", LOWEST_LEVEL),
+            "rollback": lambda: self.roll("Rollback", LOWEST_LEVEL),
             "upgrade with a pod down": self.upgrade_with_a_pod_down,
             "raise the feature level": lambda: self.roll("Raising the feature level", LATEST_LEVEL),
             "settings": self.apply_settings,
@@ -307,6 +347,14 @@ class Lane:
 
 
 def run(lane: Lane, arguments: argparse.Namespace) -> int:
+    if lane.is_secure:
+        lane.create_secrets()
+    print(f"upgrade from {RELEASE_VERSION}")
+    lane.upgrade_from_the_release()
+    print("older data")
+    lane.open_older_data()
+    if arguments.release_only:
+        return 0
     print("install")
     lane.install()
     server = f"busbar.{DOMAIN}:7401" if arguments.secure else "busbar:7400"
@@ -340,6 +388,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--secure", action="store_true", help="an enforced cluster, with the load on its external listener")
     add("--levels-only", action="store_true", help="only test which feature level the chart sets, without brokers")
+    add("--release-only", action="store_true", help="end after the upgrades from the latest release")
     add("--rate", type=int, default=600, help="records per second (default: %(default)s)")
     add(
         "--dns-delay",
@@ -390,7 +439,7 @@ def main() -> int:
             return 1
         if arguments.levels_only:
             return 0
-        kubelet = Kubelet(api, arguments.busbar, state, logs, arguments.dns_delay)
+        kubelet = Kubelet(api, arguments.busbar, RELEASED / "busbar", state, logs, arguments.dns_delay)
         with kubelet.running():
             return run(Lane(kubelet, arguments.secure), arguments)
 

@@ -10,7 +10,12 @@ Object = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "docker/helm/busbar"
 SIDECAR = ROOT / "docker/helm/push-sidecar.yaml"
-LATEST_LEVEL = max(map(int, re.findall(r"(?m)^\| (\d+) \|", (ROOT / "docs/operating/UPGRADING.md").read_text())))
+_LEVELS = (ROOT / "broker/machine/src/catalog/feature_level.rs").read_text()
+LOWEST_LEVEL = int(re.findall(r"const FLOOR: Self = Self::V(\d+)", _LEVELS)[0])
+LATEST_LEVEL = int(re.findall(r"const LATEST: Self = Self::V(\d+)", _LEVELS)[0])
+_RELEASE = dict(re.findall(r"(?m)^release_(\w+)=(.*)", (ROOT / "tests/released/latest.sh").read_text()))
+RELEASE_VERSION = _RELEASE["version"]
+RELEASE_LEVEL = int(_RELEASE["level"])
 ZONE = "topology.kubernetes.io/zone"
 
 

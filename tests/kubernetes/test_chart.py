@@ -102,24 +102,20 @@ class Chart(unittest.TestCase):
         self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
         self.assertIn(f"feature_level_max = {pods.LATEST_LEVEL}\n", node_toml(first_pod(render({})[NODES], {})))
 
-    def test_a_new_cluster_is_held_at_the_level_of_its_image(self) -> None:
-        for tag, level in (("v0.3.0-arm64", "8"), ("0.4.0", "11"), ("0.5.0", "12")):
-            objects = render({"image": {"tag": tag}})
-            self.assertIn(f"feature_level_max = {level}\n", node_toml(first_pod(objects[NODES], {})))
-            self.assertEqual(objects["ConfigMap/shop-busbar-feature-level"]["data"], {"level": level})
+    def test_the_lowest_level_is_that_of_the_source(self) -> None:
+        config = check_config(render({"featureLevel": pods.LOWEST_LEVEL}), {}, [])
+        self.assert_has(config, f"feature_level_max = {pods.LOWEST_LEVEL}")
+        with self.assertRaisesRegex(RuntimeError, f"set featureLevel to {pods.LOWEST_LEVEL}"):
+            render({"featureLevel": pods.LOWEST_LEVEL - 1})
 
     def test_the_nodes_keep_the_level_unless_the_values_name_one(self) -> None:
         cases: list[tuple[Object, str]] = [
             ({}, "true"),
-            ({"image": {"tag": "build-9"}}, "true"),
             ({"featureLevel": pods.LATEST_LEVEL}, "false"),
             ({"featureLevel": None}, "false"),
         ]
         for values, keeps in cases:
-            objects = render(values)
-            self.assertIn(f"keep_feature_level = {keeps}", check_config(objects, {}, []), values)
-            # Any tag may name an older image, which refuses an unknown key in a file, a flag or a variable.
-            self.assertNotRegex(json.dumps(objects), "keep_feature_level|__KEEP_FEATURE_LEVEL")
+            self.assertIn(f"keep_feature_level = {keeps}", check_config(render(values), {}, []), values)
 
     def test_defaults(self) -> None:
         objects = render({})
@@ -213,24 +209,10 @@ class Chart(unittest.TestCase):
         with self.assertRaisesRegex(RuntimeError, "segment_size"):
             check_config(render({"config": {"log": {"segment_size": "256MiB"}}}), {}, [], CHECK)
 
-    def test_an_older_image_gets_nothing_that_it_refuses(self) -> None:
-        # Whether the nodes heal, and whether an upgrade is checked.
-        cases: list[tuple[Object, bool, bool]] = [
-            ({"image": {"tag": "v0.3.0-arm64"}}, False, False),
-            ({"image": {"tag": "build-7"}, "featureLevel": 8}, False, False),
-            ({"image": {"tag": "build-9"}}, True, True),
-            ({"image": {"tag": "0.10.0"}, "featureLevel": None}, True, True),
-            ({"featureLevel": 8}, False, True),
-            ({"healing": {"enabled": False}, "jobs": {"checkConfig": False}}, False, False),
-        ]
-        for values, heals, is_checked in cases:
-            objects = render(values)
-            self.assertEqual("heal_after" in node_toml(first_pod(objects[NODES], {})), heals, values)
-            self.assertEqual(CHECK in objects, is_checked, values)
-
-    def test_reused_values_of_an_older_chart_get_the_defaults(self) -> None:
-        missing = dict.fromkeys(("healing", "settings", "jobs", "openShift", "ipFamilyPolicy"))
-        self.assertEqual(render(missing), render({}))
+    def test_healing_and_the_check_can_be_turned_off(self) -> None:
+        objects = render({"healing": {"enabled": False}, "jobs": {"checkConfig": False}})
+        self.assertNotIn("heal_after", node_toml(first_pod(objects[NODES], {})))
+        self.assertNotIn(CHECK, objects)
 
     def test_settings_are_applied_and_restart_no_pod(self) -> None:
         plain = render({})
@@ -260,7 +242,6 @@ class Chart(unittest.TestCase):
             ({"remote": {"region": "eu-west-1"}}, "set remote.url"),
             ({"remote": {"url": "s3://key:secret@b"}}, "use remote.credentialsSecret"),
             ({"healing": {"after": "soon"}}, "after"),
-            ({"settings": {"file": SETTINGS}, "image": {"tag": "0.3.0"}}, "0.4.0 or later"),
             ({"fullnameOverride": "a" * 49}, "at most 48"),
             ({"security": {"mode": "enforced"}}, "set tls.enabled"),
             ({"external": {"enabled": True}}, "set external.domain"),

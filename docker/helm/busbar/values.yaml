@@ -13,7 +13,7 @@ replicas: 3
 
 # The cluster rises to this feature level and no further, so an upgrade can be rolled back. With `keep`, a new cluster
 # gets the latest level, and an existing one keeps its own. With null, the level rises with the last upgraded pod.
-# With `helm template` or Argo CD, `keep` needs an image of 0.5.0 or later: set a number for an older one.
+# The lowest level is 13.
 featureLevel: keep
 
 # How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.
@@ -22,7 +22,7 @@ stopWaitSeconds: 120
 # Other keys of node.toml, by section, such as `log: {segment_bytes: 256MiB}`. A change restarts the pods.
 config: {}
 
-# Rebuilds the replicas of a dead node on the others, and balances the nodes. It needs feature level 11.
+# Rebuilds the replicas of a dead node on the others, and balances the nodes.
 healing:
   enabled: true
   # How long a node must have been dead.
@@ -60,7 +60,7 @@ kafka:
 
 security:
   # open, permissive or enforced. The last two need TLS.
-  # With them, also set `config.security.strict_replay_journals: true`, which needs an image of 0.6.0 or later.
+  # With them, also set `config.security.strict_replay_journals: true`.
   mode: open
   admins: [admin]
 
@@ -89,7 +89,7 @@ external:
 
 # The bucket for remote storage. The other `remote.*` keys go into `config`.
 remote:
-  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. It needs feature level 8.
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
   url: ""
   region: ""
   # For a service other than the provider's own.
@@ -115,7 +115,7 @@ monitoring:
 # The NAME of the StatefulSet and its Service. Defaults to the release's name, with `-busbar` unless it has that word.
 fullnameOverride: ""
 clusterDomain: cluster.local
-# Defaults to "[::]", which is all addresses of IPv4 and IPv6, and for an image before 0.4.0 to 0.0.0.0.
+# Defaults to "[::]", which is all addresses of IPv4 and IPv6.
 # With "$(POD_IP)", or "[$(POD_IP)]" for IPv6, `kubectl port-forward` does not work.
 listenHost: ""
 # That of the Services, such as PreferDualStack.

@@ -47,23 +47,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- toJson $seeds }}
 {{- end }}
 
-{{/* The x of an image tag 0.x. Empty for any other tag. */}}
-{{- define "busbar.minorVersion" -}}
-{{ .Values.image.tag | default .Chart.AppVersion | regexFind "^v?0\\.[0-9]+" | splitList "." | last }}
-{{- end }}
-
-{{/* Not empty if the image is of 0.4.0 or later. Older ones refuse the keys and flags that they don't know. With a tag
-that is none of Busbar's versions, only a feature level beyond that of 0.3.0 shows it. */}}
-{{- define "busbar.isAtLeast04" -}}
-{{- $minor := include "busbar.minorVersion" . }}
-{{- if $minor }}
-{{- if ge (atoi $minor) 4 }}true{{ end }}
-{{- else if gt (include "busbar.featureLevel" . | default (include "busbar.latestLevel" .) | atoi) 8 }}true{{ end }}
-{{- end }}
-
-{{/* Before 0.4.0, "[::]" fails in a kernel without IPv6. */}}
 {{- define "busbar.listenHost" -}}
-{{ .Values.listenHost | default (include "busbar.isAtLeast04" . | empty | ternary "0.0.0.0" "[::]") }}
+{{ .Values.listenHost | default "[::]" }}
 {{- end }}
 
 {{/* Takes the root, and a port's name and number. A mesh would parse a port named grpc or http as plaintext. Until a
@@ -102,10 +87,10 @@ cluster is enforced, a port takes connections with and without TLS. */}}
   "security" (deepCopy .Values.security) }}
 {{- $level := include "busbar.featureLevel" . | atoi }}
 {{- if $level }}{{ $_ := set $config.cluster "feature_level_max" $level }}{{ end }}
-{{- /* After `--reuse-values`, the values that are newer than the release are missing. So templates repeat their defaults. */}}
-{{- $healing := .Values.healing | default dict }}
-{{- if and (dig "enabled" true $healing) (include "busbar.isAtLeast04" .) (or (not $level) (ge $level 11)) }}
-{{- $_ := set $config.cluster "heal_after_ms" ($healing.after | default "10m") }}
+{{- /* Argo CD and `helm template` can't look up the level, so the nodes hold it. */}}
+{{- if eq (toString .Values.featureLevel) "keep" }}{{ $_ := set $config.cluster "keep_feature_level" true }}{{ end }}
+{{- if .Values.healing.enabled }}
+{{- $_ := set $config.cluster "heal_after_ms" .Values.healing.after }}
 {{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $config "tls" (dict

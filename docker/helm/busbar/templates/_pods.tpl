@@ -70,7 +70,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{/* Takes the root, labels and annotations. The Services and the disruption budget must not select a Job's pod. */}}
 {{- define "busbar.jobMetadata" -}}
 {{- $root := first . }}
-{{- $jobs := $root.Values.jobs | default dict }}
+{{- $jobs := $root.Values.jobs }}
 {{- $own := dict "app.kubernetes.io/name" "busbar-job" "app.kubernetes.io/instance" $root.Release.Name }}
 {{- $labels := merge $own (index . 1) ($jobs.podLabels | default dict) }}
 {{- dict "labels" $labels "annotations" (merge (last .) ($jobs.podAnnotations | default dict)) | toYaml }}

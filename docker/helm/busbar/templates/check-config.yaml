@@ -1,5 +1,4 @@
-{{- $isEnabled := .Values.jobs | default dict | dig "checkConfig" true }}
-{{- if and $isEnabled (include "busbar.isAtLeast04" .) -}}
+{{- if .Values.jobs.checkConfig -}}
 # Stops an upgrade whose image refuses its configuration, before the StatefulSet changes. Afterwards, every pod that is
 # evicted would come back with that configuration.
 apiVersion: batch/v1

@@ -15,13 +15,14 @@
 {{- if or (regexMatch "[@?]" .remote.endpoint) (regexMatch "^[^f].*@|[?]" .remote.url) }}
 {{- fail "a URL in remote can't have credentials or a query: use remote.credentialsSecret" }}
 {{- end }}
-{{- if and (.settings | default dict).file (not (include "busbar.isAtLeast04" $)) }}
-{{- fail "settings.file needs an image of 0.4.0 or later: check image.tag and featureLevel" }}
+{{- $lowest := include "busbar.lowestLevel" $ | atoi }}
+{{- $recorded := include "busbar.recordedLevel" $ | atoi }}
+{{- if and $recorded (lt $recorded $lowest) (include "busbar.hasPods" $) }}
+{{- fail (printf "the running cluster is held at feature level %d, and this version needs %d. If it runs 0.6.0, first set featureLevel to %d with the chart and image of 0.6.0. Otherwise stop all pods first: see \"Older data\" in docs/operating/KUBERNETES.md" $recorded $lowest $lowest) }}
 {{- end }}
-{{- $minor := include "busbar.minorVersion" $ }}
-{{- $imageLevel := include "busbar.imageLevel" $ | atoi }}
-{{- if and $minor (eq (toString .featureLevel) "keep") (gt (include "busbar.featureLevel" $ | atoi) $imageLevel) }}
-{{- fail (printf "an image of 0.%s can't run above feature level %d: check image.tag, or set featureLevel to %d if `busbar cluster status` still shows that" $minor $imageLevel $imageLevel) }}
+{{- $level := include "busbar.featureLevel" $ | atoi }}
+{{- if and $level (lt $level $lowest) }}
+{{- fail (printf "featureLevel is %v, which holds the cluster at level %d, where this version serves no clients: set featureLevel to %d. That can't be rolled back, so first read \"Older data\" in docs/operating/KUBERNETES.md" .featureLevel $level $lowest) }}
 {{- end }}
 {{- if and .monitoring.serviceMonitor (eq .security.mode "enforced") (not .monitoring.tokenSecret) }}
 {{- fail "set monitoring.tokenSecret: an enforced node serves its metrics only with credentials" }}

@@ -1,5 +1,5 @@
 {{- $name := include "busbar.name" . }}
-{{- $settings := .Values.settings | default dict }}
+{{- $settings := .Values.settings }}
 {{- if $settings.file }}
 {{- /* With a fixed name, a Job that still retries could apply another revision's file with its own flags. */}}
 {{- $map := print $name "-settings-" (toJson $settings | sha256sum | trunc 8) -}}

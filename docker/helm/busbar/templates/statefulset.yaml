@@ -70,11 +70,6 @@ spec:
             - name: BUSBAR_DEFAULT_NODE__RACK
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: TOKIO_WORKER_THREADS, value: {{ .Values.workerThreads | quote }}}
-            {{- if eq (toString .Values.featureLevel) "keep" }}
-            # Argo CD and `helm template` can't look up the level, so the nodes hold it. An image before 0.5.0 ignores
-            # this variable, but would refuse the key in node.toml.
-            - {name: BUSBAR_KEEP_FEATURE_LEVEL, value: "true"}
-            {{- end }}
             # For `kubectl exec POD -- busbar ..`.
             - {name: BUSBAR_SERVER, value: "{{ $host }}:7400"}
             {{- if .Values.tls.enabled }}{{ include "busbar.adminEnv" . | nindent 12 }}{{ end }}
