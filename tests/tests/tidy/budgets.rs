@@ -48,7 +48,7 @@ pub(crate) const PAGES: &[(&str, usize)] = &[
     ("docs/operating/SECURITY.md", 3_850),
     ("docs/operating/SETTINGS.md", 1_200),
     ("docs/operating/TOPICS.md", 1_500),
-    ("docs/operating/UPGRADING.md", 3_600),
+    ("docs/operating/UPGRADING.md", 1_300),
     ("docs/reference/BENCH.md", 1_500),
     ("docs/reference/CLI.md", 2_550),
     ("docs/reference/DELIVERY.md", 2_300),
