@@ -178,6 +178,10 @@ impl Catalog {
     }
 
     /// Applies one committed command.
+    ///
+    /// Every branch on the feature level stays for good, also below [`FeatureLevel::FLOOR`]. A new replica may replay
+    /// the log from level 1, and must get from each command what the other replicas got at that time. Without the old
+    /// rules, replicas would diverge in silence.
     pub fn apply(&mut self, command: Command) -> Outcome {
         match self.dispatch(command) {
             Ok(Changed(outcome)) => {

@@ -8,7 +8,7 @@ use busbar_proto::{ErrorCode, Reason, Refusal};
 
 use crate::{catalog_acls::claim, restores::cluster_at_level};
 
-fn token(number: u8) -> Box<TokenVerifiers> {
+pub(crate) fn token(number: u8) -> Box<TokenVerifiers> {
     Box::new(TokenVerifiers {
         salt: Octets([number; 16]),
         bearer: Octets([number + 1; 32]),
