@@ -1,6 +1,6 @@
 //! Several nodes' quotas under simulated time, with clients that send the next request as soon as one is paid.
 
-use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange};
+use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange, Outcome};
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
@@ -292,30 +292,77 @@ fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
     }
 }
 
-#[test]
-fn the_most_specific_client_quota_applies_and_is_not_divided_among_nodes() {
-    let cluster = Cluster::limited_to_1000(3);
+/// Sets a quota of publishing for a user and a client id, where an empty name is the default and `None` is any.
+fn set_client_quota(catalog: &mut Catalog, user: Option<&str>, client_id: Option<&str>, bytes_per_second: u64) {
+    let entity = Entity::Clients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
+    let values = [(CLIENT_QUOTAS[0].to_owned(), Some(bytes_per_second))].into();
+    let change = EntityChange { entity, number: catalog.version(), values, texts: [].into() };
+    assert_eq!(catalog.apply(Command::ConfigureEntity(change)), Outcome::EntityConfigured);
+}
+
+/// One of three nodes, with a quota of 1,000 bytes a second.
+fn node_with_client_quota(user: Option<&str>, client_id: Option<&str>) -> Arc<Quotas> {
+    let node = Cluster::limited_to_1000(3).nodes.remove(0);
     let mut catalog = Catalog::new();
-    let node = &cluster.nodes[0];
-    let meter = |user: &str, client_id: &str, resource| {
-        let mut meter = Meter::default();
-        node.add_client_quota(&mut meter, Some(KafkaClient { user, alias: user, client_id }), resource);
-        meter
-    };
-    let limiter = |user: &str, client_id: &str| meter(user, client_id, Resource::PublishBytes).rates.pop();
-    let entities = [None, Some(""), Some("shop")].map(|user| [None, Some(""), Some("app")].map(|id| (user, id)));
-    for (number, (user, client_id)) in (0..).zip(entities.concat()).skip(1) {
-        let entity = Entity::Clients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
-        let values = [(CLIENT_QUOTAS[0].to_owned(), Some(number * 1000))].into();
-        let _ = catalog.apply(Command::ConfigureEntity(EntityChange { entity, number, values, texts: [].into() }));
+    set_client_quota(&mut catalog, user, client_id, 1_000);
+    node.set_client_quotas(catalog.entity_configs());
+    node
+}
+
+fn client_meter(node: &Quotas, user: &str, client_id: &str, resource: Resource) -> Meter {
+    let mut meter = Meter::default();
+    node.add_client_quota(&mut meter, Some(KafkaClient { user, alias: user, client_id }), resource);
+    meter
+}
+
+/// The users and client ids whose quota applies to the client `app` of `shop`, from the least specific to the most.
+fn quota_entities() -> impl Iterator<Item = (Option<&'static str>, Option<&'static str>)> {
+    let of_user = |user| [None, Some(""), Some("app")].map(|client_id| (user, client_id));
+    [None, Some(""), Some("shop")].into_iter().flat_map(of_user).filter(|entity| *entity != (None, None))
+}
+
+#[test]
+fn the_most_specific_client_quota_applies() {
+    let node = Cluster::limited_to_1000(3).nodes.remove(0);
+    let mut catalog = Catalog::new();
+    for (limit, (user, client_id)) in (1_000..).zip(quota_entities()) {
+        set_client_quota(&mut catalog, user, client_id, limit);
         node.set_client_quotas(catalog.entity_configs());
+
+        let meter = client_meter(&node, "shop", "app", Resource::PublishBytes);
+        assert_eq!(Vec::from_iter(meter.rates.iter().map(|rate| rate.limit)), [limit as f64], "{user:?} {client_id:?}");
+    }
+}
+
+#[test]
+fn clients_share_a_quota_that_does_not_tell_them_apart() {
+    for (user, client_id) in quota_entities() {
+        let node = node_with_client_quota(user, client_id);
+        let limiter = |user, client_id| client_meter(&node, user, client_id, Resource::PublishBytes).rates.pop();
         let own = limiter("shop", "app").unwrap();
-        assert_eq!(own.limit, number as f64 * 1000.0);
+
         let others = [limiter("bank", "app"), limiter("shop", "job")];
         let is_shared = others.map(|other| other.is_some_and(|other| Arc::ptr_eq(&own, &other)));
-        assert_eq!(is_shared, [user.is_none(), client_id.is_none()]);
+        assert_eq!(is_shared, [user.is_none(), client_id.is_none()], "{user:?} {client_id:?}");
     }
-    assert!(!meter("shop", "app", Resource::ConsumeBytes).has_rates());
-    meter("shop", "app", Resource::PublishBytes).try_pay(node, 0, Cost { records: 1, bytes: 799 }).unwrap().spend();
-    assert!(node.update_shares().is_empty());
+}
+
+#[test]
+fn a_client_quota_for_publishing_does_not_limit_consuming() {
+    let node = node_with_client_quota(Some("shop"), None);
+    assert!(client_meter(&node, "shop", "app", Resource::PublishBytes).has_rates());
+    assert!(!client_meter(&node, "shop", "app", Resource::ConsumeBytes).has_rates());
+}
+
+#[test]
+fn a_client_quota_is_not_divided_among_nodes() {
+    let node = Cluster::limited_to_1000(3).nodes.remove(0);
+    let mut catalog = Catalog::new();
+    set_client_quota(&mut catalog, Some("shop"), None, 8_000);
+    node.set_client_quotas(catalog.entity_configs());
+
+    // The burst of the whole quota has room for this, and that of a third has not.
+    let meter = client_meter(&node, "shop", "app", Resource::PublishBytes);
+    meter.try_pay(&node, 0, Cost { records: 1, bytes: 799 }).unwrap().spend();
+    assert!(node.update_shares().is_empty(), "no demand is reported to the other nodes");
 }
