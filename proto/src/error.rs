@@ -116,7 +116,7 @@ reasons! {
     /// The peer, or the node that a client reached, belongs to another cluster: its name or its cluster id differs.
     /// Check the addresses.
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, retry: false, unstored: true;
-    /// The node is stopping. Use another node.
+    /// The node is stopping, or does not serve clients yet, for the reason in the message. Use another node.
     ShuttingDown = "SHUTTING_DOWN", Unavailable, retry: true, unstored: true;
     /// A limit on streams, subscriptions, topics, producer names, transactions or consumer group state is reached.
     /// Close some or delete some.

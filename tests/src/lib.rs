@@ -32,7 +32,6 @@
 pub mod cli;
 pub mod curl;
 pub mod dev;
-mod feature_level;
 pub mod flood;
 pub mod groups;
 pub mod haproxy;

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    feature_level, kafka,
+    kafka,
     node::{ServerNode, free_address, free_addresses},
     scratch,
     secure::{Certificates, Credentials},
@@ -152,7 +152,6 @@ impl ProcessCluster {
             node.ready().await?;
         }
         cluster.formed().await?;
-        feature_level::wait_until_raised(&cluster).await?;
         Ok(cluster)
     }
 

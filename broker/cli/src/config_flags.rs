@@ -6,7 +6,7 @@ use std::{path::PathBuf, process::ExitCode};
 use busbar_broker::config::{Config, ConfigErrors, Key, MemorySource};
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
-use crate::{cgroup, output};
+use crate::{cgroup, level_check, output, server::ServerArgs};
 
 const JOIN_KEY: &str = "cluster.join";
 /// The keys that say how a bucket is reached.
@@ -61,18 +61,22 @@ impl BucketConfigArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Don't read the certificates and keys that it names, as on another machine than the node's
+    /// Don't read the certificates and keys that it names, or ask the running node, as on another machine
     #[arg(long)]
     skip_files: bool,
     #[command(flatten)]
     config: ConfigArgs,
+    #[command(flatten)]
+    server: ServerArgs,
 }
 
 /// `busbar check-config`: prints the effective configuration as TOML, or all of its errors.
-pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let (config, source) = args.config.load()?;
+    level_check::check_limit(&config)?;
     if !args.skip_files {
         busbar_broker::service::authentication::check_files(&config)?;
+        level_check::check_running_node(&config, &args.server).await?;
     }
 
     output::line(config.to_toml())?;

@@ -29,6 +29,7 @@ mod gateway;
 mod group;
 mod health;
 mod help;
+mod level_check;
 mod log;
 mod logging;
 mod node;
@@ -206,7 +207,7 @@ fn main() -> ExitCode {
     let command = cli.command.unwrap_or_else(|| Command::Dev(dev::Args::default()));
     let outcome = match command {
         Command::Serve(args) => serve::run(args),
-        Command::CheckConfig(args) => config_flags::check(&args),
+        Command::CheckConfig(args) => block_on(config_flags::check(&args)),
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Topic(args) => administer(topic::run(args)),
         Command::Apply(args) => administer(settings::apply(args)),

@@ -21,6 +21,11 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
+    /// These options with `--server address`, unless they name a server or a context.
+    pub(crate) fn or_server(self, address: String) -> Self {
+        if self.server.is_some() || self.context.is_some() { self } else { Self { server: Some(address), ..self } }
+    }
+
     pub(crate) fn target(&self) -> Result<Target, EnvironmentError> {
         let Self { server, context, credentials } = self.clone();
         Target::choose(Flags { server, context, credentials: credentials.into() }, dev::has_argument)

@@ -22,7 +22,7 @@ use busbar_storage::vfs::{Open, Vfs};
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 1;
-pub(crate) const IDENTITY: &str = "node.json";
+pub const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
 const RECOVERING: &str = "recovering";
 pub(crate) const REFUSED: &str = "refused";
@@ -40,7 +40,7 @@ pub struct DirIdentity {
     pub incarnation: String,
     /// The node's id.
     pub node: NodeId,
-    /// How the node came to its cluster. Releases up to 0.2.0 ignore this field.
+    /// How the node came to its cluster.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     pub origin: Origin,
 }
@@ -53,10 +53,6 @@ pub struct Origin {
     pub founders: Vec<Founder>,
     /// The dead nodes to replace, which were registered at this node's peer address when this node joined.
     pub replaces: Vec<NodeId>,
-    /// The feature level that a cluster which was founded with `cluster.keep_feature_level` may first rise to.
-    /// Releases up to 0.4.0 ignore this.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub founding_level: Option<u32>,
 }
 
 /// A data directory that was empty when the seeds founded their cluster.
@@ -284,8 +280,7 @@ mod tests {
         assert_eq!(dir.identity().unwrap(), None);
         let identity = DirIdentity::new("c".into(), String::new(), NodeId::new(3));
         let founders = vec![Founder { ticket: u64::MAX, peer_address: "a:1".into() }];
-        let origin = Origin { founders, replaces: vec![NodeId::new(2)], founding_level: Some(12) };
-        assert!(serde_json::to_string(&origin).unwrap().ends_with(r#""replaces":[2],"founding_level":12}"#));
+        let origin = Origin { founders, replaces: vec![NodeId::new(2)] };
         for identity in [identity.clone(), identity.with_origin(origin)] {
             dir.claim(&identity).unwrap();
             assert_eq!(dir.identity().unwrap(), Some(identity));

@@ -15,7 +15,7 @@ use busbar_broker::{
     controller::cluster::{discovery::Discovery, registration::is_registered},
     data_dir::DataDir,
 };
-use busbar_machine::catalog::Catalog;
+use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupId, NodeId};
 use busbar_raft::{
     network::replacement_steps,
@@ -133,12 +133,14 @@ impl Guard {
         }
     }
 
-    /// Serves clients once the local catalog lists this node, so that clients get neither empty metadata nor the node's
-    /// old address. An empty cluster also gives the peers `peer_wait` to object.
+    /// Serves clients once the local catalog lists this node and has reached the floor, so that clients get neither empty
+    /// metadata, nor the node's old address, nor a refusal. An empty cluster also gives the peers `peer_wait` to object.
     async fn open(&self, peer_wait: Duration) {
         let catalog = &self.local.catalog;
         let peers_had_time = tokio::time::sleep(peer_wait);
-        catalog.wait_until(REGISTRATION_WAIT, |catalog| is_registered(&self.local, catalog)).await;
+        let can_serve =
+            |catalog: &Catalog| is_registered(&self.local, catalog) && catalog.feature_level() >= FeatureLevel::FLOOR;
+        catalog.wait_until(REGISTRATION_WAIT, can_serve).await;
         if catalog.read(|catalog| self.is_empty(catalog)) {
             peers_had_time.await;
         }

@@ -11,7 +11,6 @@ use busbar_broker::{
     tls::Tls,
 };
 use busbar_env::{Clock, Tasks, net::Listener};
-use busbar_machine::catalog::FeatureLevel;
 use busbar_peer::{JoinRequest, JoinResponse};
 use busbar_proto::NodeId;
 use busbar_raft::network::{Identity, rpc_client::RpcClient};
@@ -65,7 +64,7 @@ pub(super) async fn find_membership(
         return Ok((Membership::stored(config, known.node, known.incarnation, known.origin), port));
     }
 
-    let mut membership;
+    let membership;
     if !cluster.seeds.is_empty() {
         (membership, port) = Search { config, advertised, rpc, ticket: dir.ticket()? }.run(port, services).await;
     } else if !cluster.join.is_empty() {
@@ -73,15 +72,6 @@ pub(super) async fn find_membership(
     } else {
         let node = NodeId::new(config.node.id.unwrap_or(1));
         membership = Membership::stored(config, node, String::new(), Origin::default());
-    }
-
-    // Only a founder has no cluster id yet.
-    let is_founder = membership.incarnation.is_empty();
-    // A new cluster starts at level 1, and must rise once even if it is to keep its level. The founding level caps that
-    // rise, so that a later release does not raise the level further.
-    if cluster.keep_feature_level && is_founder {
-        let level = FeatureLevel::shared_with(cluster.feature_level_max.unwrap_or(u32::MAX));
-        membership.origin.founding_level = Some(level.into());
     }
 
     let identity = DirIdentity::new(cluster.name.clone(), membership.incarnation.clone(), membership.node);
@@ -135,7 +125,7 @@ pub(super) async fn join_at(
         address: advertised.client.clone(),
         peer_address: advertised.peer.clone(),
         ticket,
-        feature_level: FeatureLevel::shared_with(config.cluster.feature_level_max.unwrap_or(u32::MAX)).into(),
+        feature_level: config.cluster.level_limit().into(),
     };
 
     let mut message = String::new();
@@ -154,11 +144,7 @@ fn joined(config: &Config, peer_address: &str, response: JoinResponse) -> Member
     let node = NodeId::new(response.node);
     let peers: Vec<_> = response.nodes.into_iter().map(|peer| (NodeId::new(peer.node), peer.peer_address)).collect();
     let predecessors = peers.iter().filter(|(peer, address)| *peer != node && address == peer_address);
-    let mut origin = Origin {
-        founders: Vec::new(),
-        replaces: predecessors.map(|(peer, _)| *peer).collect(),
-        founding_level: response.founding_level,
-    };
+    let mut origin = Origin { founders: Vec::new(), replaces: predecessors.map(|(peer, _)| *peer).collect() };
 
     if !config.cluster.replace_dead_node {
         for dead in origin.replaces.drain(..) {

@@ -20,7 +20,7 @@ use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
     cluster::{
-        Components, LocalNode, ReplicatedCatalog, flush, leaders::Leaders, read_barrier, replicas::ReplicaTable,
+        Components, LocalNode, ReplicatedCatalog, floor, flush, leaders::Leaders, read_barrier, replicas::ReplicaTable,
         serving::Serving,
     },
     config::Config,
@@ -244,7 +244,7 @@ impl Node {
     }
 
     async fn stop(self) {
-        let closure = flush::stop::upload(&self.local).await;
+        let closure = if floor::is_reached(&self.local) { flush::stop::upload(&self.local).await } else { None };
         let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.controllers.stop_replicas()).await;
         if stopped.is_err() {
             tracing::warn!("some partitions did not stop in time; their logs are safe");

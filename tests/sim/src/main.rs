@@ -66,6 +66,8 @@ const AVAILABILITY_PERCENT: u64 = 8;
 /// because tests and the documentation rely on what they do.
 const REMOTE_PERCENT: u64 = 20;
 const REMOTE_SEED_MIN: u64 = 2_500;
+/// The share of seeds from [`REMOTE_SEED_MIN`] on with a rise of the feature level, of those that acknowledge from disk.
+const UPGRADE_PERCENT: u64 = 20;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
@@ -170,6 +172,9 @@ struct RunArgs {
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     #[arg(conflicts_with_all = ["availability", "replicated", "kubernetes", "healing", "nodes"])]
     placement: Option<bool>,
+    /// Found the cluster at the previous release's feature level, and let it rise during the faults [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "replicated")]
+    upgrade: Option<bool>,
     /// Also write a compacted topic, and check each of its replicas [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     compaction: Option<bool>,
@@ -248,6 +253,7 @@ impl RunArgs {
         let nodes = if self.placement == Some(true) { PLACEMENT_NODES } else { self.nodes.unwrap_or(nodes) };
         let has_other_phase = lasting_fault.is_some() || is_on_kubernetes || self.healing;
         let suits_placement = nodes >= PLACEMENT_NODES && !has_other_phase && !load.is_lazy();
+        let may_upgrade = seed >= REMOTE_SEED_MIN && !load.is_lazy();
         Options {
             seed,
             nodes,
@@ -256,6 +262,7 @@ impl RunArgs {
             lasting_fault,
             is_on_kubernetes,
             has_healing: self.healing,
+            has_upgrade: self.upgrade.unwrap_or(may_upgrade && SimRng::new(seed ^ 0x09d).percent(UPGRADE_PERCENT)),
             checks_placement: self.placement.unwrap_or(suits_placement),
             load,
         }
@@ -263,8 +270,9 @@ impl RunArgs {
 
     /// Chooses the partitions and the durability of the topic.
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
-        let needs_fsync =
-            load.has_transactions || [self.kubernetes, self.placement].contains(&Some(true)) || self.healing;
+        let needs_fsync = load.has_transactions
+            || [self.kubernetes, self.placement, self.upgrade].contains(&Some(true))
+            || self.healing;
         if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !needs_fsync {
             load.durability = Durability::Replicated;
         }
@@ -311,6 +319,7 @@ impl RunArgs {
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
         arguments.extend(self.placement.map(|placement| format!("--placement={placement}")));
+        arguments.extend(self.upgrade.map(|upgrade| format!("--upgrade={upgrade}")));
         let drill = self.drill.and_then(|drill| drill.to_possible_value());
         arguments.extend(drill.map(|drill| format!("--drill={}", drill.get_name())));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));

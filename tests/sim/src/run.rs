@@ -6,6 +6,7 @@ mod availability;
 mod endings;
 mod placement;
 mod remote;
+mod upgrade;
 
 use std::{thread, time::Duration};
 
@@ -74,6 +75,8 @@ pub struct Options {
     pub has_healing: bool,
     /// Whether a move, a creation and a drain meet slow and full disks, before the planned faults.
     pub checks_placement: bool,
+    /// Whether the feature level rises from the floor during the planned faults.
+    pub has_upgrade: bool,
     /// What the clients do.
     pub load: Load,
 }
@@ -96,6 +99,7 @@ struct Run {
     has_operator: bool,
     /// When to try next to turn remote storage on.
     enable_remote_at: Option<Duration>,
+    upgrade: Option<upgrade::Upgrade>,
 }
 
 /// Runs a seed on its own thread. It only repeats in a fresh process, because some libraries have global counters.
@@ -125,6 +129,7 @@ fn run_here(options: &Options) -> Outcome {
         restarts: Vec::new(),
         has_operator: false,
         enable_remote_at: None,
+        upgrade: None,
     };
     let mut planned = 0;
     let failure = run.all_phases(options, plan_rng, &mut planned).err();
@@ -181,6 +186,9 @@ impl Run {
         if options.has_healing {
             self.turn_healing_on();
         }
+        if options.has_upgrade {
+            self.hold_level();
+        }
         if options.is_on_kubernetes {
             kubernetes::configure(&mut self.world.machines);
             kubernetes::found(&mut self.world, &mut self.rng, &mut self.timeline)?;
@@ -209,8 +217,12 @@ impl Run {
         for (number, round) in rounds.into_iter().enumerate() {
             self.idle(&round)?;
             self.workload.open(round.is_busy);
+            if options.has_upgrade && number == 0 {
+                self.plan_upgrade(round.fault_phase);
+            }
             self.fault_phase(round)?;
             self.heal()?;
+            self.finish_upgrade()?;
             if options.has_healing {
                 self.settle()?;
             }
@@ -430,6 +442,7 @@ impl Run {
 
     /// Runs one step, which advances time to `latest` at most.
     fn step(&mut self, latest: Duration) -> Result<(), Failure> {
+        self.step_upgrade()?;
         self.restart_exited()?;
         if self.world.machines.iter().any(Machine::is_clock_ahead) {
             self.workload.queue.lock().clock_ahead_at = self.world.now();

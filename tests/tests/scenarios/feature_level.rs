@@ -1,33 +1,148 @@
-//! The cluster's feature level, with `cluster.feature_level_max` in place of an older version. `make compat` uses a
-//! real one.
+//! Released data below the floor of feature levels: a hold, a dead node, a crash during the rise, and a join after it.
 
 use std::{fs, time::Duration};
 
-use anyhow::{Context, ensure};
-use busbar_client::{Reason, TopicOptions};
-use busbar_tests::{process::ProcessCluster, wait::eventually};
+use anyhow::ensure;
+use busbar_tests::{
+    cli::Busbar,
+    node::{ServerNode, free_address},
+    wait::eventually,
+};
+use rustix::process::Signal;
+use serde_json::Value;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_feature_waits_for_the_last_node() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(2, &[("cluster.feature_level_max", "1")]).await?;
-    let client = cluster.client().await?;
-    client.admin().create_topic("t", TopicOptions { replicas: 2, ..TopicOptions::default() }).await?;
-    for id in [1, 2] {
-        let refused = client.admin().grow_topic("t", 2).await.expect_err("a node is at level 1");
-        ensure!(refused.reason() == Some(Reason::FailedPrecondition), "{refused}");
-        ensure!(refused.to_string().contains("feature level 2"), "{refused}");
-        cluster.stop(id).await?;
-        let node = cluster.node(id)?;
-        node.configure(&fs::read_to_string(node.config_file())?.replace("feature_level_max = 1\n", ""))?;
-        cluster.restart(id).await?;
-        cluster.in_sync(&client, "t").await?;
+use crate::released::{LIMIT, SERVERS, ThreeNodes, fixture, format_2_contents, publish_as_relay, spawn_node};
+
+/// Release 0.2.0 wrote this, at level 4.
+const ARCHIVE: &str = "format-2-cluster.tar.xz";
+const KEEP_LEVEL: &str = "cluster.keep_feature_level = true";
+
+async fn run(servers: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    Busbar::new(servers.to_owned()).text(arguments).await
+}
+
+/// The error of a command that must fail.
+async fn error_of(arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Busbar::new(SERVERS.to_owned()).run(arguments).await?;
+    let error = output.stderr.clone();
+    ensure!(output.success().is_err(), "{arguments:?} has succeeded");
+    Ok(error)
+}
+
+async fn status() -> anyhow::Result<Value> {
+    let output = run(SERVERS, &["cluster", "status", "-o", "json"]).await?;
+    Ok(serde_json::from_str(&output)?)
+}
+
+async fn wait_for_obstacle(advice: &str) -> anyhow::Result<()> {
+    eventually(LIMIT, advice, || async {
+        let status = status().await?;
+        ensure!(status["level_obstacle"].as_str().is_some_and(|text| text.contains(advice)), "{status}");
+        ensure!(status["feature_level"] == 4, "the level has changed: {status}");
+        Ok(())
+    })
+    .await
+}
+
+async fn wait_until_ready(nodes: &[ServerNode]) -> anyhow::Result<()> {
+    for node in nodes {
+        eventually(LIMIT, "the node is ready", || async { run(&node.address, &["health", "--ready"]).await }).await?;
     }
-    eventually(Duration::from_secs(60), "the level rises", || async { Ok(client.admin().grow_topic("t", 2).await?) })
-        .await?;
+    Ok(())
+}
 
-    let nodes = client.monitoring().versions().await?.nodes;
-    let latest = nodes.iter().map(|node| node.supported_level).max().context("no node has reported")?;
-    let refused = cluster.add_node().await.expect_err("the new node is held at level 1");
-    ensure!(format!("{refused:#}").contains(&format!("feature level {latest},")), "{refused:#}");
-    cluster.finish().await
+/// Starts an empty node that joins the fixture's cluster.
+async fn join(nodes: &ThreeNodes, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
+    let [address, peer_address] = [free_address()?, free_address()?];
+    let configuration = format!(
+        r#"
+        node = {{ id = {id}, data_dir = {data:?} }}
+        listen = {{ address = {address:?}, peer_address = {peer_address:?} }}
+        log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
+        groups = {{ offsets_retention_ms = 0 }}
+        cluster.name = "released"
+        cluster.join = ["127.0.0.1:27701"]
+        {settings}
+        "#,
+        data = nodes.dir.path().join(format!("node-{id}")),
+    );
+    let mut node = ServerNode::new(id, nodes.dir.path().join(id.to_string()), [address, peer_address])?;
+    node.configure(&configuration)?;
+    node.spawn()?;
+    node.ready().await?;
+    Ok(node)
+}
+
+async fn kill(node: &mut ServerNode) -> anyhow::Result<()> {
+    node.signal(Signal::KILL)?;
+    node.wait().await.map(drop)
+}
+
+async fn check_contents() -> anyhow::Result<()> {
+    let found = eventually(LIMIT, "the cluster serves its data", format_2_contents).await?;
+    assert_eq!(found, fs::read_to_string(fixture("format-2-cluster.txt"))?);
+    publish_as_relay("wide").await
+}
+
+#[tokio::test]
+#[ignore = "needs xz"]
+async fn a_held_cluster_serves_nobody_but_replaces_a_dead_node() -> anyhow::Result<()> {
+    let mut cluster = ThreeNodes::start_some(ARCHIVE, 2, KEEP_LEVEL).await?;
+    wait_for_obstacle("turn off cluster.keep_feature_level").await?;
+    let refused = error_of(&["pub", "wide", "lost", "--timeout", "2s"]).await?;
+    ensure!(refused.contains("cluster.keep_feature_level"), "{refused}");
+    let config = cluster.nodes[0].config_file();
+    let refused = error_of(&["check-config", "--config", &config.to_string_lossy()]).await?;
+    ensure!(refused.contains("the running cluster is at feature level 4"), "{refused}");
+
+    let spare = join(&cluster, 4, KEEP_LEVEL).await?;
+    cluster.nodes.push(spare);
+    // The drain is refused until the others have heard from the spare.
+    eventually(LIMIT, "the dead node is drained", || async {
+        run(SERVERS, &["cluster", "drain", "3", "--wait"]).await
+    })
+    .await?;
+    run(SERVERS, &["cluster", "remove", "3"]).await?;
+    wait_for_obstacle("turn off cluster.keep_feature_level").await?;
+
+    for node in &mut cluster.nodes {
+        kill(node).await?;
+        node.configure(&fs::read_to_string(node.config_file())?.replace(KEEP_LEVEL, ""))?;
+        node.spawn()?;
+    }
+    wait_until_ready(&cluster.nodes).await?;
+    check_contents().await?;
+    cluster.kill().await
+}
+
+#[tokio::test]
+#[ignore = "needs xz"]
+async fn the_rise_waits_for_every_node_and_survives_a_crash_and_a_node_joins_afterwards() -> anyhow::Result<()> {
+    let mut cluster = ThreeNodes::start_some(ARCHIVE, 2, "").await?;
+    wait_for_obstacle("node 3, which is down").await?;
+
+    // The leader logs the rise when it has applied it, which the others may not have, nor any shard its own.
+    cluster.nodes.push(spawn_node(cluster.dir.path(), 3, "")?);
+    let has_risen = |node: &ServerNode| node.log().contains("every node supports a higher feature level");
+    let risen = async {
+        while !cluster.nodes.iter().any(has_risen) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, risen).await?;
+    cluster.nodes.iter().try_for_each(|node| node.signal(Signal::KILL))?;
+    for node in &mut cluster.nodes {
+        node.wait().await?;
+        node.spawn()?;
+    }
+    wait_until_ready(&cluster.nodes).await?;
+
+    // The new node replays the catalog from level 1, and must come to the same state.
+    let joined = join(&cluster, 4, "").await?;
+    let address = joined.address.clone();
+    cluster.nodes.push(joined);
+    wait_until_ready(&cluster.nodes).await?;
+    assert_eq!(run(&address, &["export"]).await?, run(&cluster.nodes[0].address, &["export"]).await?);
+    check_contents().await?;
+    cluster.kill().await
 }

@@ -34,7 +34,7 @@ use crate::released_level_12::{cluster_directory, current_catalog};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(120);
 /// The catalogs of the three-node fixtures name these addresses, so the nodes must listen on them.
-const SERVERS: &str = "127.0.0.1:27601,127.0.0.1:27602,127.0.0.1:27603";
+pub(super) const SERVERS: &str = "127.0.0.1:27601,127.0.0.1:27602,127.0.0.1:27603";
 const INITIAL_NODES: &str =
     "1=127.0.0.1:27601/127.0.0.1:27701,2=127.0.0.1:27602/127.0.0.1:27702,3=127.0.0.1:27603/127.0.0.1:27703";
 const FIRST_PORT: u16 = 27601;
@@ -245,7 +245,7 @@ async fn the_released_program_passes() -> anyhow::Result<()> {
     cluster.finish().await
 }
 
-fn fixture(name: &str) -> PathBuf {
+pub(super) fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
 }
 
@@ -290,9 +290,9 @@ pub(super) struct SingleNode {
 }
 
 /// The running nodes of a three-node fixture.
-struct ThreeNodes {
-    nodes: Vec<ServerNode>,
-    dir: TempDir,
+pub(super) struct ThreeNodes {
+    pub(super) nodes: Vec<ServerNode>,
+    pub(super) dir: TempDir,
     _ports: File,
 }
 
@@ -302,9 +302,15 @@ impl ThreeNodes {
     }
 
     async fn start_with(archive: &str, settings: &str) -> anyhow::Result<Self> {
+        Self::start_some(archive, 3, settings).await
+    }
+
+    /// Starts only the first `count` nodes.
+    pub(super) async fn start_some(archive: &str, count: u64, settings: &str) -> anyhow::Result<Self> {
         let dir = unpack(archive).await?;
         let ports = locks::fixed_port(FIRST_PORT)?;
-        let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id, settings)).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut nodes =
+            (1..=count).map(|id| spawn_node(dir.path(), id, settings)).collect::<anyhow::Result<Vec<_>>>()?;
         for node in &mut nodes {
             node.ready().await?;
         }
@@ -312,7 +318,7 @@ impl ThreeNodes {
     }
 
     /// Frees the nodes' ports before their lock.
-    async fn kill(mut self) -> anyhow::Result<()> {
+    pub(super) async fn kill(mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             node.signal(Signal::KILL)?;
             node.wait().await?;
@@ -326,7 +332,7 @@ fn kafka_address(node: u64) -> String {
 }
 
 /// Starts a node of a three-node fixture, configured with the released names of the keys.
-fn spawn_node(dir: &Path, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
+pub(super) fn spawn_node(dir: &Path, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
     let address = format!("127.0.0.1:2760{id}");
     let peer_address = format!("127.0.0.1:2770{id}");
     let bucket = dir.join("bucket");
@@ -354,7 +360,7 @@ fn spawn_node(dir: &Path, id: u64, settings: &str) -> anyhow::Result<ServerNode>
     Ok(node)
 }
 
-async fn publish_as_relay(topic: &str) -> anyhow::Result<()> {
+pub(super) async fn publish_as_relay(topic: &str) -> anyhow::Result<()> {
     let publish = ["pub", topic, "--producer-name", "relay", "-k", "k1", "more", "--server", SERVERS];
     let ran = cli::run(&publish).await?.success()?;
     ensure!(ran.stdout.contains("1 ack") || ran.stderr.contains("1 ack"), "no acknowledgement: {ran:#?}");
@@ -412,7 +418,7 @@ fn spaced_json(value: &Value) -> String {
 }
 
 /// The digests of each topic as both protocols serve it, the groups' offsets, and the user, policy and rules.
-async fn format_2_contents() -> anyhow::Result<String> {
+pub(super) async fn format_2_contents() -> anyhow::Result<String> {
     let busbar = Busbar::new(SERVERS.to_owned());
     let mut text = digests_and_offsets(&["wide", "table", "jobs"], &["kafka readers", "workers"]).await?;
     let users = busbar.text(&["user", "list"]).await?.matches("shop").count();

@@ -110,6 +110,13 @@ fn seeds_found_one_cluster_and_nodes_stop_in_turn() {
 }
 
 #[test]
+#[ignore = "needs an optimised build"]
+fn the_feature_level_rises_under_faults() {
+    let timeline = simulate("--seed 1 --nodes 3 --seconds 10 --pause-ms 1500 --upgrade");
+    assert!(timeline.contains("the feature level has risen"), "{timeline}");
+}
+
+#[test]
 #[ignore = "a soak"]
 fn soak_availability_under_many_seeds() {
     for fault in LASTING_FAULTS.into_iter().chain(["overlap"]) {

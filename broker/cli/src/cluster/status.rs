@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{Reason, ops, v1};
+use busbar_proto::{ops, v1};
 use busbar_views::{
     cluster::{Cluster, Disk, Memory},
     some_unless_zero,
@@ -27,6 +27,15 @@ struct Status {
     cluster_id: Option<String>,
     version: String,
     feature_level: Option<u32>,
+    /// The level is too low for this version, so the nodes serve no clients.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    below_floor: bool,
+    /// What keeps the level from rising, and what to do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    level_obstacle: Option<String>,
+    /// The rules that start to hold at the latest level.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    waiting_rules: Vec<String>,
     catalog_leader: Option<u64>,
     nodes: Vec<NodeView>,
     partitions: Vec<TopicPartition>,
@@ -115,6 +124,9 @@ impl Status {
             cluster_id: None,
             version: response.version,
             feature_level: None,
+            below_floor: false,
+            level_obstacle: None,
+            waiting_rules: Vec::new(),
             catalog_leader: some_unless_zero(response.catalog_leader),
             nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             partitions,
@@ -187,6 +199,19 @@ impl Status {
         text
     }
 
+    /// What the cluster lacks below the latest feature level, and how to get there.
+    fn level_text(&self) -> String {
+        let mut text = String::new();
+        if self.below_floor {
+            text += "\nThe feature level is too low for this version, so no client is served.";
+        } else if !self.waiting_rules.is_empty() {
+            text += "\nThese rules wait for a higher feature level:";
+            text.extend(self.waiting_rules.iter().map(|rule| format!("\n  {rule}")));
+        }
+        text.extend(self.level_obstacle.iter().map(|obstacle| format!("\n{obstacle}.")));
+        text
+    }
+
     fn add_resources(&mut self, cluster: Cluster) {
         for reported in cluster.nodes {
             let Some(node) = self.nodes.iter_mut().find(|node| node.id == reported.id) else { continue };
@@ -199,6 +224,9 @@ impl Status {
     fn add_versions(&mut self, versions: ops::GetVersionsResponse) {
         self.cluster_id = Some(versions.cluster_id).filter(|id| !id.is_empty());
         self.feature_level = Some(versions.feature_level);
+        self.below_floor = versions.is_below_floor;
+        self.level_obstacle = Some(versions.level_obstacle).filter(|obstacle| !obstacle.is_empty());
+        self.waiting_rules = versions.waiting_rules;
         for reported in versions.nodes {
             let Some(node) = self.nodes.iter_mut().find(|node| node.id == reported.node) else { continue };
             node.version = Some(reported.version).filter(|version| !version.is_empty());
@@ -232,25 +260,15 @@ impl From<v1::NodeState> for NodeView {
 pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     let client = args.server.connect().await?;
     let cluster = client.admin().describe_cluster().await?;
-    let placement = match client.admin().placement().describe().await {
-        // An older broker has neither racks nor rebalances.
-        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => Default::default(),
-        // Without the state of the disks, the status could claim a margin that is not there.
-        described => described?,
-    };
+    let placement = client.admin().placement().describe().await?;
 
     let mut status = Status::new(cluster, placement);
-    // The first release reports no versions, and the rest is useful without them.
-    if let Ok(versions) = client.monitoring().versions().await {
-        status.add_versions(versions);
-    }
+    status.add_versions(client.monitoring().versions().await?);
     if let Ok(topics) = client.admin().list_topics().await {
         status.add_topics(topics);
     }
     match Cluster::fetch(&client).await {
         Ok(cluster) => status.add_resources(cluster),
-        // The first release does not report them.
-        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => {}
         Err(error) => diagnose(format_args!("warning: the nodes' disks, memory and uptimes are not known: {error}")),
     }
 
@@ -341,12 +359,13 @@ fn status_text(status: &Status) -> String {
     }
 
     let mut text = format!(
-        "cluster {}, version {}, catalog led by {}\nid {}, feature level {}\n\n{nodes}\n\n{counts}",
+        "cluster {}, version {}, catalog led by {}\nid {}, feature level {}{}\n\n{nodes}\n\n{counts}",
         status.cluster,
         status.version,
         leader_text(status.catalog_leader),
         list(status.cluster_id.as_slice()),
-        list(status.feature_level.as_slice())
+        list(status.feature_level.as_slice()),
+        status.level_text()
     );
     text.push_str(&status.safety_text());
     if let Some(RunningRebalance { done, moving, waiting }) = status.rebalance {

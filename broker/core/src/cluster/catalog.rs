@@ -30,7 +30,7 @@ use crate::{
 /// How long a command is retried while there is no leader.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a command waits for the feature level that it needs. A new cluster reaches its level within this time.
+/// How long a command waits for the feature level that it needs, which another node may have seen first.
 const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// The maximum size of a command. The longest names plus a thousand unreachable nodes take a quarter of this size.
 pub(crate) const COMMAND_BYTES_MAX: usize = 64 << 10;
@@ -146,7 +146,7 @@ impl ReplicatedCatalog {
     async fn attempt(&self, command: Bytes) -> Result<Outcome, Refusal> {
         let leadership = self.group.leadership();
         match leadership.leader {
-            Some(leader) if leader == self.node => self.propose(command).await,
+            Some(leader) if leader == self.node => self.propose_submitted(command).await,
             Some(leader) => {
                 let no_address = || Refusal::new(Reason::NoLeader, format!("no address of node {leader} is known"));
                 let address = self.addresses.get(leader).ok_or_else(no_address)?;
@@ -172,14 +172,18 @@ impl ReplicatedCatalog {
 
     /// Proposes an encoded command. Fails unless this node leads the catalog.
     pub async fn propose(&self, command: Bytes) -> Result<Outcome, Refusal> {
-        check_size(&command)?;
-        let decoded =
-            Command::decode(&command).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
+        self.require_level(decode(&command)?.required_level()).await?;
+        self.propose_submitted(command).await
+    }
+
+    /// Like [`Self::propose`], for a command whose level the submitting node has checked. Below the floor, that may be
+    /// a node of an earlier release, which still serves, and must not be stopped by this leader.
+    pub(crate) async fn propose_submitted(&self, command: Bytes) -> Result<Outcome, Refusal> {
+        let decoded = decode(&command)?;
         if matches!(decoded, Command::Recover { .. }) {
             return Err(Refusal::new(Reason::InvalidArgument, "a running cluster can't be recovered"));
         }
         self.check_removal(&decoded)?;
-        self.require_level(decoded.required_level()).await?;
 
         let _admitting = match &decoded {
             Command::JoinNode { .. } | Command::RaiseFeatureLevel { .. } => Some(self.admitting.lock().await),
@@ -257,6 +261,11 @@ impl ReplicatedCatalog {
         let reached = watch.wait_for(|_| self.read(&mut condition));
         self.isolation.timeout(limit, async { reached.await.is_ok() }).await == Some(true)
     }
+}
+
+fn decode(command: &Bytes) -> Result<Command, Refusal> {
+    check_size(command)?;
+    Command::decode(command).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))
 }
 
 /// Refuses an oversized command. An entry that is too large for the log would stop the Raft group on the leader, and

@@ -22,6 +22,10 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
+    pub(crate) fn is_usable(self) -> bool {
+        self.is_recovered || self.is_vouched_for
+    }
+
     pub(crate) fn may_vouch(self) -> bool {
         self.is_confirmed || self.is_vouched_for
     }
@@ -39,6 +43,6 @@ impl CatalogTrust {
     /// Waits until the node may act on its catalog. Cancel safe.
     pub(crate) async fn wait_usable(&self) {
         // This can't fail, because `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(|evidence| evidence.is_recovered || evidence.is_vouched_for).await;
+        let _ = self.0.subscribe().wait_for(|evidence| evidence.is_usable()).await;
     }
 }

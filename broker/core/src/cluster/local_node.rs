@@ -13,6 +13,7 @@ use busbar_storage::{LogEngine, vfs::Vfs};
 
 use super::{
     catalog::ReplicatedCatalog,
+    floor,
     in_sync::Followers,
     leaders::Leaders,
     replicas::{LocalReplica, ReplicaTable},
@@ -40,17 +41,13 @@ use crate::{
 };
 
 /// This node, as handlers and controllers see it.
-pub struct LocalNode {
-    components: Erased<Components>,
-    /// Whether the data directory had a log other than the catalog's when the node started.
-    started_with_replicas: bool,
-}
+pub struct LocalNode(Erased<Components>);
 
 impl Deref for LocalNode {
     type Target = Components;
 
     fn deref(&self) -> &Components {
-        &self.components
+        &self.0
     }
 }
 
@@ -106,39 +103,26 @@ pub struct AdvertisedAddresses {
 
 impl LocalNode {
     pub fn new(components: Components) -> Arc<Self> {
-        let started_with_replicas = components.engine.groups().iter().any(|log| log.0 != GroupId::CATALOG.get());
-        Arc::new(Self { components: Erased::new(components), started_with_replicas })
+        Arc::new(Self(Erased::new(components)))
     }
 
     pub fn id(&self) -> NodeId {
         self.identity.node
     }
 
-    /// Why this node does not serve clients: it is still starting, has lost its data or was removed.
+    /// Why this node does not serve clients: it is still starting, has lost its data, was removed, or is below the
+    /// floor.
     pub(crate) fn refusal_to_serve(&self) -> Option<String> {
-        self.serving.refusal()
+        self.serving.refusal().or_else(|| floor::refusal(self))
     }
 
-    /// The highest feature level (version of commands and formats) that this node agrees to. With
-    /// `cluster.keep_feature_level`, an existing cluster stays at its level, but a new one must still leave level 1.
+    /// The highest feature level (version of commands and formats) that this node agrees to.
     pub(crate) fn supported_level(&self) -> FeatureLevel {
-        let limit = FeatureLevel::shared_with(self.config.cluster.feature_level_max.unwrap_or(u32::MAX));
-        if !self.config.cluster.keep_feature_level {
-            return limit;
-        }
-
-        // A new cluster starts at level 1 and rises in one step.
-        let current = self.catalog.read(|catalog| catalog.feature_level());
-        if current > FeatureLevel::V1 {
-            return limit.min(current);
-        }
-
-        match self.origin.founding_level {
-            // Never above the founding level: an upgraded node also sees level 1 while replaying the catalog.
-            Some(level) => limit.min(FeatureLevel::shared_with(level)),
-            // Stored replicas mark an existing cluster.
-            None if self.started_with_replicas => current,
-            None => limit,
+        let limit = self.config.cluster.level_limit();
+        if self.config.cluster.keep_feature_level {
+            limit.min(self.catalog.read(Catalog::feature_level))
+        } else {
+            limit
         }
     }
 

@@ -22,6 +22,7 @@
 //! | `move_rate` | the rate of moves, if it is set in the catalog |
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
+//! | `floor` | what runs below the lowest feature level that serves clients |
 //! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 //! | `replay_topics` | deletes a group's replay topics with the group |
@@ -31,6 +32,7 @@
 
 mod catalog;
 mod catalog_trust;
+pub mod floor;
 pub mod flush;
 pub(crate) mod healing;
 pub mod in_sync;

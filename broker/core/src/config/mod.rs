@@ -35,6 +35,7 @@ mod tests;
 
 use std::{io, path::Path};
 
+use busbar_machine::catalog::FeatureLevel;
 use busbar_raft::RaftTiming;
 
 pub use error::{ConfigError, ConfigErrors};
@@ -51,11 +52,15 @@ pub use units::{ByteSize, HostPort, InitialNode, Millis};
 const ENV_PREFIX: &str = "BUSBAR_";
 /// Variables with this prefix only replace defaults. A container image sets them, and a file still overrides them.
 const DEFAULT_ENV_PREFIX: &str = "BUSBAR_DEFAULT_";
-/// Sets the default of `cluster.keep_feature_level`. The Helm chart can't know the version of every image, and an older
-/// version refuses an unknown variable only if the name has a `__`.
+/// Sets the default of `cluster.keep_feature_level`.
 const KEEP_LEVEL_VARIABLE: &str = "BUSBAR_KEEP_FEATURE_LEVEL";
 
 impl Cluster {
+    /// The highest feature level that this build and `feature_level_max` allow.
+    pub fn level_limit(&self) -> FeatureLevel {
+        self.feature_level_max.map_or(FeatureLevel::LATEST, FeatureLevel::shared_with)
+    }
+
     /// The configured peer addresses at which any node of the cluster may be.
     pub fn contacts(&self) -> impl Iterator<Item = String> {
         self.join.iter().chain(&self.seeds).map(ToString::to_string)

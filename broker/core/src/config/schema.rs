@@ -49,11 +49,11 @@ schema! {
         /// their share, and replicas leave a disk that fills. 0 = off. Use the same value on all nodes.
         heal_after_ms: Millis = Millis::new(0);
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
-        /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.
+        /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one. A cluster below
+        /// level 13 serves no clients. Use the same value on all nodes.
         feature_level_max: Option<u32> = None;
         /// Whether this node holds an existing cluster at its current feature level. A new cluster still gets the
-        /// highest level that its nodes agree to. The variable `BUSBAR_KEEP_FEATURE_LEVEL`, which older versions
-        /// ignore, sets the default.
+        /// latest level, or `cluster.feature_level_max`. The variable `BUSBAR_KEEP_FEATURE_LEVEL` sets the default.
         keep_feature_level: bool = false;
     }
 

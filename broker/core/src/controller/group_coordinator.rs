@@ -19,7 +19,7 @@ use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::Policy
 
 use super::transactions;
 use crate::{
-    cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
+    cluster::{LocalNode, floor, replay_topics, shard_topics::topic_updates},
     env::clock::Downtime,
     groups::{Shard, canary, consumer_times::ConsumerTimes, queue_sessions::QueueSessions},
 };
@@ -56,6 +56,7 @@ impl GroupCoordinator {
 
     /// Coordinates a shard whenever this node leads it, until the shard's group stops.
     pub(crate) async fn run(self, shard: Arc<Shard>) {
+        floor::wait_reached(&self.node).await;
         let mut leadership = shard.group().watch_leadership();
         let mut applied = shard.group().machine().watch();
         loop {

@@ -24,12 +24,21 @@ pub(crate) mod transactions;
 
 use std::{sync::Arc, time::Duration};
 
-use crate::cluster::LocalNode;
+use crate::cluster::{LocalNode, floor};
 use busbar_macros::boxed;
 use cluster::{
-    catalog_voters::CatalogVoters, discovery::Discovery, disk_stall, feature_level::FeatureLevelController, isolation,
-    leader_report::LeaderReporter, quotas::QuotaController, racks::RackReporter, registration::Registration,
-    replacement, storage_quotas::StorageQuotaController, tables,
+    catalog_voters::CatalogVoters,
+    discovery::Discovery,
+    disk_stall,
+    feature_level::{FeatureLevelController, warn_below_floor},
+    isolation,
+    leader_report::LeaderReporter,
+    quotas::QuotaController,
+    racks::RackReporter,
+    registration::Registration,
+    replacement,
+    storage_quotas::StorageQuotaController,
+    tables,
 };
 use placement::{
     disk_pressure::DiskPressure, drains, healing::Healer, leadership::transfer_all_leaderships, moves::MoveController,
@@ -55,7 +64,7 @@ pub struct Controllers {
 }
 
 impl Controllers {
-    /// Spawns every loop. The loops run until the node's tasks are cancelled.
+    /// Spawns every loop, most of them only at the [`floor`]. The loops run until the node's tasks are cancelled.
     pub fn start(node: Arc<LocalNode>) -> Self {
         let supervisor = Arc::new(Supervisor::new(node.clone()));
         let disk_pressure = Arc::new(DiskPressure::new(node.clone()));
@@ -63,45 +72,15 @@ impl Controllers {
         let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
         let reconciler = Arc::new(reconciler);
 
-        let tasks = &node.tasks;
-        ConflictController::start(node.clone());
-        tasks.spawn("rollback", DiskRollbackController::new(node.clone()).run());
-        tasks.spawn("reconcile", reconciler.clone().run());
-        tasks.spawn("discovery", Discovery::new(node.clone()).run());
-        tasks.spawn("catalog recovery", isolation::follow_recovery(node.clone()));
-        tasks.spawn("isolation", isolation::detect_quorum_isolation(node.clone()));
-        tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
-        tasks.spawn("register", Registration::new(node.clone()).run());
-        tasks.spawn("replacement", replacement::replace_dead_nodes(node.clone()));
-        tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
-        tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
-        tasks.spawn("quotas", QuotaController::new(node.clone()).run());
-        tasks.spawn("storage quotas", StorageQuotaController::new(node.clone()).run());
-        tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
-        tasks.spawn("drains", drains::replace_lost_targets(node.clone()));
-        tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
-        if node.config.cluster.heal_after_ms.get() > 0 {
-            tasks.spawn("healing", Healer::new(node.clone()).run());
-        }
-        tasks.spawn("rack", RackReporter::new(node.clone()).run());
-        tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
-        tasks.spawn("retention", RetentionController::new(node.clone()).run());
-        tasks.spawn("remote storage", remote::run(node.clone()));
-        tasks.spawn("backups", remote::backup::run(node.clone()));
-        tasks.spawn("restores", remote::restore::run(node.clone()));
-        tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
-        tasks.spawn("merge", MergeController::new(node.clone()).run());
-        // Erasure wakes compaction through this.
-        let sealed = Arc::new(tokio::sync::Notify::new());
-        tasks.spawn("erasure", ErasureController::new(node.clone(), sealed.clone()).run());
-        tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
-        tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
-        tasks.spawn("scrub", Scrubber::new(node.clone()).run());
-        tasks.spawn("endings", cluster::endings::run(node.clone()));
-        tasks.spawn("tables", tables::sweep(node.clone()));
-        tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
-        tasks.spawn("overdue transactions", overdue_transactions::abort_overdue(node.clone()));
-        tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());
+        start_membership(&node);
+        let local = node.clone();
+        let replicas = reconciler.clone();
+        node.tasks.spawn("start controllers", async move {
+            floor::wait_replicas_needed(&local).await;
+            start_replicas(&local, replicas, supervisor, disk_pressure);
+            floor::wait_reached(&local).await;
+            start_others(&local);
+        });
         Self { node, reconciler, init_permits }
     }
 
@@ -119,7 +98,7 @@ impl Controllers {
         // Keep serving until the transactional clients have left, for a limited time from `began_at`.
         let has_waited_for_clients = transactions::handover::drain(&self.node, began_at).await;
         if has_waited_for_clients {
-            // A node of an older release may have given some leaderships back during that wait.
+            // Some leaderships may have come back during that wait.
             transfer_all_leaderships(&self.node, &replicas).await;
         }
 
@@ -131,4 +110,63 @@ impl Controllers {
         self.node.catalog.group().checkpoint().await;
         self.node.catalog.group().stop().await;
     }
+}
+
+/// The loops that keep the catalog's members and raise its level. They run at any level.
+fn start_membership(node: &Arc<LocalNode>) {
+    let tasks = &node.tasks;
+    ConflictController::start(node.clone());
+    tasks.spawn("rollback", DiskRollbackController::new(node.clone()).run());
+    tasks.spawn("discovery", Discovery::new(node.clone()).run());
+    tasks.spawn("catalog recovery", isolation::follow_recovery(node.clone()));
+    tasks.spawn("isolation", isolation::detect_quorum_isolation(node.clone()));
+    tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
+    tasks.spawn("register", Registration::new(node.clone()).run());
+    tasks.spawn("replacement", replacement::replace_dead_nodes(node.clone()));
+    tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
+    tasks.spawn("floor", warn_below_floor(node.clone()));
+    tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
+    tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());
+}
+
+/// The loops that a move needs. They may run below the floor, so they must write only formats that the data already has.
+fn start_replicas(
+    node: &Arc<LocalNode>,
+    reconciler: Arc<Reconciler>,
+    supervisor: Arc<Supervisor>,
+    disk_pressure: Arc<DiskPressure>,
+) {
+    let tasks = &node.tasks;
+    tasks.spawn("reconcile", reconciler.run());
+    tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
+    tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
+}
+
+/// The loops that assume the floor.
+fn start_others(node: &Arc<LocalNode>) {
+    let tasks = &node.tasks;
+    tasks.spawn("quotas", QuotaController::new(node.clone()).run());
+    tasks.spawn("storage quotas", StorageQuotaController::new(node.clone()).run());
+    tasks.spawn("drains", drains::replace_lost_targets(node.clone()));
+    tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
+    if node.config.cluster.heal_after_ms.get() > 0 {
+        tasks.spawn("healing", Healer::new(node.clone()).run());
+    }
+    tasks.spawn("rack", RackReporter::new(node.clone()).run());
+    tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
+    tasks.spawn("retention", RetentionController::new(node.clone()).run());
+    tasks.spawn("remote storage", remote::run(node.clone()));
+    tasks.spawn("backups", remote::backup::run(node.clone()));
+    tasks.spawn("restores", remote::restore::run(node.clone()));
+    tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
+    tasks.spawn("merge", MergeController::new(node.clone()).run());
+    // Erasure wakes compaction through this.
+    let sealed = Arc::new(tokio::sync::Notify::new());
+    tasks.spawn("erasure", ErasureController::new(node.clone(), sealed.clone()).run());
+    tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
+    tasks.spawn("scrub", Scrubber::new(node.clone()).run());
+    tasks.spawn("endings", cluster::endings::run(node.clone()));
+    tasks.spawn("tables", tables::sweep(node.clone()));
+    tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
+    tasks.spawn("overdue transactions", overdue_transactions::abort_overdue(node.clone()));
 }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::{Access, Command, FeatureLevel, PlacedSet, Reassignment};
+use busbar_machine::catalog::{Access, Command, PlacedSet, Reassignment};
 use busbar_proto::{NodeId, PartitionId, Refusal};
 
 use super::{authorization::Authorizer, context::RequestContext};
@@ -43,13 +43,7 @@ impl ClusterAdminHandler {
         wanted: Reassignment,
     ) -> Result<(), Refusal> {
         let after = wanted.to.len();
-        // Below level 11 the catalog does not record for which partitions a group has moved.
-        let command = if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V11) {
-            Command::Reassign(wanted)
-        } else {
-            Command::MovePartition { topic: topic.to_owned(), partition, to: wanted.to }
-        };
-        self.start_move(context, topic, partition, after, command).await
+        self.start_move(context, topic, partition, after, Command::Reassign(wanted)).await
     }
 
     /// `after` is the number of replicas that `command` asks for.

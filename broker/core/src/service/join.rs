@@ -72,9 +72,6 @@ pub(super) async fn join(local: &LocalNode, request: JoinRequest) -> Result<Join
             })
             .collect(),
         catalog_voters: voters.into_iter().map(NodeId::get).collect(),
-        // A new cluster starts at level 1 and rises in one step. Until then, the catalog does not show the highest
-        // level that the founders allow, so the caller learns that limit here.
-        founding_level: local.origin.founding_level.filter(|_| catalog.feature_level() == FeatureLevel::V1),
     }))
 }
 

@@ -71,6 +71,12 @@ fn serving(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
     }
 }
 
+/// Like [`serving`], for the status, which works below the floor too.
+fn started(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
+    let local = attached(cell)?;
+    local.serving.refusal().map_or(Ok(local), |reason| Err(Refusal::new(Reason::ShuttingDown, reason)))
+}
+
 fn topic_id(bytes: &[u8]) -> Result<TopicId, Refusal> {
     let invalid = || Refusal::new(Reason::InvalidArgument, format!("a topic id has 16 bytes, not {}", bytes.len()));
     TopicId::from_slice(bytes).ok_or_else(invalid)
@@ -110,7 +116,7 @@ impl PeerHooks for PeerHandler {
 
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         let cell = self.local.clone();
-        Box::pin(async move { Ok(attached(&cell)?.catalog.propose(command).await?.encode()) })
+        Box::pin(async move { Ok(attached(&cell)?.catalog.propose_submitted(command).await?.encode()) })
     }
 
     fn read_index(&self) -> BoxFuture<'static, Result<LogPosition, Refusal>> {
@@ -152,7 +158,7 @@ impl PeerHooks for PeerHandler {
 
     fn describe_replicas(&self, topic: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal> {
         let topic = (!topic.is_empty()).then(|| topic_id(topic)).transpose()?;
-        Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*serving(&self.local)?, topic) })
+        Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*started(&self.local)?, topic) })
     }
 
     fn describe_uploads(&self, request: &DescribeUploadsRequest) -> Result<DescribeUploadsResponse, Refusal> {

@@ -15,7 +15,7 @@ use futures::future::join_all;
 
 use crate::{
     cluster::{
-        LocalNode,
+        LocalNode, floor,
         quorum::is_quorum,
         usability::{Fault, Usability},
     },
@@ -41,7 +41,8 @@ enum Peer {
 #[boxed]
 pub async fn wait(local: &LocalNode) {
     let limit = local.config.node.stop_wait_ms.duration();
-    if !limit.is_zero() {
+    // Below the floor the replicas are closed, so they would never look safe, and no client depends on this node.
+    if !limit.is_zero() && floor::is_reached(local) {
         wait_until_safe(local, limit).await;
     }
 

@@ -21,6 +21,20 @@ use tonic::service::Routes;
 
 use crate::authenticate;
 
+/// The calls that a node handles below the floor of feature levels: those of the status, and of a dead node's removal.
+const AT_ANY_LEVEL: [&str; 10] = [
+    "/busbar.v1.Broker/Metadata",
+    "/busbar.v1.Admin/DescribeCluster",
+    "/busbar.v1.Admin/ListTopics",
+    "/busbar.v1.Admin/MovePartition",
+    "/busbar.v1.Admin/DrainNode",
+    "/busbar.v1.Admin/RemoveNode",
+    "/busbar.ops.v1.Monitoring/GetReadiness",
+    "/busbar.ops.v1.Monitoring/GetVersions",
+    "/busbar.ops.v1.Placement/DescribePlacement",
+    "/busbar.ops.v1.Traffic/GetTraffic",
+];
+
 /// Puts the check in front of all services in `routes`.
 pub(super) fn checked(routes: Routes, broker: Arc<Broker>) -> Routes {
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(broker, check))).prepare()
@@ -43,7 +57,12 @@ async fn check(State(broker): State<Arc<Broker>>, request: Request, next: Next) 
 /// must try its other addresses, and would not after a refusal of its credentials.
 async fn admit(broker: &Broker, request: Request, cluster_id: Option<&str>) -> Result<Request, Refusal> {
     let (mut head, body) = request.into_parts();
-    broker.metadata.admit(&parse(&head.headers)?, cluster_id)?;
+    let target = parse(&head.headers)?;
+    if AT_ANY_LEVEL.contains(&head.uri.path()) {
+        broker.metadata.admit_at_any_level(&target, cluster_id)?;
+    } else {
+        broker.metadata.admit(&target, cluster_id)?;
+    }
     let context = authenticate::context(broker, ClientProtocol::Grpc, &head).await?;
     head.extensions.insert(context);
     Ok(Request::from_parts(head, body))

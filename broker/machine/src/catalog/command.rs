@@ -266,61 +266,45 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
-            Self::Bucket(_) => FeatureLevel::V9,
-            Self::Restore(command) => command.required_level(),
-            Self::Sweep(_) | Self::ChangeReplicas(_) => FeatureLevel::V11,
-            Self::ForgetTopic(_) => FeatureLevel::V8,
-            Self::Relation(_) => FeatureLevel::V12,
-            // A command about a topic needs the level of its newest feature, so these arms go from high to low.
-            Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
-            Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,
-            Self::CreateTopic { name, .. } if super::topics::was_reserved(name) => FeatureLevel::V5,
-            Self::CreateTopic { config, .. } if config.needs_level_5() => FeatureLevel::V5,
-            Self::ReconfigureTopic(wanted) if wanted.config.needs_level_5() => FeatureLevel::V5,
-            Self::AlterTopic { change, .. } if change.needs_level_5() => FeatureLevel::V5,
-            Self::CreateTopic { raft_groups: Some(_), .. } | Self::GrowTopic { raft_groups: Some(_), .. } => {
-                FeatureLevel::V4
-            }
-            Self::CreateTopic { config, properties, assignments, .. }
-                if config.delete_retention_ms.is_some() || !properties.is_empty() || !assignments.is_empty() =>
-            {
-                FeatureLevel::V3
-            }
-            Self::GrowTopic { assignments, .. } if !assignments.is_empty() => FeatureLevel::V3,
-            Self::ReconfigureTopic(_) => FeatureLevel::V3,
+            // These replace a dead node below the floor, so every release must be able to read them.
             Self::InitCluster { .. }
             | Self::RegisterNode { .. }
-            | Self::CreateTopic { .. }
-            | Self::CreateGroupShards { .. }
-            | Self::DeleteTopic { .. }
-            | Self::AlterTopic { .. }
             | Self::MovePartition { .. }
             | Self::FinishMove { .. }
             | Self::DrainNode { .. }
-            | Self::RemoveNode { .. }
-            | Self::AllocateProducerIds { .. }
-            | Self::ClaimProducer { .. } => FeatureLevel::V1,
-            Self::GrowTopic { .. }
-            | Self::UndrainNode { .. }
-            | Self::CancelMove { .. }
-            | Self::SetRack { .. }
-            | Self::AddReplicas { .. }
-            | Self::Recover { .. }
-            | Self::StartRebalance { .. }
-            | Self::ContinueRebalance { .. }
-            | Self::FinishRebalance { .. }
-            | Self::CancelRebalance { .. } => FeatureLevel::V2,
-            Self::Healing(_) | Self::Reassign(_) => FeatureLevel::V11,
-            Self::Policies(_) => FeatureLevel::V3,
-            Self::ChangeUser(command) => command.change.required_level(),
-            Self::ConfigureEntity(change) if !change.texts.is_empty() => FeatureLevel::V7,
-            Self::ConfigureEntity(_) => FeatureLevel::V5,
-            Self::Acl(AclCommand::AddKafka { .. }) => FeatureLevel::V5,
-            Self::Acl(AclCommand::Add { subject, .. }) if subject.is_role() => FeatureLevel::V13,
-            Self::Acl(_) => FeatureLevel::V3,
+            | Self::RemoveNode { .. } => FeatureLevel::V1,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Nodes::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,
+            Self::CreateTopic { .. }
+            | Self::CreateGroupShards { .. }
+            | Self::DeleteTopic { .. }
+            | Self::AlterTopic { .. }
+            | Self::ReconfigureTopic(_)
+            | Self::GrowTopic { .. }
+            | Self::UndrainNode { .. }
+            | Self::Reassign(_)
+            | Self::CancelMove { .. }
+            | Self::SetRack { .. }
+            | Self::Recover { .. }
+            | Self::AddReplicas { .. }
+            | Self::StartRebalance { .. }
+            | Self::ContinueRebalance { .. }
+            | Self::FinishRebalance { .. }
+            | Self::CancelRebalance { .. }
+            | Self::Healing(_)
+            | Self::Policies(_)
+            | Self::Acl(_)
+            | Self::ChangeUser(_)
+            | Self::ConfigureEntity(_)
+            | Self::ChangeReplicas(_)
+            | Self::Sweep(_)
+            | Self::Restore(_)
+            | Self::ForgetTopic(_)
+            | Self::Relation(_)
+            | Self::Bucket(_)
+            | Self::AllocateProducerIds { .. }
+            | Self::ClaimProducer { .. } => FeatureLevel::FLOOR,
         }
     }
 

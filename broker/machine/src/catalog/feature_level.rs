@@ -53,8 +53,11 @@ impl FeatureLevel {
     /// The lowest level at which a node serves clients. Apply still knows the levels below it, because a catalog
     /// replays its log from level 1.
     pub const FLOOR: Self = Self::V13;
+    /// The rules that need the latest level, as `busbar cluster status` lists them while a cluster is below it. Each
+    /// has a branch that keeps the previous release's behaviour until then, and that goes when the floor rises.
+    pub const RULES_OF_LATEST: &[&str] = &[];
 
-    /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
+    /// The highest level that this build shares with a node that supports the levels up to `number`.
     pub fn shared_with(number: u32) -> Self {
         Self::try_from(number.max(1)).unwrap_or(Self::LATEST)
     }

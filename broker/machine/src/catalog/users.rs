@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{ANONYMOUS, ErrorCode, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{FeatureLevel, Octets, Password, ScramHash, TokenVerifiers, refusal};
+use super::{Octets, Password, ScramHash, TokenVerifiers, refusal};
 
 /// The number of users. Each takes up to 700 bytes of the catalog's snapshot, up to 900 more with passwords, and
 /// 550 more for each earlier token.
@@ -56,17 +56,6 @@ pub enum UserChange {
     RemovePassword(ScramHash),
     /// Creates the user as another cluster had it, unless it exists.
     Restore(Box<User>),
-}
-
-impl UserChange {
-    pub(super) fn required_level(&self) -> FeatureLevel {
-        match self {
-            Self::Create(_) | Self::Rotate(_) | Self::Delete => FeatureLevel::V3,
-            Self::SetPassword(..) | Self::RemovePassword(_) => FeatureLevel::V5,
-            Self::Restore(user) if user.earlier_tokens.is_empty() => FeatureLevel::V8,
-            Self::Restore(_) | Self::RotateWithOverlap { .. } => FeatureLevel::V12,
-        }
-    }
 }
 
 /// One user.

@@ -2,8 +2,8 @@
 
 use busbar_machine::catalog::{
     Access::{self, *},
-    AclCommand, Catalog, Command, Decision, Effect, FeatureLevel, Outcome, Permission, PrincipalTag, RULES_MAX,
-    Requester, Right, RuleId, Subject,
+    AclCommand, Catalog, Command, Decision, Effect, Outcome, Permission, PrincipalTag, RULES_MAX, Requester, Right,
+    RuleId, Subject,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal};
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -183,7 +183,6 @@ fn only_a_publisher_records_the_start_of_a_relay() {
 fn commands_are_idempotent_and_ids_are_not_reused() {
     let mut catalog = Catalog::new();
     for command in [add("allow a publish t u t"), remove(1), add("allow a publish t"), remove(1)] {
-        assert_eq!(command.required_level(), FeatureLevel::V3);
         let outcome = catalog.apply(command.clone());
         let once = catalog.clone();
         assert_eq!((catalog.apply(command), &catalog), (outcome, &once));
@@ -267,7 +266,7 @@ fn roles_add_up_a_denial_wins_and_no_principal_matches_a_role() {
 }
 
 #[test]
-fn a_rule_for_a_role_has_a_stable_encoding_and_needs_level_13() {
+fn a_rule_for_a_role_has_a_stable_encoding() {
     let command = add("allow @ops admin");
     let golden = concat!(
         r#"{"version":1,"body":{"acl":{"add":"#,
@@ -275,7 +274,6 @@ fn a_rule_for_a_role_has_a_stable_encoding_and_needs_level_13() {
     );
     assert_eq!(command.encode(), golden.as_bytes());
     assert_eq!(Command::decode(golden.as_bytes()).unwrap(), command);
-    assert_eq!(command.required_level(), FeatureLevel::V13);
 
     let catalog = with_rules(["allow @ops admin", "allow role admin"]);
     let snapshot = String::from_utf8(catalog.encode().to_vec()).unwrap();

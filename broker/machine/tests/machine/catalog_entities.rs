@@ -1,6 +1,6 @@
 //! The client quotas and the configs of groups and brokers in the catalog: retries, the limit and the stored format.
 
-use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, Outcome};
+use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange, Outcome};
 use busbar_proto::Reason;
 
 fn set(entity: &Entity, number: u64, name: &str, value: Option<u64>) -> Command {
@@ -37,7 +37,6 @@ fn the_stored_format_does_not_change() {
         let json = format!(r#"{{"version":1,"body":{{"configure_entity":{change}}}}}"#);
         let command = Command::decode(json.as_bytes()).unwrap();
         assert_eq!(command.encode(), json);
-        assert_eq!(command.required_level(), FeatureLevel::V5);
         let _ = catalog.apply(command);
     }
     let [clients, group, broker] = entities.map(|entity| format!(r#"[{entity},{{"a":7}}]"#));

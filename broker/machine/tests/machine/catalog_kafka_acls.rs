@@ -2,7 +2,7 @@
 
 use busbar_machine::catalog::{
     Access::*,
-    AclCommand, Alias, Catalog, Command, Effect, FeatureLevel, KafkaAcl,
+    AclCommand, Alias, Catalog, Command, Effect, KafkaAcl,
     Operation::{self, Alter, AlterConfigs, Delete, DescribeConfigs},
     PatternType, PrincipalTag, RULES_MAX, Requester, ResourceType,
 };
@@ -95,7 +95,6 @@ fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
     const STORED: &str = r#"{"effect":"deny","principal":"User:a","host":"::1","operation":"alter_configs","resource":"transactional_id","pattern":"prefixed","name":"t"}"#;
     let text = "deny a AlterConfigs TransactionalId t.. ::1";
     let command = add(vec![acl(text)]);
-    assert_eq!(command.required_level(), FeatureLevel::V5);
     assert_eq!(command.encode(), [r#"{"version":1,"body":{"acl":{"add_kafka":{"acls":["#, STORED, "]}}}}"].concat());
     let mut catalog = with(&["allow a monitor"], &[text, text]);
     drop(apply(&mut catalog, command).unwrap());

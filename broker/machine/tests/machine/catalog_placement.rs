@@ -283,7 +283,7 @@ fn racks_and_rebalances_keep_their_stored_form() {
     for body in commands {
         let stored = format!(r#"{{"version":1,"body":{body}}}"#);
         let command = Command::decode(stored.as_bytes()).unwrap();
-        assert_eq!((command.encode(), command.required_level()), (stored.into(), FeatureLevel::V2));
+        assert_eq!(command.encode(), stored);
         cluster.ok(command);
     }
     let snapshot = String::from_utf8(cluster.0.encode().to_vec()).unwrap();

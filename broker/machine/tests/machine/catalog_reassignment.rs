@@ -90,7 +90,6 @@ fn the_stored_forms_are_pinned_and_need_level_11() {
     assert!(!str::from_utf8(&catalog.encode()).unwrap().contains("requested_for"));
     raise(catalog, FeatureLevel::V11);
     let command = reassignment(catalog, &[0, 2], 3);
-    assert_eq!(command.required_level(), FeatureLevel::V11);
     let bytes = command.encode();
     let stored = r#""reassign":{"group":1,"partitions":[0,2],"to":[3]}"#;
     assert!(str::from_utf8(&bytes).unwrap().contains(stored), "{bytes:?}");

@@ -194,7 +194,6 @@ fn a_topic_with_a_shared_group_becomes_compacted_from_level_5() {
         config,
         properties,
     });
-    assert_eq!(undo.required_level(), FeatureLevel::V5);
     let _ = shared.apply(undo).into_result().unwrap();
     assert!(orders(&shared).config.may_have_gaps(), "followers must still read past the removed records");
     assert!(String::from_utf8_lossy(&shared.encode()).contains(r#""keeps_last_record":true,"was_compacted":true"#));
@@ -253,8 +252,7 @@ fn a_snapshot_must_have_each_partition_in_one_set() {
 }
 
 #[test]
-fn sharing_waits_for_its_level_and_keeps_its_stored_form() {
-    assert_eq!([create(4, 2), grow(8, Some(2))].map(|command| command.required_level()), [FeatureLevel::V4; 2]);
+fn sharing_keeps_its_stored_form() {
     let mut catalog = cluster(1);
     golden::replay("catalog_sets.txt", |line| {
         let command = Command::decode(line.as_bytes()).unwrap();

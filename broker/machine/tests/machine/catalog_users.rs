@@ -126,7 +126,6 @@ fn the_stored_format_is_pinned() {
         let body = format!(r#"{{"change_user":{{"name":"shop","seen":0,"now_ms":1000,"change":{json}}}}}"#);
         assert_eq!(text(command.encode()), format!(r#"{{"version":1,"body":{body}}}"#));
         assert_eq!(Command::decode(&command.encode()).unwrap(), command);
-        assert_eq!(command.required_level(), FeatureLevel::V3);
     }
     let _ = run(&mut catalog, "shop", UserChange::Create(token(1))).unwrap();
     let user = format!(r#"{{"created_at_ms":1000,"token_issued_at_ms":1000,"token":{TOKEN},"revision":1}}"#);
@@ -182,7 +181,6 @@ fn the_stored_format_of_passwords_does_not_change() {
     ] {
         let command = command(&catalog, "shop", change);
         assert!(String::from_utf8_lossy(&command.encode()).contains(&json), "{json}");
-        assert_eq!(command.required_level(), FeatureLevel::V5);
         let _ = catalog.apply(command);
     }
     let user = format!(r#""token_issued_at_ms":0,"passwords":{{"sha256":{PASSWORD}}},"revision":1"#);
@@ -231,16 +229,12 @@ fn the_format_of_an_overlap_is_pinned_and_waits_for_level_12() {
     let encoded = String::from_utf8(rotation.encode().to_vec()).unwrap();
     assert!(encoded.contains(r#""change":{"rotate_with_overlap":{"token":{"salt":"#));
     assert!(encoded.contains(r#"=="}},"overlap_ms":100}}"#));
-    assert_eq!(rotation.required_level(), FeatureLevel::V12);
 
     let _ = catalog.apply(rotation).into_result().unwrap();
     let snapshot = String::from_utf8(catalog.encode().to_vec()).unwrap();
     assert!(snapshot.contains(r#""earlier_tokens":[{"token":{"salt":"#));
     assert!(snapshot.contains(r#"=="}},"expires_at_ms":1101}],"revision":2}"#));
     assert_eq!(Catalog::decode(snapshot.as_bytes()).unwrap(), catalog);
-
-    let restore = UserChange::Restore(catalog.users().get("shop").unwrap().clone().into());
-    assert_eq!(command(&catalog, "shop", restore).required_level(), FeatureLevel::V12);
 }
 
 #[test]

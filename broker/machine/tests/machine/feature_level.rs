@@ -42,7 +42,7 @@ fn a_node_below_the_level_can_not_join() {
     assert_eq!(catalog.apply(join(FeatureLevel::V2)), Outcome::NodeRegistered { node: NodeId::new(3) });
 }
 
-/// Nodes of the first release refuse unknown fields.
+/// A cluster below the floor can go back to the first release, which refuses unknown fields.
 #[test]
 fn level_one_leaves_no_trace_in_the_encodings() {
     let text = |bytes: bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();

@@ -79,7 +79,6 @@ fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
         pins.into_iter().chain([finish_set(0), finish_shard(1), finish_set(1), finish_set(3), finish_shard(0)])
     {
         assert!(catalog.topics().by_id(TOPIC).is_none_or(|topic| topic.config.remote.is_restoring));
-        assert_eq!(command.required_level(), FeatureLevel::V8);
         let _ = apply(&mut catalog, &command).unwrap();
         history.push(command);
         let before = catalog.clone();
@@ -101,7 +100,6 @@ fn findings_have_stable_bytes_and_last_as_long_as_their_topic() {
     let mut catalog = cluster();
     let raise = Command::RaiseFeatureLevel { level: FeatureLevel::V11, nodes: catalog.nodes().ids().collect() };
     let incomplete = start(|wanted| wanted.findings = vec!["no backup".to_owned()]);
-    assert_eq!(incomplete.required_level(), FeatureLevel::V11);
     assert!(text(&incomplete.encode()).contains(r#""findings":["no backup"]"#));
     assert!(!text(&start(|_| {}).encode()).contains("findings"));
     for command in [raise, incomplete, start(|_| {})] {
@@ -118,7 +116,6 @@ fn pins_outlast_their_restore_from_level_12_and_have_stable_bytes() {
     let mut dated = Pin::new(None, std::iter::once(OffsetRange::default()));
     dated.complete_until_ms = Some(9);
     let dated = Command::Restore(RestoreCommand::Pin { topic: TOPIC, pins: [(PartitionId::new(0), dated)].into() });
-    assert_eq!(dated.required_level(), FeatureLevel::V12);
 
     let restored_at = |level, pin| {
         let mut catalog = cluster();
@@ -258,7 +255,6 @@ fn a_lineage_has_stable_bytes_and_shares_no_more_than_was_restored() {
         let ancestor = Ancestor { id: oldest, ends: [(PartitionId::new(partition), Offset::new(end))].into() };
         Command::Relation(RelationCommand::AddAncestor { topic: TOPIC, generation: 1, ancestor })
     };
-    assert_eq!(inherit(0, 2).required_level(), FeatureLevel::V12);
     let fields = format!(r#""topic":"{TOPIC}","generation":1,"ancestor":{{"id":"{oldest}","ends":{{"0":2}}}}"#);
     assert_stores(&inherit(0, 2).encode(), &format!(r#""relation":{{"add_ancestor":{{{fields}}}}}"#));
 

@@ -1,7 +1,7 @@
 //! Tests of growing topics: the catalog's rules and stored form, and where consumer groups start in new partitions.
 
 use busbar_machine::{
-    catalog::{Catalog, Cleanup, Command, FeatureLevel, GROUPS_TOPIC, Outcome, TopicConfig},
+    catalog::{Catalog, Cleanup, Command, GROUPS_TOPIC, Outcome, TopicConfig},
     group::{self, GroupShard, Join, TopicInfo, TopicView},
 };
 use busbar_proto::{NodeId, Reason, TopicId, limits};
@@ -107,7 +107,7 @@ fn a_refused_growth_changes_nothing() {
 #[test]
 fn growth_has_a_fixed_encoding_that_only_a_grown_topic_uses() {
     let json = r#"{"version":1,"body":{"grow_topic":{"name":"orders","id":null,"partitions":4,"unreachable":[],"node_replicas_max":10}}}"#;
-    assert_eq!((grow("orders", 4).encode(), grow("orders", 4).required_level()), (json.into(), FeatureLevel::V2));
+    assert_eq!(grow("orders", 4).encode(), json);
     let mut catalog = catalog();
     let text = |catalog: &Catalog| String::from_utf8(catalog.encode().to_vec()).unwrap();
     assert!(!text(&catalog).contains("earlier_counts"));

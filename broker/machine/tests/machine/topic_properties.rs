@@ -80,7 +80,6 @@ fn assigned_replicas_are_checked_and_kept() {
         raft_groups: None,
     };
     assert_refused(&mut catalog, grow(&[&[1, 2, 3]]), Reason::InvalidArgument);
-    assert_eq!(grow(&[&[3, 1]]).required_level(), FeatureLevel::V3);
     assert_eq!(catalog.apply(grow(&[&[3, 1]])), Outcome::TopicGrown { id: id(1) });
     let placed: Vec<_> = catalog.placement().sets().map(|partition| partition.replicas.clone()).collect();
     assert_eq!(placed, nodes(&[&[3, 1], &[3, 2], &[3, 1]]));
@@ -154,7 +153,6 @@ fn the_stored_forms_are_pinned_and_need_the_third_feature_level() {
     let mut catalog = catalog();
     let default = TopicConfig::default();
     let config = TopicConfig { delete_retention_ms: Some(9), ..default };
-    assert_eq!(create(1, default, Properties::new(), &[]).required_level(), FeatureLevel::V1);
     for (command, stored) in [
         (create(1, config, Properties::new(), &[]), r#""delete_retention_ms":9}"#),
         (create(2, default, property("1"), &[]), r#""properties":{"segment.ms":"1"}"#),
@@ -163,7 +161,7 @@ fn the_stored_forms_are_pinned_and_need_the_third_feature_level() {
     ] {
         let bytes = command.encode();
         assert!(str::from_utf8(&bytes).unwrap().contains(stored), "{bytes:?}");
-        assert_eq!((Command::decode(&bytes).unwrap(), command.required_level()), (command.clone(), FeatureLevel::V3));
+        assert_eq!(Command::decode(&bytes).unwrap(), command);
         assert!(catalog.apply(command).into_result().is_ok());
     }
     let snapshot = catalog.encode();
@@ -201,7 +199,6 @@ fn time_settings_and_new_batch_limits_are_pinned_and_need_the_fifth_level() {
         let created = create(topic, config, Properties::new(), &[]);
         for command in [&created, &reconfigure(1, 0, config, Properties::new())] {
             assert!(str::from_utf8(&command.encode()).unwrap().contains(stored), "{command:?}");
-            assert_eq!(command.required_level(), FeatureLevel::V5);
         }
         assert!(catalog.apply(created).into_result().is_ok());
     }
@@ -214,7 +211,6 @@ fn a_large_batch_limit_that_an_old_log_has_refused_is_refused_on_replay() {
     assert!(catalog.apply(create(1, TopicConfig::default(), Properties::new(), &[])).into_result().is_ok());
     let change = ConfigChange { max_batch_bytes: Some(9 << 20), ..ConfigChange::default() };
     let alter = Command::AlterTopic { name: "t1".into(), id: None, number: 1, change };
-    assert_eq!(alter.required_level(), FeatureLevel::V5);
     assert!(catalog.apply(alter.clone()).into_result().is_err());
     raise_to_level_5(&mut catalog);
     assert!(catalog.apply(alter).into_result().is_ok());

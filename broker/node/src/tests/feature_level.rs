@@ -1,14 +1,16 @@
-//! Tests of `cluster.keep_feature_level`.
+//! Tests of the feature level: at the founding, under a hold, and below the floor. The scenarios have the released data.
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_broker::config::{Config, HostPort, InitialNode};
-use busbar_env::{Env, state::MemoryState};
-use busbar_machine::catalog::{Catalog, FeatureLevel, TopicConfig};
-
-use super::{
-    ANY_PORTS, CONTEXT, ReservedPorts, TIMEOUT, TOPIC, TestDisk, create, publish, start, until, wait_until_formed,
+use busbar_broker::{
+    cluster::serving::Target,
+    config::{Config, HostPort, InitialNode},
 };
+use busbar_env::{Env, state::MemoryState};
+use busbar_machine::catalog::{Catalog, Command, FeatureLevel};
+use busbar_proto::Reason;
+
+use super::{ANY_PORTS, CONTEXT, ReservedPorts, TIMEOUT, TOPIC, TestDisk, create, eventually, publish, start, until};
 use crate::Node;
 
 /// Many rounds of the controller that raises the level.
@@ -18,64 +20,34 @@ fn keep_level(config: &mut Config) {
     config.cluster.keep_feature_level = true;
 }
 
+fn hold_at<const LEVEL: u32>(config: &mut Config) {
+    config.cluster.feature_level_max = Some(LEVEL);
+}
+
 fn disk_with(configure: fn(&mut Config)) -> TestDisk {
     TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) }
 }
 
-/// Restarts a cluster at `level` with the key and adds an empty node.
-async fn assert_level_is_kept(mut disk: TestDisk, level: FeatureLevel) {
-    disk.configure = keep_level;
-    let node = start(&disk, ANY_PORTS, None).await;
-    let joined = start(&disk_with(keep_level), ANY_PORTS, Some(&node)).await;
+fn level_of(node: &Node) -> FeatureLevel {
+    node.broker().catalog().read(Catalog::feature_level)
+}
 
+async fn wait_for_nodes(node: &Node, count: usize) {
+    assert!(node.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == count).await);
+}
+
+async fn assert_level_stays(node: &Node, level: FeatureLevel) {
     let catalog = node.broker().catalog();
+    assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= level).await);
     catalog.wait_until(OBSERVATION_TIME, |catalog| catalog.feature_level() > level).await;
-    assert_eq!(catalog.read(Catalog::feature_level), level);
-
-    tokio::join!(joined.shutdown(), node.shutdown());
+    assert_eq!(level_of(node), level);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_gets_the_latest_level() {
-    let node = start(&disk_with(keep_level), ANY_PORTS, None).await;
-    wait_until_formed(node.broker()).await;
-
-    assert_eq!(node.broker().catalog().read(Catalog::feature_level), FeatureLevel::LATEST);
-    node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_existing_cluster_keeps_its_level_even_without_topics() {
-    let disk = disk_with(|config| config.cluster.feature_level_max = Some(8));
-    let node = start(&disk, ANY_PORTS, None).await;
-    wait_until_formed(node.broker()).await;
-    node.shutdown().await;
-
-    assert_level_is_kept(disk, FeatureLevel::V8).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_with_records_keeps_the_first_level() {
-    let disk = disk_with(|config| config.cluster.feature_level_max = Some(1));
-    let node = start(&disk, ANY_PORTS, None).await;
-    create(node.broker(), TOPIC).await;
-    publish(&[node.broker()], TOPIC, b"stored").await;
-    node.shutdown().await;
-
-    assert_level_is_kept(disk, FeatureLevel::V1).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_was_founded_at_the_first_level_keeps_that_level() {
-    let disk = disk_with(|config| {
-        keep_level(config);
-        config.cluster.feature_level_max = Some(1);
-    });
-    let node = start(&disk, ANY_PORTS, None).await;
-    wait_until_formed(node.broker()).await;
-    node.shutdown().await;
-
-    assert_level_is_kept(disk, FeatureLevel::V1).await;
+/// Waits until the node refuses clients with a message that contains `advice`.
+async fn wait_for_refusal(node: &Node, advice: &str) {
+    let refusal = || node.broker().metadata.admit(&Target::default(), None).err();
+    until(advice, || refusal().is_some_and(|refusal| refusal.message.contains(advice))).await;
+    assert!(!node.broker().monitoring.readiness().is_ready());
 }
 
 /// Starts one of the initial nodes that listen at `ports`.
@@ -98,31 +70,87 @@ async fn start_initial(disk: &TestDisk, ports: &[ReservedPorts], index: usize) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_rises_although_nodes_have_restarted_with_replicas() {
-    let disks = [(); 4].map(|()| disk_with(keep_level));
-    let ports = [(); 4].map(|()| ReservedPorts::new());
-    let start_founder = |index: usize| start_initial(&disks[index], &ports[..3], index);
+async fn a_new_cluster_has_the_latest_level_before_its_last_founder_starts() {
+    let disks = [(); 2].map(|()| disk_with(keep_level));
+    let ports = [(); 3].map(|()| ReservedPorts::new());
+    let (first, second) = tokio::join!(start_initial(&disks[0], &ports, 0), start_initial(&disks[1], &ports, 1));
 
-    // The late third founder holds the cluster at level 1.
-    let (first, second) = tokio::join!(start_founder(0), start_founder(1));
-    let broker = first.broker();
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 2).await);
-    let joined = start(&disks[3], ports[3].get(), Some(&first)).await;
-    until("the nodes are in contact", || [&second, &joined].iter().all(|node| broker.node().is_in_contact(node.id())))
-        .await;
+    assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.incarnation().is_some()).await);
+    assert_eq!(level_of(&first), FeatureLevel::LATEST);
+    wait_for_nodes(&second, 2).await;
+    until("it is ready", || second.broker().monitoring.readiness().is_ready()).await;
+    tokio::join!(first.shutdown(), second.shutdown());
+}
 
-    let config = TopicConfig { replicas: 3, ..TopicConfig::default() };
-    broker.topics.create(&CONTEXT, "early".parse().unwrap(), 1, config).await.unwrap();
-    let topic = broker.catalog().read(|catalog| catalog.topics().by_name("early").unwrap().id);
-    publish(&[broker, second.broker(), joined.broker()], topic, b"stored").await;
-    let has_record = |node: &Node| node.broker().partitions().iter().any(|replica| replica.bounds().1.get() > 0);
-    until("both nodes have the record", || has_record(&second) && has_record(&joined)).await;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_at_the_floor_serves_and_rises_with_its_last_node() {
+    let mut disks = [disk_with(hold_at::<13>), disk_with(keep_level)];
+    let ports = [(); 2].map(|()| ReservedPorts::new());
+    let first = start(&disks[0], ports[0].get(), None).await;
+    create(first.broker(), TOPIC).await;
+    publish(&[first.broker()], TOPIC, b"stored").await;
+    first.shutdown().await;
 
-    tokio::join!(second.shutdown(), joined.shutdown());
-    let (second, joined) = tokio::join!(start_founder(1), start(&disks[3], ports[3].get(), Some(&first)));
-    assert_eq!(broker.catalog().read(Catalog::feature_level), FeatureLevel::V1);
+    disks[0].configure = keep_level;
+    let first = start(&disks[0], ports[0].get(), None).await;
+    let second = start(&disks[1], ports[1].get(), Some(&first)).await;
+    assert_level_stays(&first, FeatureLevel::FLOOR).await;
+    let versions = first.broker().monitoring.versions(&CONTEXT).await.unwrap();
+    assert_eq!(versions.waiting_rules, FeatureLevel::RULES_OF_LATEST);
+    assert!(versions.level_obstacle.contains("cluster.keep_feature_level"), "{versions:?}");
+    first.shutdown().await;
 
-    let late = start_founder(2).await;
-    until("the level rises", || broker.catalog().read(Catalog::feature_level) == FeatureLevel::LATEST).await;
-    futures::future::join_all([first, second, late, joined].map(Node::shutdown)).await;
+    disks[0].configure = |_| {};
+    let first = start(&disks[0], ports[0].get(), None).await;
+    eventually("the status names the other node", async || {
+        let versions = first.broker().monitoring.versions(&CONTEXT).await.ok()?;
+        versions.level_obstacle.contains("Node 2 agrees only to level 13").then_some(())
+    })
+    .await;
+    assert_level_stays(&first, FeatureLevel::FLOOR).await;
+    second.shutdown().await;
+
+    disks[1].configure = |_| {};
+    let second = start(&disks[1], ports[1].get(), Some(&first)).await;
+    until("the level rises", || level_of(&second) == FeatureLevel::LATEST).await;
+    let versions = second.broker().monitoring.versions(&CONTEXT).await.unwrap();
+    assert!(versions.waiting_rules.is_empty(), "{versions:?}");
+    tokio::join!(first.shutdown(), second.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_below_the_floor_writes_nothing_and_names_the_key_that_holds_it() {
+    let mut disk = disk_with(hold_at::<8>);
+    let ports = ReservedPorts::new();
+    let node = start(&disk, ports.get(), None).await;
+    wait_for_nodes(&node, 1).await;
+    wait_for_refusal(&node, "remove cluster.feature_level_max").await;
+    let stored = node.broker().catalog().read(Catalog::encode);
+
+    let refusal = node.broker().catalog().submit(Command::AllocateProducerIds { count: 1 }).await.unwrap_err();
+    assert_eq!(refusal.reason, Reason::FailedPrecondition, "{refusal}");
+    node.shutdown().await;
+
+    // A limit between the level and the floor must not raise the level either.
+    let holds: [(fn(&mut Config), &str); 2] =
+        [(hold_at::<12>, "remove cluster.feature_level_max"), (keep_level, "turn off cluster.keep_feature_level")];
+    for (configure, advice) in holds {
+        disk.configure = configure;
+        let node = start(&disk, ports.get(), None).await;
+        wait_for_refusal(&node, advice).await;
+        assert_level_stays(&node, FeatureLevel::V8).await;
+        assert_eq!(node.broker().catalog().read(Catalog::encode), stored);
+        node.shutdown().await;
+    }
+
+    disk.configure = |_| {};
+    let node = start(&disk, ports.get(), None).await;
+    until("it is ready", || node.broker().monitoring.readiness().is_ready()).await;
+    assert_eq!(level_of(&node), FeatureLevel::LATEST);
+    create(node.broker(), TOPIC).await;
+    publish(&[node.broker()], TOPIC, b"stored").await;
+
+    let joined = start(&disk_with(|_| {}), ANY_PORTS, Some(&node)).await;
+    until("the new node is ready", || joined.broker().monitoring.readiness().is_ready()).await;
+    tokio::join!(joined.shutdown(), node.shutdown());
 }

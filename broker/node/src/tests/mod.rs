@@ -46,7 +46,7 @@ use busbar_broker::{
     service::{Broker, ClientProtocol, RequestContext},
 };
 use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, bucket::MemoryBuckets, state::MemoryState};
-use busbar_machine::catalog::{Command, FeatureLevel, TopicConfig};
+use busbar_machine::catalog::{Command, TopicConfig};
 use busbar_proto::{
     Offset, PartitionId, TopicId,
     batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
@@ -148,10 +148,8 @@ fn fast_failover(config: &mut Config) {
     config.raft = Config::default().raft;
 }
 
-/// Waits until the first node has registered and the feature level has risen, which happens in either order.
+/// Waits until the first node has registered.
 async fn wait_until_formed(broker: &Broker) {
-    let level = FeatureLevel::shared_with(broker.config().cluster.feature_level_max.unwrap_or(u32::MAX));
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= level).await);
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
 }
 

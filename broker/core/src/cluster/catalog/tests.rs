@@ -46,6 +46,8 @@ impl Fixture {
         group.initialize([NODE]).await.unwrap();
         let rpc = Arc::new(RpcClient::new(Arc::new(Tcp)));
         let catalog = ReplicatedCatalog::new(NODE, group, rpc, addresses, Arc::new(SystemClock));
+        let _ =
+            catalog.submit(Command::RaiseFeatureLevel { level: FeatureLevel::LATEST, nodes: vec![] }).await.unwrap();
         Self { catalog, engine, tasks, _dir: dir }
     }
 

@@ -9,7 +9,7 @@ use crate::cluster::{Components, LocalNode};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Registers this node, and initializes the cluster's name and id if they are not set.
+/// Registers this node, once the cluster is founded.
 pub(crate) struct Registration {
     node: Arc<LocalNode>,
 }
@@ -44,14 +44,11 @@ impl Registration {
         }
     }
 
-    /// Each node proposes a random cluster id (`incarnation`), and the catalog keeps the first. Another task writes
-    /// that id to the data directory. The registration waits for the write, because peers refuse a registered node
-    /// without a cluster id as one that has lost its data. A crash in between would otherwise lock this node out.
+    /// Another task writes the cluster id to the data directory. The registration waits for the write, because peers
+    /// refuse a registered node without a cluster id as one that has lost its data. A crash in between would otherwise
+    /// lock this node out.
     async fn register(&self) -> Result<Outcome, Refusal> {
-        let Components { catalog, config, identity, advertised, .. } = &**self.node;
-        let incarnation = format!("{:032x}", rand::random::<u128>());
-        let _: Outcome =
-            catalog.submit(Command::InitCluster { cluster: config.cluster.name.clone(), incarnation }).await?;
+        let Components { catalog, identity, advertised, .. } = &**self.node;
         identity.wait_persisted().await;
 
         let address = advertised.client.clone();

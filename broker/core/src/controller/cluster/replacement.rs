@@ -8,7 +8,7 @@ use busbar_proto::{NodeId, backoff::Backoff};
 use futures::future::join_all;
 
 use crate::{
-    cluster::{LocalNode, node_removal},
+    cluster::{LocalNode, floor, node_removal},
     telemetry::LogRateLimiter,
 };
 
@@ -59,12 +59,12 @@ async fn step(local: &LocalNode, dead: NodeId) -> Result<(), String> {
         return Err("it has not been silent for long enough".to_owned());
     }
 
-    // A leader reports its group only while it has a quorum.
+    // A leader reports its group only while it has a quorum. Below the floor, no group runs before the drain.
     let without_quorum = local.catalog.read(|catalog| {
         let mut groups = catalog.placement().sets_on(dead).map(|set| set.group);
         groups.find(|group| local.leaders.leader(*group).is_none())
     });
-    if let Some(group) = without_quorum {
+    if let Some(group) = without_quorum.filter(|_| floor::is_reached(local)) {
         return Err(format!("{} has no quorum without it: see docs/operating/RECOVERY.md", local.display_name(group)));
     }
 

@@ -22,7 +22,7 @@ use super::{
     views,
 };
 use crate::{
-    cluster::{LocalNode, isolation::Reach, quorum, read_barrier::ReadWait, serving::Target},
+    cluster::{LocalNode, floor, isolation::Reach, quorum, read_barrier::ReadWait, serving::Target},
     config::HostPort,
 };
 
@@ -54,15 +54,25 @@ impl MetadataHandler {
     /// This node's id, and its cluster's if it serves one. Waits briefly while the node starts. Cancel safe.
     pub async fn identify(&self) -> (NodeId, Option<String>) {
         self.node.serving.wait_started().await;
-        (self.node.id(), self.node.identity.cluster_id().filter(|_| self.node.refusal_to_serve().is_none()))
+        (self.node.id(), self.node.identity.cluster_id().filter(|_| self.node.serving.refusal().is_none()))
     }
 
     /// Checks that this node may handle a request. `cluster_id` is from [`MetadataHandler::identify`].
     pub fn admit(&self, target: &Target, cluster_id: Option<&str>) -> Result<(), Refusal> {
-        match self.node.refusal_to_serve() {
+        self.admit_at_any_level(target, cluster_id)?;
+        self.require_floor()
+    }
+
+    /// Like [`Self::admit`], for a request that leads to the rise of a cluster below the floor.
+    pub fn admit_at_any_level(&self, target: &Target, cluster_id: Option<&str>) -> Result<(), Refusal> {
+        match self.node.serving.refusal() {
             Some(reason) => Err(Refusal::new(Reason::ShuttingDown, reason)),
             None => target.check(cluster_id, self.node.id()),
         }
+    }
+
+    fn require_floor(&self) -> Result<(), Refusal> {
+        floor::refusal(&self.node).map_or(Ok(()), |reason| Err(Refusal::new(Reason::ShuttingDown, reason)))
     }
 
     /// Resolves when a client that connects now should go to another node, because this one is part of no quorum.
@@ -178,6 +188,10 @@ impl MetadataHandler {
     /// # Errors
     /// The only requested topic would be left out.
     pub async fn get(&self, context: &RequestContext, topics: &[String]) -> Result<v1::MetadataResponse, Refusal> {
+        // Every client connects with a request that names no topic, also to ask for the status.
+        if !topics.is_empty() {
+            self.require_floor()?;
+        }
         self.authorize(context, topics).await?;
         self.wait_for_listener(context).await;
 

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use busbar_machine::catalog::Access;
+use busbar_machine::catalog::{Access, FeatureLevel};
 use busbar_proto::{Refusal, ops};
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
     transaction_metrics,
 };
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, floor},
     service::{RequestContext, authentication::Authenticator, authorization::Authorizer},
     telemetry::{exposition::Exposition, metrics::ConnectionStats, process},
 };
@@ -126,6 +126,14 @@ impl MonitoringHandler {
             response.feature_level = catalog.feature_level().into();
             catalog.nodes().ids().collect()
         });
+
+        let level = FeatureLevel::shared_with(response.feature_level);
+        if level < FeatureLevel::LATEST {
+            let next = if level < FeatureLevel::FLOOR { FeatureLevel::FLOOR } else { FeatureLevel::LATEST };
+            response.level_obstacle = floor::obstacle(&self.node, next).unwrap_or_default();
+            response.waiting_rules = FeatureLevel::RULES_OF_LATEST.iter().map(ToString::to_string).collect();
+        }
+        response.is_below_floor = level < FeatureLevel::FLOOR;
 
         for node in nodes {
             let mut entry = ops::NodeVersion::default();

@@ -10,7 +10,7 @@ use busbar_proto::{Reason, Refusal, ops};
 
 use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
 use crate::{
-    cluster::{LocalNode, isolation::Reach, quorum},
+    cluster::{LocalNode, floor, isolation::Reach, quorum},
     config::SecurityMode,
     controller::cluster::registration::is_registered,
     telemetry::exposition::Exposition,
@@ -34,6 +34,7 @@ const CHECKS: &[Check] = &[
     Check { name: "quorum", run: quorum, is_part_of_start: true },
     Check { name: "registered", run: registered, is_part_of_start: true },
     Check { name: "catalog", run: catalog, is_part_of_start: true },
+    Check { name: "feature_level", run: feature_level, is_part_of_start: true },
     Check { name: "replicas", run: replicas, is_part_of_start: true },
     Check { name: "in_sync", run: in_sync, is_part_of_start: false },
     Check { name: "restore", run: restore, is_part_of_start: false },
@@ -139,7 +140,7 @@ fn quorum(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
 }
 
 fn registered(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
-    if let Some(reason) = node.refusal_to_serve() {
+    if let Some(reason) = node.serving.refusal() {
         return Err(reason);
     }
     let is_current = node.catalog.read(|catalog| is_registered(node, catalog));
@@ -148,6 +149,10 @@ fn registered(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
 
 fn catalog(state: &NodeState<'_>) -> Outcome {
     require(state.recovery.has_catalog(), "this node has not caught up with the catalog since it started")
+}
+
+fn feature_level(state: &NodeState<'_>) -> Outcome {
+    floor::refusal(state.node).map_or(Ok(()), Err)
 }
 
 fn replicas(state: &NodeState<'_>) -> Outcome {

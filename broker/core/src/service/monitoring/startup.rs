@@ -17,7 +17,7 @@ use busbar_proto::{GroupId, NodeId};
 
 use super::{cluster_metrics::unavailable_replicas, readiness::Readiness};
 use crate::{
-    cluster::{LocalNode, quorum::is_quorum},
+    cluster::{LocalNode, floor, quorum::is_quorum},
     raft::{GroupHandle, network::link::Lane},
 };
 
@@ -59,6 +59,7 @@ impl Recovery {
         node.catalog.trust.wait_usable().await;
         self.has_catalog.store(true, Relaxed);
 
+        floor::wait_reached(&node).await;
         wait_for_open_replicas(&node).await;
         self.wait_until_in_sync(&node).await;
         // A peer that wants to stop counts on this node for its quorums only from here on.

@@ -165,7 +165,7 @@ mod tests {
         for (name, value) in [(RETENTION_MS, "5"), (LOCAL_RETENTION_MS, "6"), (REMOTE_STORAGE, "false")] {
             configs.set(name, value).unwrap();
         }
-        assert!(!configs.checked_settings().unwrap().needs_level_8());
+        assert_eq!(configs.checked_settings().unwrap().remote, Default::default());
         assert_eq!(configs.ignored().as_deref(), Some(LOCAL_RETENTION_MS));
     }
 

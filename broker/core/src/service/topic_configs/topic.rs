@@ -416,7 +416,6 @@ mod tests {
         let text = "max.message.bytes=10000000 max.compaction.lag.ms=4 min.compaction.lag.ms=0 \
                     message.timestamp.type=CreateTime message.timestamp.after.max.ms=9223372036854775807";
         let (config, ignored) = set(FeatureLevel::V4, text).unwrap();
-        assert!(!config.needs_level_5());
         assert_eq!(ignored.as_deref(), Some("max.compaction.lag.ms,max.message.bytes"));
     }
 

@@ -8,7 +8,7 @@ use busbar_proto::{
 };
 
 use super::*;
-use crate::catalog::{Catalog, Command, FeatureLevel, TopicConfig};
+use crate::catalog::{Catalog, Command, TopicConfig};
 
 fn catalog() -> Catalog {
     let mut catalog = Catalog::new();
@@ -253,7 +253,7 @@ fn the_stored_form_is_stable() {
         );
         let bytes = format!(r#"{{"version":1,"body":{{"policies":{body}}}}}"#);
         let command = Command::decode(bytes.as_bytes()).unwrap();
-        assert_eq!((&*command.encode(), command.required_level()), (bytes.as_bytes(), FeatureLevel::V3));
+        assert_eq!(command.encode(), bytes.as_bytes());
         outcomes.push(catalog.apply(command).encode());
     }
     let created = r#"{"revision":1,"changes":[{"name":"p","before":null,"after":1}]}"#;

@@ -6,7 +6,7 @@ use busbar_proto::{NodeId, Offset, PartitionId, ProducerId, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::{FeatureLevel, Properties, Topic, TopicConfig, count},
+    catalog::{Properties, Topic, TopicConfig, count},
     remote::{ObjectId, OffsetRange},
 };
 
@@ -49,18 +49,6 @@ pub enum RestoreCommand {
         /// The cause, for the operator.
         cause: String,
     },
-}
-
-impl RestoreCommand {
-    pub(in crate::catalog) fn required_level(&self) -> FeatureLevel {
-        match self {
-            Self::Start(wanted) if !wanted.findings.is_empty() => FeatureLevel::V11,
-            Self::Start(wanted) if !wanted.offset_pins.is_empty() => FeatureLevel::V9,
-            Self::Pin { pins, .. } if pins.values().any(|pin| pin.complete_until_ms.is_some()) => FeatureLevel::V12,
-            Self::Pin { pins, .. } if pins.values().any(|pin| pin.gaps.is_some()) => FeatureLevel::V9,
-            _ => FeatureLevel::V8,
-        }
-    }
 }
 
 /// A topic of another cluster, as this one is to have it.

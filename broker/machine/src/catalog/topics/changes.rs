@@ -29,12 +29,6 @@ pub struct ConfigChange {
 }
 
 impl ConfigChange {
-    /// Whether only a cluster at feature level 5 accepts this change.
-    pub fn needs_level_5(&self) -> bool {
-        let is_valid = |level| self.check(level).is_ok();
-        is_valid(FeatureLevel::V5) && !is_valid(FeatureLevel::V4)
-    }
-
     fn check(&self, level: FeatureLevel) -> Result<(), Refusal> {
         self.max_batch_bytes.map_or(Ok(()), |bytes| TopicConfig::check_batch_limit(bytes, level))
     }

@@ -145,14 +145,6 @@ impl TopicConfig {
         check_batch_bytes(bytes, MAX_BATCH_BYTES_MIN, most)
     }
 
-    /// Whether a node below feature level 5 could not read these settings, or would refuse them.
-    pub fn needs_level_5(&self) -> bool {
-        !is_default(&self.times)
-            || self.keeps_last_record.is_some()
-            || self.was_compacted
-            || Self::check_batch_limit(self.max_batch_bytes, FeatureLevel::V4).is_err()
-    }
-
     /// Whether compaction may have removed records.
     pub fn may_have_gaps(&self) -> bool {
         self.cleanup.compacts() || self.was_compacted

@@ -432,7 +432,7 @@ pub(super) fn parse_name(name: &str) -> Result<TopicName, Refusal> {
 }
 
 /// Whether the name is free only from feature level 5.
-pub(super) fn was_reserved(name: &str) -> bool {
+fn was_reserved(name: &str) -> bool {
     name.starts_with(RESERVED_PREFIX) && !RESERVED_NAMES.contains(&name)
 }
 

@@ -61,11 +61,6 @@ impl TopicConfig {
         }
     }
 
-    /// Whether a node below feature level 8 could not read these settings.
-    pub fn needs_level_8(&self) -> bool {
-        !is_default(&self.remote)
-    }
-
     /// What is wrong with the settings for remote storage.
     pub(super) fn remote_fault(&self) -> Option<String> {
         let ms = self.remote.upload_within_ms.filter(|ms| *ms < UPLOAD_WITHIN_MS_MIN)?;

@@ -159,6 +159,5 @@ fn the_stored_bytes_stay_the_same() {
         let json = format!(r#"{{"version":1,"body":{{"sweep":{body}}}}}"#);
         let command = catalog::Command::decode(json.as_bytes()).unwrap();
         assert_eq!(command.encode(), json);
-        assert_eq!(command.required_level(), FeatureLevel::V11);
     }
 }
