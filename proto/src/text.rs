@@ -1,92 +1,33 @@
-//! Decodes a file as editors save it: UTF-8 or UTF-16, with or without a byte order mark, with any line endings.
+//! Decodes a file as editors save it: UTF-8, or UTF-16 with a byte order mark, with any line endings.
 //! Also recognizes the spellings and mistakes that all formats of such files share.
 
-/// The byte order of UTF-16.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Utf16 {
-    /// The low byte comes first, as Windows writes.
-    LittleEndian,
-    /// The high byte comes first.
-    BigEndian,
-}
-
-impl Utf16 {
-    /// The order of the mark that `bytes` start with, if they do.
-    pub fn of_mark(bytes: &[u8]) -> Option<Self> {
-        match bytes {
-            [0xff, 0xfe, ..] => Some(Self::LittleEndian),
-            [0xfe, 0xff, ..] => Some(Self::BigEndian),
-            _ => None,
-        }
-    }
-
-    /// The code units in `bytes`. An odd last byte is left out.
-    pub fn units(self, bytes: &[u8]) -> Vec<u16> {
-        let unit = if self == Self::BigEndian { u16::from_be_bytes } else { u16::from_le_bytes };
-        bytes.as_chunks().0.iter().copied().map(unit).collect()
-    }
-}
-
-/// Why a file is no text.
+/// The line with this number has bytes that are no text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
-    /// The file starts like UTF-32.
-    #[error("the file is UTF-32 or no text: save it as UTF-8")]
-    Utf32,
-    /// The file starts like UTF-16, but is not valid UTF-16.
-    #[error("the text is invalid UTF-16: save the file as UTF-8")]
-    Utf16,
-    /// The line with this number is not UTF-8.
-    #[error("line {0}: the text is not UTF-8: save the file as UTF-8")]
-    Utf8(usize),
-    /// The file has the [`foreign_format`] with this description.
-    #[error("the file is {0}")]
-    Foreign(&'static str),
-}
+#[error("line {0}: the text is not UTF-8: save the file as plain text in UTF-8")]
+pub struct TextError(usize);
 
-/// The text of `file`, without marks and with `\n` as its line ending.
+/// The text of `file`, without byte order marks and with `\n` as its line ending.
 ///
 /// # Errors
-/// The file has another encoding.
+/// The file has another encoding, or is binary.
 pub fn decode(file: &[u8]) -> Result<String, TextError> {
-    if let Some(format) = foreign_format(file) {
-        return Err(TextError::Foreign(format));
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(file);
+    let text = normalized(&text);
+    // Zero bytes are valid UTF-8, but only binary files and wider encodings have them.
+    match text.find(|found| found == '\0' || is_malformed && found == char::REPLACEMENT_CHARACTER) {
+        Some(at) => Err(TextError(1 + text[..at].matches('\n').count())),
+        None => Ok(text),
     }
-
-    // As YAML specifies: without a mark, the first character is ASCII, so a zero byte tells the byte order.
-    let order = match file {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, ..] | [_, 0, 0, 0, ..] => return Err(TextError::Utf32),
-        [_, 0, ..] => Some(Utf16::LittleEndian),
-        [0, _, ..] => Some(Utf16::BigEndian),
-        _ => Utf16::of_mark(file),
-    };
-
-    let text = match order {
-        Some(_) if !file.len().is_multiple_of(2) => return Err(TextError::Utf16),
-        Some(order) => String::from_utf16(&order.units(file)).map_err(|_| TextError::Utf16)?,
-        None => String::from_utf8(file.to_vec()).map_err(|error| {
-            TextError::Utf8(file[..error.utf8_error().valid_up_to()].split(|&byte| byte == b'\n').count())
-        })?,
-    };
-
-    // Files that were concatenated have a mark at the start of each.
-    let text = text.replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{feff}", "\n");
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// What a file with the signature of another format is, and what to do about that.
-pub fn foreign_format(start: &[u8]) -> Option<&'static str> {
-    const SIGNATURES: [(&[u8], &str); 8] = [
-        (b"\x1f\x8b", "compressed with gzip: decompress it"),
-        (b"\x28\xb5\x2f\xfd", "compressed with zstd: decompress it"),
-        (b"\xfd7zXZ", "compressed with xz: decompress it"),
-        (b"PK\x03\x04", "a ZIP archive or an office document: unpack it, or save it as plain text"),
-        (b"{\\rtf", "rich text (RTF): save it as plain text"),
-        (b"%PDF-", "a PDF document: save it as plain text"),
-        (b"PAR1\x15", "in Parquet's format: convert it"),
-        (b"Obj\x01", "in Avro's format: convert it"),
-    ];
-    SIGNATURES.into_iter().find(|(signature, _)| start.starts_with(signature)).map(|(_, format)| format)
+/// Like [`decode`], for formats in which only comments go beyond ASCII. Invalid bytes become U+FFFD.
+pub fn decode_lossy(file: &[u8]) -> String {
+    normalized(&encoding_rs::UTF_8.decode(file).0)
+}
+
+fn normalized(text: &str) -> String {
+    // Files that were concatenated have a mark at the start of each.
+    text.replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{feff}", "\n")
 }
 
 /// Advice on the first character in `text` that web pages and word processors put in place of ASCII.
@@ -153,8 +94,29 @@ mod tests {
     }
 
     #[test]
+    fn marks_and_line_endings_make_no_difference() {
+        let marked = "\u{feff}ä\r\n\u{fffd}\r\u{feff}🚌";
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        for file in [marked.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            assert_eq!(decode(&file).as_deref(), Ok("ä\n\u{fffd}\n🚌"));
+        }
+    }
+
+    #[test]
+    fn other_bytes_are_an_error_at_their_line() {
+        for (what, file, line) in [
+            ("Latin-1", &b"a\r\ngr\xfcn"[..], 2),
+            ("gzip", b"\x1f\x8b\x08\0", 1),
+            ("UTF-16 without a mark", b"a\0\n\0", 1),
+            ("UTF-16 that is cut off", b"\xff\xfea\0\n\0b", 2),
+            ("UTF-32", b"\xff\xfe\0\0a\0\0\0", 1),
+        ] {
+            assert_eq!(decode(file), Err(TextError(line)), "{what}");
+        }
+    }
+
+    #[test]
     fn another_format_is_named() {
-        assert!(decode(b"\x1f\x8b\x08\0").is_err_and(|error| error.to_string().contains("gzip")));
         assert!(toml_mistake("node:\n  id: 1", 4).is_some_and(|cause| cause.contains("YAML")));
         assert_eq!(toml_mistake("a = \"b: c # \u{a0}", 4), None);
     }

@@ -9,6 +9,7 @@ pub mod bucket_url;
 pub mod clock;
 pub mod descriptors;
 pub mod disk;
+pub mod fetch;
 pub mod net;
 pub mod node_clock;
 pub mod state;
@@ -20,6 +21,7 @@ pub use bucket::{Bucket, BucketError, Buckets};
 pub use bucket_url::BucketUrl;
 pub use clock::{Clock, SystemClock};
 pub use disk::{Disk, OpenState, SystemDisk};
+pub use fetch::Fetcher;
 pub use net::{Net, Tcp};
 pub use node_clock::NodeClock;
 pub use state::{StateError, StateStore};
@@ -34,6 +36,8 @@ pub struct Env {
     pub disk: Arc<dyn Disk>,
     /// The network, for listening and connecting.
     pub net: Arc<dyn Net>,
+    /// The HTTP client.
+    pub fetcher: Arc<dyn Fetcher>,
     /// The object stores.
     pub buckets: Arc<dyn Buckets>,
     /// Where blocking work runs.
@@ -48,6 +52,7 @@ impl Env {
             clock: Arc::new(SystemClock),
             disk: Arc::new(disk),
             net: Arc::new(Tcp),
+            fetcher: Arc::new(fetch::SystemFetcher),
             buckets,
             blocking: Blocking::Threads,
         }

@@ -72,7 +72,7 @@ impl Node {
 
     /// Builds the node's components in the order of their dependencies, and starts to serve.
     async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
-        let Env { clock, disk, net, buckets, blocking } = env;
+        let Env { clock, disk, net, fetcher, buckets, blocking } = env;
         let (routes, relay) = wiring::peer_network(&net, &tls);
         let tasks = Tasks::with_blocking(blocking);
         let (config, shares) = wiring::fit_descriptor_limit(config)?;
@@ -135,7 +135,7 @@ impl Node {
             advertised: listeners.advertised,
             origin: membership.origin,
             files: disk.files(),
-            net,
+            fetcher,
             config,
             identity,
             clock,

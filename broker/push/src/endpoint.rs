@@ -2,6 +2,10 @@
 //!
 //! Invariants: requests go only to this host and port, so no redirect is followed. A response is bounded in bytes and
 //! time, and only its status and `Retry-After` are used.
+//!
+//! hyper speaks HTTP, but the pool is this file's. reqwest can't put a [`Socket`] under a connection. hyper-util's pool
+//! can, but takes more code than it saves: each request must capture its connection, to tell whose fault a timeout is,
+//! and the socket needs a signal of its own, to close a connection whose write is stuck.
 
 use std::{
     error::Error,

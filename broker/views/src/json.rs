@@ -2,7 +2,7 @@
 
 use std::{fmt, marker::PhantomData};
 
-use busbar_proto::text::{self, Utf16};
+use busbar_proto::text;
 use serde::{
     Deserializer,
     de::{DeserializeOwned, Error, Unexpected, Visitor},
@@ -49,11 +49,7 @@ pub fn advice(json: &[u8], error: &serde_json::Error) -> String {
 }
 
 fn cause(json: &[u8], error: &serde_json::Error) -> Option<String> {
-    if let Some(format) = text::foreign_format(json) {
-        return Some(format!("the input is {format}"));
-    }
-    let is_wide = Utf16::of_mark(json).is_some() || matches!(json, [0, ..] | [_, 0, ..]);
-    let Some(json) = str::from_utf8(json).ok().filter(|_| !is_wide) else {
+    let Some(json) = str::from_utf8(json).ok().filter(|json| !json.contains('\0')) else {
         return Some("the input is not UTF-8: save it as UTF-8".to_owned());
     };
 
@@ -162,7 +158,7 @@ mod tests {
             (b"{}\r{}", "CR alone"),
             (b"key,value", "CSV"),
             (b"{\0}\0", "not UTF-8"),
-            (b"\x1f\x8b\x08", "gzip"),
+            (b"\x1f\x8b\x08", "not UTF-8"),
         ] {
             let advice = advice(json, &parse::<Value>(json).unwrap_err());
             assert!(advice.contains(want), "{want}: {advice}");

@@ -98,7 +98,6 @@ impl Contexts {
 
     fn parse(bytes: &[u8]) -> anyhow::Result<Self> {
         let text = text::decode(bytes)?;
-        anyhow::ensure!(!text.contains('\0'), "the file is not UTF-8 text: save it as UTF-8");
 
         toml::from_str(&text).map_err(|error| {
             let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();

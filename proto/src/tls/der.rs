@@ -1,4 +1,5 @@
 //! Just enough of DER to find the parts of a key or a certificate. rustls validates both.
+//! rustls keeps its own reader private, and x509-parser reads no private keys and would add its crates to every client.
 
 pub(super) const INTEGER: u8 = 0x02;
 pub(super) const BIT_STRING: u8 = 0x03;

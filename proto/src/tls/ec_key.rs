@@ -1,5 +1,6 @@
 //! Completes an ECDSA key that lacks its public point. RFC 5915 makes the point optional and Java leaves it out, but
 //! ring requires it. The point is taken from the certificate, and ring then checks that the point belongs to the key.
+//! Neither ring nor rustls can derive the point, and the manual's conversion of a Java keystore does not add it.
 
 use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer},

@@ -1,6 +1,9 @@
 //! Reads certificates and keys from PEM files, as people save them: with a byte order mark, in UTF-16, with any line
 //! ends or none, indented, concatenated, or with text between the blocks.
 //!
+//! rustls decodes each block, but does not find them: its reader skips in silence a block that is indented, or that is
+//! cut off before the next one, and a CA would then be missing.
+//!
 //! Invariant: no error quotes a file's contents, which may be a private key.
 
 use std::{
@@ -17,27 +20,22 @@ use rustls::{
 };
 
 use super::{describe_error, ec_key::EcKey, provider};
-use crate::text::Utf16;
+use crate::text;
 
 /// Many times the size of a system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const BEGIN: &str = "-----BEGIN ";
 const DASHES: &str = "-----";
-/// The first two bytes of a DER sequence that is 128 to 65,535 bytes long.
-const DER_STARTS: [&[u8]; 2] = [&[0x30, 0x81], &[0x30, 0x82]];
-/// The magic numbers of JKS and JCEKS.
-const KEYSTORE_STARTS: [&[u8]; 2] = [&[0xfe, 0xed, 0xfe, 0xed], &[0xce; 4]];
 
 /// What is wrong with a file. Each message continues a sentence that starts with the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
     /// The file has no block of the wanted kind.
-    #[error("has no {0} in PEM format")]
+    #[error(
+        "has no {0} in PEM format: convert DER or PKCS#12 with `openssl`, and a Java keystore with `keytool` first"
+    )]
     Missing(&'static str),
-    /// The file is binary.
-    #[error("is in DER or PKCS#12 format: convert it to PEM, with `openssl x509`, `openssl pkey` or `openssl pkcs12`")]
-    Binary,
     /// A block is cut off, or is not base64.
     #[error("has an incomplete or damaged PEM block at line {0}")]
     Damaged(usize),
@@ -59,9 +57,6 @@ pub enum PemError {
     /// A certificate can't be used.
     #[error("has a certificate that {0}")]
     InvalidCertificate(String),
-    /// The file is in one of Java's own formats.
-    #[error("is a Java keystore: convert it to PKCS#12 with `keytool -importkeystore`, then use `openssl pkcs12`")]
-    JavaKeystore,
 }
 
 impl PemError {
@@ -204,12 +199,8 @@ impl Block {
 
 /// The blocks of a file, except those that are commented out with `#`.
 fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
-    if KEYSTORE_STARTS.iter().any(|start| file.starts_with(start)) {
-        return Err(PemError::JavaKeystore);
-    }
-
     // A block that was copied out of JSON has its line ends escaped.
-    let text = decode_text(file).replace("\r\n", "\n").replace('\r', "\n").replace("\\r", " ").replace("\\n", " ");
+    let text = text::decode_lossy(file).replace("\\r", " ").replace("\\n", " ");
 
     let mut blocks = Vec::new();
     // Each part after the preamble has one block, and then any text up to the next `BEGIN`.
@@ -230,21 +221,11 @@ fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
             is_commented_out = ends_in_comment(part);
         }
     }
-
-    let is_binary = blocks.is_empty() && DER_STARTS.iter().any(|start| file.starts_with(start));
-    if is_binary { Err(PemError::Binary) } else { Ok(blocks) }
+    Ok(blocks)
 }
 
 /// Whether the last line of `text` starts with `#`.
 fn ends_in_comment(text: &str) -> bool {
     let last_line = text.rsplit('\n').next().unwrap_or_default();
-    last_line.trim_start_matches(['\u{feff}', ' ', '\t']).starts_with('#')
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
-fn decode_text(file: &[u8]) -> String {
-    match Utf16::of_mark(file) {
-        Some(order) => String::from_utf16_lossy(&order.units(file)),
-        None => String::from_utf8_lossy(file).into_owned(),
-    }
+    last_line.trim_start().starts_with('#')
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_broker::config::{Config, HostPort, InitialNode, Millis};
-use busbar_env::{Blocking, Buckets, Clock, Env, bucket::NoBuckets};
+use busbar_env::{Blocking, Buckets, Clock, Env, bucket::NoBuckets, fetch::NoFetcher};
 use busbar_node::Node;
 use busbar_proto::NodeId;
 use busbar_storage::sim::Loss;
@@ -184,6 +184,7 @@ impl Machine {
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             net: Arc::new(self.network.interface(self.machine_id)),
+            fetcher: Arc::new(NoFetcher),
             blocking: Blocking::Inline,
         };
         let tasks = Tasks::default();

@@ -274,7 +274,7 @@ async fn keys_load_through_a_forward_proxy_and_a_metric_shows_its_refusal() -> a
     let node = cluster.node(1)?;
     let curl = Curl::new(node, &cluster.admin())?;
 
-    wait_for_log(node, "through HTTPS_PROXY: the proxy responded with 403").await?;
+    wait_for_log(node, "through HTTPS_PROXY: tunnel error: unsuccessful").await?;
     ensure!(curl.get("/metrics", &[]).await?.body.contains("\nbusbar_jwt_key_sets_failing 1"));
     let (proxy, head) = refusal.await??;
     ensure!(head.starts_with(&format!("CONNECT {address} HTTP/1.1\r\n")), "wrong request line: {head}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use busbar_proto::text::{self, TextError};
+use busbar_proto::text;
 use prost_reflect::FileDescriptor;
 use protox::{
     Compiler, Error,
@@ -39,11 +39,8 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
 
-    match text::decode(&bytes) {
-        // Like protoc, accept comments in an old encoding. Names are ASCII.
-        Err(TextError::Utf8(_)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
-        decoded => Ok(decoded?),
-    }
+    // Like protoc, accept comments in an old encoding. Names are ASCII.
+    Ok(text::decode_lossy(&bytes))
 }
 
 /// Gives the compiler the main file under `name`, and finds its imports.

@@ -39,14 +39,7 @@ pub(super) fn check_arguments(args: &Args, producer: &Producer) {
 }
 
 /// A warning if the line suggests that its input does not have one value per line.
-pub(super) fn wrong_format(line: &Line) -> Option<String> {
-    match busbar_proto::text::foreign_format(&line.bytes).filter(|_| line.number == 1) {
-        Some(format) => Some(format!("the input is {format}; --input raw makes it one record")),
-        None => wrong_layout(line).map(str::to_owned),
-    }
-}
-
-fn wrong_layout(line: &Line) -> Option<&'static str> {
+pub(super) fn wrong_format(line: &Line) -> Option<&'static str> {
     let bytes: &[u8] = &line.bytes;
     if bytes.contains(&0) || str::from_utf8(bytes).is_err() {
         return Some("the input is not UTF-8 text, but is split at each line end; --input raw makes it one record");
@@ -73,11 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_in_another_format_is_named() {
+    fn binary_input_and_a_json_document_get_a_warning() {
         let warning =
             |number: u64, bytes: &'static [u8]| wrong_format(&Line { number, bytes: Bytes::from_static(bytes) });
-        assert!(warning(1, b"\x1f\x8b\x08\0").unwrap().contains("gzip"));
-        assert!(warning(1, b"{\\rtf1").unwrap().contains("rich text"));
-        assert_eq!(warning(2, b"{\\rtf1"), None);
+        assert!(warning(1, b"\x1f\x8b\x08\0").unwrap().contains("not UTF-8 text"));
+        assert!(warning(1, b"{").unwrap().contains("JSON document"));
+        assert_eq!(warning(2, b"{"), None);
     }
 }

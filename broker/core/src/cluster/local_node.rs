@@ -23,7 +23,7 @@ use crate::{
     admission::Admission,
     config::Config,
     data_dir::Origin,
-    env::{Clock, Net, StateStore, Tasks},
+    env::{Clock, Fetcher, StateStore, Tasks},
     partition::Replica,
     queue::QueueTable,
     raft::{
@@ -64,8 +64,8 @@ pub struct Components {
     pub is_disk_stalled: std::sync::atomic::AtomicBool,
     /// The file system of the data directory.
     pub files: Arc<dyn Vfs>,
-    /// The network, for connections to other services than nodes.
-    pub net: Arc<dyn Net>,
+    /// Downloads the key sets for JWTs.
+    pub fetcher: Arc<dyn Fetcher>,
     /// Stores checkpoints.
     pub store: Arc<dyn StateStore>,
     /// The peer addresses of the other nodes.

@@ -390,9 +390,9 @@ set and token files are [reloaded](../operating/SECURITY.md#rotation).
 | a flag | `--log.segment_bytes 128MiB` or `--set log.segment_bytes=128MiB` |
 
 [Sizes and times](CLI.md#conventions) take units; plain numbers are bytes or milliseconds. The file is TOML in UTF-8 or
-UTF-16, with any line endings. Lists are comma-separated in variables and flags. An empty string unsets a key. An
-unknown key is an error that names the closest one. An alias works wherever its key does, but not beside it in one
-source.
+UTF-16 with a byte order mark, with any line endings. Lists are comma-separated in variables and flags. An empty string
+unsets a key. An unknown key is an error that names the closest one. An alias works wherever its key does, but not
+beside it in one source.
 
 ## Keys
 

@@ -2,6 +2,9 @@
 //!
 //! The policy types ignore unknown keys, as clients must. Their list of fields, which serde passes here, is the only
 //! list of valid keys.
+//!
+//! serde-saphyr could fill the types itself, but it refuses numbers as Helm writes them (`"5"`, `5.0`, `6.048e+08`),
+//! and skips unknown keys and takes `timeouts:` without a value for an absent section, both in silence.
 
 use std::{fmt, slice};
 

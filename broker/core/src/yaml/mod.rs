@@ -16,7 +16,7 @@ pub(crate) use tree::{Node, Tree, Value};
 
 /// The documents of a file that has at most `text_bytes_max` as UTF-8, except empty ones.
 pub(crate) fn parse(file: &[u8], text_bytes_max: usize) -> Result<Vec<Tree>, Problem> {
-    tree::parse(&text::decode(file, text_bytes_max)?, 2 * text_bytes_max)
+    tree::parse(&text::decode(file, text_bytes_max)?, text_bytes_max)
 }
 
 /// What is wrong with a file, and where.

@@ -1,22 +1,21 @@
-//! Parses YAML, and so JSON, into trees whose nodes know their line.
+//! Reads YAML, and so JSON, into trees whose nodes know their line.
 //!
-//! Depth and size are checked before a node is built. An alias counts as a copy of what it refers to.
+//! serde-saphyr resolves aliases and merge keys, and checks depth and size before a node is built. An alias counts as a
+//! copy of what it refers to.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    rc::Rc,
-    slice,
-};
+use std::{collections::BTreeMap, fmt, iter, rc::Rc};
 
 use busbar_proto::policy::limits::DOCUMENTS_PER_FILE_MAX;
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::{
+    DuplicateKeyPolicy, Error, MessageFormatter as _, NonFiniteFloatPolicy, Options, Spanned, UserMessageFormatter,
+    budget::BudgetBreach,
+};
 
 use super::{Problem, quoted};
 
 /// Levels of lists and mappings. A valid document has five.
 const DEPTH_MAX: usize = 8;
-/// The key whose mappings supply the keys that its own mapping lacks.
-const MERGE_KEY: &str = "<<";
 
 /// One document of a file.
 pub(crate) struct Tree {
@@ -68,52 +67,84 @@ impl Node {
     }
 }
 
-/// The documents of `text`, except empty ones. `size_max` limits the file with its aliases expanded: one for each node,
-/// plus the bytes of its scalars.
-pub(super) fn parse(text: &str, size_max: usize) -> Result<Vec<Tree>, Problem> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), text, anchors: BTreeMap::new(), size: 0, size_max };
-    // Each document's root, and the line at which its text starts.
-    let mut roots: Vec<(Node, usize)> = Vec::new();
-    loop {
-        let start = match reader.next()? {
-            (Event::StreamEnd { .. }, _) => break,
-            // The first document also gets the comments at the top of the file.
-            (Event::DocumentStart { .. }, _) if roots.is_empty() => 1,
-            (Event::DocumentStart { .. }, span) => first_line(text, span.start.line()),
-            _ => continue,
-        };
-
-        let first = reader.next()?;
-        let root = reader.node(first, 0)?;
-        if !matches!(*root.value, Value::Blank) {
-            roots.push((root, start));
-        }
-        if roots.len() > DOCUMENTS_PER_FILE_MAX {
-            return Err(Problem::new(format!("a file has at most {DOCUMENTS_PER_FILE_MAX} documents")).at(start));
-        }
+/// The documents of `text`, except empty ones. `text_bytes_max` also limits what aliases may expand to.
+pub(super) fn parse(text: &str, text_bytes_max: usize) -> Result<Vec<Tree>, Problem> {
+    let documents = serde_saphyr::from_str_multiple_with_options(text, options(text_bytes_max));
+    let documents: Vec<Spanned<Parsed>> = documents.map_err(|error| problem(text, &error))?;
+    if let Some(excess) = documents.get(DOCUMENTS_PER_FILE_MAX) {
+        let message = format!("a file has at most {DOCUMENTS_PER_FILE_MAX} documents");
+        return Err(Problem::new(message).at(excess.defined.line() as usize));
     }
 
-    // A document's text ends where the next one starts, or with the file. Lines count from 1.
+    // From the last document, which ends with the file. The first one also gets the comments at the top.
+    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
     let mut trees = Vec::new();
-    for (at, (root, start_line)) in roots.iter().enumerate() {
-        let end_line = roots.get(at + 1).map_or(usize::MAX, |(_, next_start)| *next_start);
-        let lines = text.split_inclusive('\n').take(end_line - 1).skip(start_line - 1);
-        trees.push(Tree { root: root.clone(), text: lines.collect() });
+    for (at, document) in documents.into_iter().enumerate().rev() {
+        let root = node(document, text)?;
+        let start = if at == 0 { 0 } else { document_start(&lines[..root.line.min(lines.len())]) };
+        trees.insert(0, Tree { root, text: lines.split_off(start).concat() });
     }
     Ok(trees)
 }
 
-/// The first line of the document whose `---` is in `line`. Directives such as `%YAML 1.2` come before that.
-fn first_line(text: &str, line: usize) -> usize {
-    let before: Vec<&str> = text.lines().take(line - 1).collect();
-    line - before.iter().rev().take_while(|line| line.starts_with('%')).count()
+fn options(text_bytes_max: usize) -> Options {
+    // More than a file without aliases has in practice.
+    let nodes_max = text_bytes_max / 4;
+    serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_depth: DEPTH_MAX,
+            max_total_scalar_bytes: 2 * text_bytes_max,
+            max_nodes: nodes_max,
+            max_events: 3 * nodes_max,
+            max_aliases: nodes_max,
+            max_anchors: nodes_max,
+            max_merge_keys: nodes_max,
+            // Hundreds of topics may share one anchor.
+            enforce_alias_anchor_ratio: false,
+        },
+        // The library compares keys by their type and value, so it would let `7` and `"7"` pass.
+        duplicate_keys: DuplicateKeyPolicy::PassThrough,
+        reject_unsupported_tags: true,
+        ignore_binary_tag_for_string: true,
+        non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
+        emit_comments: false,
+        with_snippet: false,
+    }
+}
+
+/// The index of the first line of the document whose root is in the last of `lines`.
+fn document_start(lines: &[&str]) -> usize {
+    let has_marker = |line: &str, marker| line.split([' ', '\t', '\n']).next() == Some(marker);
+    match lines.iter().rposition(|line| has_marker(line, "---") || has_marker(line, "...")) {
+        // Directives such as `%YAML 1.2` come before the `---`.
+        Some(at) if has_marker(lines[at], "---") => {
+            at - lines[..at].iter().rev().take_while(|line| line.starts_with('%')).count()
+        }
+        Some(previous_end) => previous_end + 1,
+        None => 0,
+    }
+}
+
+fn problem(text: &str, error: &Error) -> Problem {
+    let (line, column) = error.location().map_or((1, 1), |at| (at.line() as usize, at.column()));
+    let message = match error.original_error() {
+        Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
+            format!("lists and mappings are nested more than {DEPTH_MAX} deep")
+        }
+        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
+            "the file has too many values, or aliases expand the file too much".to_owned()
+        }
+        Error::UnsupportedTag { tag, .. } => {
+            format!("the tag {} is not supported: quote a text that starts with !", quoted(tag))
+        }
+        other => return syntax_problem(text, line, column, &UserMessageFormatter.format_message(other)),
+    };
+    Problem::new(message).at(line)
 }
 
 /// Describes a syntax error, by its cause if that is a common mistake. The parser notices such mistakes late, or
 /// describes them in its own terms.
-fn syntax_problem(text: &str, error: &ScanError) -> Problem {
-    let line = error.marker().line();
-    let column = error.marker().col() + 1;
+fn syntax_problem(text: &str, line: usize, column: u64, message: &str) -> Problem {
     let cause = |line: &str| match line.split('#').next().unwrap_or_default() {
         code if code.starts_with("```") => Some("remove the Markdown fence around the document"),
         code if code.trim_start().starts_with("//") => Some("a comment starts with #, not with //"),
@@ -124,7 +155,7 @@ fn syntax_problem(text: &str, error: &ScanError) -> Problem {
 
     match text.lines().zip(1..=line).find_map(|(text, line)| Some((cause(text)?, line))) {
         Some((cause, line)) => Problem::new(format!("invalid YAML or JSON: {cause}")).at(line),
-        None => Problem::new(format!("invalid YAML or JSON at column {column}: {}", error.info())).at(line),
+        None => Problem::new(format!("invalid YAML or JSON at column {column}: {message}")).at(line),
     }
 }
 
@@ -134,131 +165,89 @@ fn is_assignment(line: &str) -> bool {
     line.split_once('=').is_some_and(|(key, _)| is_key(key.trim_end()))
 }
 
-struct Reader<'a> {
-    parser: Parser<'a, StrInput<'a>>,
-    text: &'a str,
-    /// The value and the expanded size of each anchor.
-    anchors: BTreeMap<usize, (Rc<Value>, usize)>,
-    size: usize,
-    size_max: usize,
-}
-
-impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<(Event<'a>, Span), Problem> {
-        loop {
-            match self.parser.next_event() {
-                Some(Ok((Event::Comment { .. }, _))) => {}
-                Some(Ok(event)) => return Ok(event),
-                Some(Err(error)) => return Err(syntax_problem(self.text, &error)),
-                None => return Err(Problem::new("the file ends inside a document")),
+fn node(parsed: Spanned<Parsed>, source: &str) -> Result<Node, Problem> {
+    let value = match parsed.value {
+        Parsed::Text(text) => Value::Scalar(text),
+        // The type of a field decides what a scalar means, so `version: 2.10` is a text and `topics: [no]` a name.
+        Parsed::Typed => Value::Scalar(written(&parsed, source).to_owned()),
+        Parsed::Null => match written(&parsed, source) {
+            "~" | "null" | "Null" | "NULL" => Value::Null,
+            // An omitted value has the place of the `:` or `-` before it.
+            _ => Value::Blank,
+        },
+        Parsed::List(items) => Value::List(items.into_iter().map(|item| node(item, source)).collect::<Result<_, _>>()?),
+        Parsed::Mapping(pairs) => {
+            let mut entries = Vec::new();
+            let mut lines = BTreeMap::new();
+            for (key, value) in pairs {
+                let Node { line, value: key } = node(key, source)?;
+                let Value::Scalar(key) = &*key else { return Err(Problem::new("a key must be a word").at(line)) };
+                if let Some(first) = lines.insert(key.clone(), line) {
+                    let message = format!("duplicate key {}: it is also in line {first}", quoted(key));
+                    return Err(Problem::new(message).at(line));
+                }
+                entries.push(Entry { key: key.clone(), line, value: node(value, source)? });
             }
+            Value::Mapping(entries)
         }
-    }
-
-    /// Reads the node that starts with this event.
-    fn node(&mut self, (event, span): (Event<'a>, Span), depth: usize) -> Result<Node, Problem> {
-        let line = span.start.line();
-        let size_before = self.size;
-        let anchor = event.anchor_id();
-        let fail = |message: &str| Err(Problem::new(message).at(line));
-        if depth > DEPTH_MAX {
-            return fail(&format!("lists and mappings are nested more than {DEPTH_MAX} deep"));
-        }
-        if let Some(tag) = event.tag().filter(|tag| !tag.is_yaml_core_schema()) {
-            return fail(&format!(
-                "the tag {} is not supported: quote a text that starts with !",
-                quoted(&tag.original())
-            ));
-        }
-
-        self.grow(1 + event.scalar().map_or(0, |(text, _)| text.len()), line)?;
-        let value = match event {
-            Event::Alias { anchor_id, .. } => {
-                let Some((value, size)) = self.anchors.get(&anchor_id).cloned() else {
-                    return fail("an alias refers to a value that contains it");
-                };
-                self.grow(size, line)?;
-                value
-            }
-            Event::Scalar { value, style, .. } => Rc::new(scalar(&value, style)),
-            Event::SequenceStart { .. } => Rc::new(self.list(depth + 1)?),
-            Event::MappingStart { .. } => Rc::new(self.mapping(depth + 1)?),
-            _ => return fail("a value is missing"),
-        };
-
-        if let Some(anchor) = anchor {
-            self.anchors.insert(anchor, (value.clone(), self.size - size_before));
-        }
-        Ok(Node { line, value })
-    }
-
-    fn grow(&mut self, size: usize, line: usize) -> Result<(), Problem> {
-        self.size += size;
-        if self.size <= self.size_max {
-            Ok(())
-        } else {
-            Err(Problem::new(format!("aliases expand the file beyond {} bytes", self.size_max)).at(line))
-        }
-    }
-
-    fn list(&mut self, depth: usize) -> Result<Value, Problem> {
-        let mut items = Vec::new();
-        loop {
-            match self.next()? {
-                (Event::SequenceEnd { .. }, _) => return Ok(Value::List(items)),
-                event => items.push(self.node(event, depth)?),
-            }
-        }
-    }
-
-    fn mapping(&mut self, depth: usize) -> Result<Value, Problem> {
-        let mut entries = Vec::new();
-        let mut lines = BTreeMap::new();
-        loop {
-            let Node { line, value: key } = match self.next()? {
-                (Event::MappingEnd { .. }, _) => return merged(entries).map(Value::Mapping),
-                event => self.node(event, depth)?,
-            };
-            let Value::Scalar(key) = &*key else { return Err(Problem::new("a key must be a word").at(line)) };
-            if let Some(first) = lines.insert(key.clone(), line) {
-                return Err(Problem::new(format!("duplicate key {}: it is also in line {first}", quoted(key))).at(line));
-            }
-
-            let event = self.next()?;
-            entries.push(Entry { key: key.clone(), line, value: self.node(event, depth)? });
-        }
-    }
-}
-
-/// Replaces [`MERGE_KEY`] with the entries that it refers to. The first value of a key wins.
-fn merged(mut entries: Vec<Entry>) -> Result<Vec<Entry>, Problem> {
-    let Some(at) = entries.iter().position(|entry| entry.key == MERGE_KEY) else { return Ok(entries) };
-    let merge = entries.remove(at);
-    let sources = match &*merge.value.value {
-        Value::List(items) => items.as_slice(),
-        _ => slice::from_ref(&merge.value),
     };
-
-    let mut keys: BTreeSet<String> = entries.iter().map(|entry| entry.key.clone()).collect();
-    for source in sources {
-        let Value::Mapping(inherited) = &*source.value else {
-            return Err(Problem::new("`<<` takes keys and values, such as an alias of them").at(merge.line));
-        };
-        for entry in inherited {
-            let is_new_key = keys.insert(entry.key.clone());
-            if is_new_key {
-                entries.push(entry.clone());
-            }
-        }
-    }
-    Ok(entries)
+    Ok(Node { line: parsed.defined.line() as usize, value: Rc::new(value) })
 }
 
-/// The type of a field decides what a scalar means, so `version: 2` is a text and `topics: [no]` a name.
-fn scalar(text: &str, style: ScalarStyle) -> Value {
-    match text {
-        _ if style.is_omitted() => Value::Blank,
-        "~" | "null" | "Null" | "NULL" if style.is_plain() => Value::Null,
-        _ => Value::Scalar(text.to_owned()),
+/// A scalar as it stands in `source`. Only one with a tag, such as `!!int "5"`, has quotes.
+fn written<'a>(scalar: &Spanned<Parsed>, source: &'a str) -> &'a str {
+    let span = scalar.defined.span();
+    let start = span.byte_offset().unwrap_or_default() as usize;
+    let end = start + span.byte_len().unwrap_or_default() as usize;
+    source.get(start..end).unwrap_or_default().trim_matches(['"', '\''])
+}
+
+/// A value as serde-saphyr hands it over.
+enum Parsed {
+    Text(String),
+    /// A boolean or a number, whose spelling is only in the source.
+    Typed,
+    Null,
+    List(Vec<Spanned<Self>>),
+    Mapping(Vec<(Spanned<Self>, Spanned<Self>)>),
+}
+
+impl<'de> Deserialize<'de> for Parsed {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(AnyValue)
+    }
+}
+
+struct AnyValue;
+
+macro_rules! visit_typed {
+    ($($visit:ident($kind:ty)),*) => {
+        $(fn $visit<E>(self, _: $kind) -> Result<Parsed, E> { Ok(Parsed::Typed) })*
+    };
+}
+
+impl<'de> Visitor<'de> for AnyValue {
+    type Value = Parsed;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("any value")
+    }
+
+    visit_typed!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_i128(i128), visit_u128(u128), visit_f64(f64));
+
+    fn visit_unit<E>(self) -> Result<Parsed, E> {
+        Ok(Parsed::Null)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Parsed, E> {
+        Ok(Parsed::Text(text.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Parsed, A::Error> {
+        iter::from_fn(|| items.next_element().transpose()).collect::<Result<_, _>>().map(Parsed::List)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Parsed, A::Error> {
+        iter::from_fn(|| entries.next_entry().transpose()).collect::<Result<_, _>>().map(Parsed::Mapping)
     }
 }

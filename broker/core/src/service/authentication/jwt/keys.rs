@@ -1,5 +1,8 @@
 //! A JWK set (RFC 7517) and the signature algorithms (RFC 7518, RFC 8037). Only public keys are used, so `none` and HMAC
 //! match no key.
+//!
+//! ring checks the signatures. `jsonwebtoken` brings a second cryptography library or needs this table as its provider,
+//! and it neither filters keys by `use` and size nor reads padded fields. `biscuit` is built on ring, but lacks EdDSA.
 
 use std::sync::{
     Arc,

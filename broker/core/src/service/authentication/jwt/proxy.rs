@@ -5,21 +5,16 @@
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use hyper::{StatusCode, Uri};
+use hyper::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::timeout,
-};
+use tokio::time::timeout;
 
-use super::source::ReadError;
-use crate::env::{Net, net::Stream};
+use crate::env::fetch::{FetchError, Fetcher, Request, Response};
 
 /// A firewall may drop packets without a reply, and a login with a new key waits only a few seconds for the key set.
 const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
 /// With the head start, shorter than the timeout of a whole read, so that the log has the errors of both routes.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
-const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The proxy that `HTTPS_PROXY` names. No error quotes the variable, which may hold a password.
 pub(super) enum Proxy {
@@ -51,57 +46,28 @@ impl Proxy {
         matcher().no(exceptions).build().intercept(url).map(Box::new).map(Self::Http)
     }
 
-    /// Opens a tunnel to `target`, which is `host:port`.
-    pub(super) async fn tunnel(&self, net: &dyn Net, target: &str) -> Result<Stream, ReadError> {
+    /// Sends `request` through a tunnel.
+    pub(super) async fn get(&self, fetcher: &dyn Fetcher, request: Request) -> Result<Response, FetchError> {
         let Self::Http(proxy) = self else {
             return Err("the variable must have the form http://[USER:PASSWORD@]HOST:PORT".into());
         };
-        let host = proxy.uri().host().unwrap_or_default();
-        let port = proxy.uri().port_u16().unwrap_or(80);
-        let mut stream = net.dial(&format!("{host}:{port}")).await?;
-
-        let authorization = match proxy.basic_auth() {
-            Some(value) => format!("Proxy-Authorization: {}\r\n", value.to_str()?),
-            None => String::new(),
-        };
-        let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{authorization}\r\n");
-        stream.write_all(request.as_bytes()).await?;
-
-        let status = read_status(&mut stream).await?;
-        if !status.is_success() {
-            return Err(format!("the proxy responded with {status}").into());
-        }
-        Ok(stream)
+        let proxy = Some((proxy.uri().clone(), proxy.basic_auth().cloned()));
+        fetcher.get(Request { proxy, ..request }).await
     }
 }
 
-/// Reads the head of a response byte by byte, because the bytes after the head belong to the tunnel.
-async fn read_status(stream: &mut Stream) -> Result<StatusCode, ReadError> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == HEAD_BYTES_MAX {
-            return Err(format!("the head of the proxy's response exceeds {HEAD_BYTES_MAX} bytes").into());
-        }
-        head.push(stream.read_u8().await?);
-    }
-
-    let code = head.strip_prefix(b"HTTP/").and_then(|rest| rest.split(u8::is_ascii_whitespace).nth(1));
-    let status = code.and_then(|code| StatusCode::from_bytes(code).ok());
-    status.ok_or_else(|| "the proxy's response is not HTTP".into())
-}
-
-/// Returns the first connection that succeeds. `proxied` starts only if `direct` fails or is slow: `HTTPS_PROXY` is often
+/// Returns the first response. `proxied` starts only if `direct` fails or is slow: `HTTPS_PROXY` is often
 /// set for the bucket, while the identity provider is in the local network.
 pub(super) async fn prefer_direct<'a, T: Send + 'a>(
-    direct: BoxFuture<'a, Result<T, ReadError>>,
-    proxied: BoxFuture<'a, Result<T, ReadError>>,
-) -> Result<T, ReadError> {
+    direct: BoxFuture<'a, Result<T, FetchError>>,
+    proxied: BoxFuture<'a, Result<T, FetchError>>,
+) -> Result<T, FetchError> {
     let mut errors = Vec::new();
     let mut attempts = FuturesUnordered::new();
 
     attempts.push(attempt("directly", direct));
     match timeout(DIRECT_HEAD_START, attempts.next()).await {
-        Ok(Some(Ok(connection))) => return Ok(connection),
+        Ok(Some(Ok(response))) => return Ok(response),
         Ok(Some(Err(error))) => errors.push(error),
         Ok(None) | Err(_) => {}
     }
@@ -109,7 +75,7 @@ pub(super) async fn prefer_direct<'a, T: Send + 'a>(
     attempts.push(attempt("through HTTPS_PROXY", proxied));
     while let Some(outcome) = attempts.next().await {
         match outcome {
-            Ok(connection) => return Ok(connection),
+            Ok(response) => return Ok(response),
             Err(error) => errors.push(error),
         }
     }
@@ -118,11 +84,11 @@ pub(super) async fn prefer_direct<'a, T: Send + 'a>(
 
 fn attempt<'a, T: Send + 'a>(
     route: &'static str,
-    connect: BoxFuture<'a, Result<T, ReadError>>,
+    request: BoxFuture<'a, Result<T, FetchError>>,
 ) -> BoxFuture<'a, Result<T, String>> {
-    let described = timeout(ROUTE_TIMEOUT, connect).map(move |outcome| match outcome {
-        Ok(connected) => connected.map_err(|error| format!("{route}: {error}")),
-        Err(_) => Err(format!("{route}: no connection within {ROUTE_TIMEOUT:?}")),
+    let described = timeout(ROUTE_TIMEOUT, request).map(move |outcome| match outcome {
+        Ok(response) => response.map_err(|error| format!("{route}: {error}")),
+        Err(_) => Err(format!("{route}: no response within {ROUTE_TIMEOUT:?}")),
     });
     described.boxed()
 }
@@ -160,16 +126,16 @@ mod tests {
 
     type Outcome = Result<&'static str, &'static str>;
 
-    fn after(ms: u64, outcome: Outcome) -> BoxFuture<'static, Result<&'static str, ReadError>> {
+    fn after(ms: u64, outcome: Outcome) -> BoxFuture<'static, Result<&'static str, FetchError>> {
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            outcome.map_err(ReadError::from)
+            outcome.map_err(FetchError::from)
         })
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_proxy_is_used_only_if_the_direct_route_fails_or_is_slow() {
-        let both_errors = "through HTTPS_PROXY: 407; directly: no connection within 8s";
+        let both_errors = "through HTTPS_PROXY: 407; directly: no response within 8s";
         for (direct, proxied, expected) in [
             (after(500, Ok("direct")), Ok("proxy"), "direct"),
             (after(0, Err("refused")), Ok("proxy"), "proxy"),

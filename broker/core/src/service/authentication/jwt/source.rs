@@ -1,7 +1,6 @@
 //! Reads the provider's key set from a file or a URL, within limits on size and time. Redirects are not followed.
 
 use std::{
-    error::Error,
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -10,16 +9,11 @@ use std::{
 
 use busbar_proto::tls;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{
-    Request, StatusCode, Uri,
-    client::conn::http1,
-    header::{self, HeaderValue},
+    StatusCode, Uri,
+    header::{self, HeaderMap, HeaderValue},
 };
-use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
+use rustls::RootCertStore;
 
 use super::{
     keys::KeySet,
@@ -28,7 +22,10 @@ use super::{
 use crate::{
     cluster::LocalNode,
     config::{ConfigError, schema::Jwt},
-    env::{Disk, Net, Tasks},
+    env::{
+        Disk, Fetcher, Tasks,
+        fetch::{FetchError, Request, Response},
+    },
     telemetry::VERSION,
     tls::File,
 };
@@ -38,13 +35,11 @@ const RESPONSE_BYTES_MAX: usize = 512 << 10;
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) type ReadError = Box<dyn Error + Send + Sync>;
-
 /// Where the key set is.
 pub(super) struct KeySource {
     location: Location,
     disk: Arc<dyn Disk>,
-    net: Arc<dyn Net>,
+    fetcher: Arc<dyn Fetcher>,
     tasks: Tasks,
 }
 
@@ -64,7 +59,7 @@ impl KeySource {
                 token_file: config.jwks_token_file.clone(),
             },
         };
-        Some(Self { location, disk: node.tls.disk(), net: node.net.clone(), tasks: node.tasks.clone() })
+        Some(Self { location, disk: node.tls.disk(), fetcher: node.fetcher.clone(), tasks: node.tasks.clone() })
     }
 
     /// The pause after each read, and how much later the set is read again even if no token asks for it.
@@ -90,14 +85,14 @@ impl KeySource {
         read.map_err(|_| format!("no result within {READ_TIMEOUT:?}"))?.map_err(|error| error.to_string())
     }
 
-    async fn read_file(&self, path: &Path) -> Result<Bytes, ReadError> {
+    async fn read_file(&self, path: &Path) -> Result<Bytes, FetchError> {
         let disk = self.disk.clone();
         let path = path.to_owned();
         Ok(self.tasks.spawn_blocking(move || disk.read_config_file(&path)).await??.into())
     }
 
     /// Reads the token each time, because Kubernetes replaces it before it expires.
-    async fn authorization(&self, token_file: Option<&Path>) -> Result<Option<HeaderValue>, ReadError> {
+    async fn authorization(&self, token_file: Option<&Path>) -> Result<Option<HeaderValue>, FetchError> {
         let Some(path) = token_file else { return Ok(None) };
         let file = self.read_file(path).await.map_err(|error| format!("jwt.jwks_token_file can't be read: {error}"))?;
         Ok(Some(bearer(&file).map_err(|error| format!("jwt.jwks_token_file {error}"))?))
@@ -108,38 +103,34 @@ impl KeySource {
         url: &Uri,
         ca_file: Option<PathBuf>,
         token: Option<HeaderValue>,
-    ) -> Result<Bytes, ReadError> {
-        let host = url.host().unwrap_or_default();
-        let is_https = url.scheme_str() != Some("http");
-        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-        let address = format!("{host}:{port}");
-        if !is_https {
-            return get(self.net.dial(&address).await?, url, token).await;
-        }
+    ) -> Result<Bytes, FetchError> {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::ACCEPT, HeaderValue::from_static("application/jwk-set+json, application/json"));
+        headers.insert(header::USER_AGENT, format!("busbar/{VERSION}").try_into()?);
+        headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
 
-        let disk = self.disk.clone();
-        let roots = self.tasks.spawn_blocking(move || trusted_roots(&*disk, ca_file.as_deref())).await??;
-        let config = ClientConfig::builder_with_provider(tls::provider());
-        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        let connector = TlsConnector::from(Arc::new(config));
-
-        // The handshake is part of each attempt, because some firewalls accept a connection and then reset it.
-        let direct = async {
-            let stream = self.net.dial(&address).await?;
-            Ok::<_, ReadError>(connector.connect(name.clone(), stream).await?)
+        let (scheme, roots) = if url.scheme_str() == Some("http") {
+            ("http", RootCertStore::empty())
+        } else {
+            let disk = self.disk.clone();
+            ("https", self.tasks.spawn_blocking(move || trusted_roots(&*disk, ca_file.as_deref())).await??)
         };
-        let stream = match Proxy::for_url(url, |variable| std::env::var(variable).ok()) {
+        // Without the user and the password, which would be sent as credentials.
+        let target = url.path_and_query().map_or("", |target| target.as_str());
+        let request = Request {
+            url: format!("{scheme}://{}{target}", host_and_port(url)),
+            headers,
+            body_bytes_max: RESPONSE_BYTES_MAX,
+            roots,
+            proxy: None,
+        };
+
+        let direct = self.fetcher.get(request.clone());
+        let response = match Proxy::for_url(url, |variable| std::env::var(variable).ok()) {
             None => direct.await?,
-            Some(proxy) => {
-                let proxied = async {
-                    let stream = proxy.tunnel(&*self.net, &address).await?;
-                    Ok::<_, ReadError>(connector.connect(name.clone(), stream).await?)
-                };
-                proxy::prefer_direct(Box::pin(direct), Box::pin(proxied)).await?
-            }
+            Some(proxy) => proxy::prefer_direct(direct, Box::pin(proxy.get(&*self.fetcher, request))).await?,
         };
-        get(stream, url, token).await
+        body(response)
     }
 }
 
@@ -180,50 +171,22 @@ pub(super) fn bearer(file: &[u8]) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-async fn get(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin,
-    uri: &Uri,
-    authorization: Option<HeaderValue>,
-) -> Result<Bytes, ReadError> {
-    let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
-    let mut request = Request::get(target)
-        .header(header::HOST, host_and_port(uri))
-        .header(header::ACCEPT, "application/jwk-set+json, application/json")
-        .header(header::USER_AGENT, format!("busbar/{VERSION}"))
-        .body(Empty::<Bytes>::new())?;
-    if let Some(value) = authorization {
-        request.headers_mut().insert(header::AUTHORIZATION, value);
+fn body(Response { status, body }: Response) -> Result<Bytes, FetchError> {
+    if status != StatusCode::OK {
+        let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
+        let advice = if is_denied { ": it may need a valid token in jwt.jwks_token_file" } else { "" };
+        return Err(format!("the server responded with {status}{advice}").into());
     }
-
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let exchange = async {
-        let response = sender.send_request(request).await?;
-        if response.status() != StatusCode::OK {
-            let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status());
-            let advice = if is_denied { ": it may need a valid token in jwt.jwks_token_file" } else { "" };
-            return Err(ReadError::from(format!("the server responded with {}{advice}", response.status())));
-        }
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        let body =
-            body.map_err(|error| format!("can't read a response of at most {RESPONSE_BYTES_MAX} bytes: {error}"))?;
-        Ok(body.to_bytes())
-    };
-
-    // The connection may close before the response is read. If it fails, the exchange does too.
-    tokio::select! {
-        biased;
-        body = exchange => body,
-        Err(error) = connection => Err(error.into()),
-    }
+    Ok(body.map_err(|error| format!("can't read a response of at most {RESPONSE_BYTES_MAX} bytes: {error}"))?)
 }
 
 fn host_and_port(url: &Uri) -> &str {
     url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
 }
 
-fn trusted_roots(disk: &dyn Disk, ca_file: Option<&Path>) -> Result<RootCertStore, ReadError> {
+fn trusted_roots(disk: &dyn Disk, ca_file: Option<&Path>) -> Result<RootCertStore, FetchError> {
     if let Some(path) = ca_file {
-        let read = || Ok::<_, ReadError>(tls::root_store(&tls::certificates(&disk.read_config_file(path)?)?)?);
+        let read = || Ok::<_, FetchError>(tls::root_store(&tls::certificates(&disk.read_config_file(path)?)?)?);
         return Ok(read().map_err(|error| format!("jwt.jwks_ca_file: {error}"))?);
     }
 

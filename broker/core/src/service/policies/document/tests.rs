@@ -60,7 +60,6 @@ fn every_way_to_save_a_document_gives_the_same_policy() {
     for file in [
         utf16(&marked, u16::to_le_bytes),
         utf16(&marked, u16::to_be_bytes),
-        utf16(EXAMPLE, u16::to_le_bytes),
         marked.into_bytes(),
         EXAMPLE.replace('\n', "\r").into(),
         format!("%YAML 1.2\n---\n{EXAMPLE}...\n").into(),
@@ -187,8 +186,23 @@ fn size_depth_and_aliases_are_limited() {
     assert!(message("[".repeat(TEXT_BYTES_MAX)).starts_with("line 1: "));
     assert!(message("name: a\n---\n".repeat(40)).contains("at most 32 documents"));
     assert!(message("name: &a [*a]").starts_with("line 1: "));
-    let doubling: String = (0..64).map(|level| format!("k{level}: &a{} [*a{level}, *a{level}]\n", level + 1)).collect();
-    assert!(message(format!("name: &a0 x\n{doubling}")).contains("aliases expand the file"));
+    let tenfold = |level: u8| format!("k{level}: &a{} [{}]\n", level + 1, format!("*a{level}, ").repeat(10));
+    let growing: String = (0..6).map(tenfold).collect();
+    assert!(message(format!("name: &a0 x\n{growing}")).contains("aliases expand the file"));
+}
+
+#[test]
+fn aliases_and_merged_keys_keep_their_spelling() {
+    let many = format!("name: a\ntopics: [&t 0x10, {}1e999, 007, +1]", "*t, ".repeat(200));
+    assert!(message(&many).contains("`+1` matches no name"));
+    assert!(only(many.replace(", +1", "")).json.ends_with(r#""0x10","1e999","007"]}"#));
+    let merged =
+        only("# größe\nname: a\ncanary: {<<: [{version: 2.10, group: x}, {version: 3}], group: no, percent: 5}");
+    assert!(merged.json.contains(r#"{"group":"no","version":"2.10","#), "{}", merged.json);
+    assert!(message("7: a\n'7': b").starts_with("line 2: duplicate key `7`"));
+    for blank in ["{name: a, timeouts}", "{name: a, timeouts: }", "name: a\ntimeouts: &t", "timeouts: # x\nname: a"] {
+        assert!(message(blank).ends_with("found no value"), "{blank}");
+    }
 }
 
 #[test]
