@@ -3,7 +3,9 @@
 import functools
 import json
 import os
+import re
 import shutil
+import socket
 import subprocess
 import tempfile
 import unittest
@@ -66,10 +68,13 @@ def node_toml(pod: Object) -> str:
 def check_config(objects: dict[str, Object], labels: Object, hosts: list[str], owner: str = NODES, ip: str = IP) -> str:
     """The effective configuration of the first pod, whose certificate has `hosts`. /etc/busbar is moved elsewhere."""
     pod = first_pod(objects[owner], labels)
-    with tempfile.TemporaryDirectory() as root:
+    with tempfile.TemporaryDirectory() as root, socket.socket() as closed:
+        # The Job asks the running nodes. This port stands in for them, and refuses connections.
+        closed.bind(("127.0.0.1", 0))
+        nodes = f"--server=127.0.0.1:{closed.getsockname()[1]}"
 
         def moved(text: str) -> str:
-            return text.replace("/etc/busbar", root)
+            return re.sub("^--server=.*", nodes, text).replace("/etc/busbar", root)
 
         if hosts:
             for command in (["init"], ["node", "inside", *(f"--host={host}" for host in hosts)]):
@@ -80,7 +85,7 @@ def check_config(objects: dict[str, Object], labels: Object, hosts: list[str], o
             if mount["name"] == "config":
                 directory.mkdir()
                 (directory / "node.toml").write_text(moved(node_toml(pod)))
-            elif mount["name"] in SECRETS:
+            elif hosts and mount["name"] in SECRETS:
                 directory.mkdir()
                 for file, key in zip(SECRETS[mount["name"]], ("tls.crt", "tls.key", "ca.crt"), strict=True):
                     shutil.copy(f"{root}/certs/{file}", directory / key)
@@ -206,6 +211,8 @@ class Chart(unittest.TestCase):
     def test_the_check_before_an_upgrade_needs_no_certificates(self) -> None:
         objects = render({**EVERYTHING, "listenHost": "[$(POD_IP)]"})
         self.assert_has(check_config(objects, {}, [], CHECK, IPV6), 'mode = "enforced"', f"[{IPV6}]:9094")
+        volumes = objects[CHECK]["spec"]["template"]["spec"]["volumes"]
+        self.assertEqual([each["secret"]["optional"] for each in volumes if "secret" in each], [True, True])
         with self.assertRaisesRegex(RuntimeError, "segment_size"):
             check_config(render({"config": {"log": {"segment_size": "256MiB"}}}), {}, [], CHECK)
 

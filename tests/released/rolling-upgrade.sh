@@ -148,9 +148,11 @@ spawn member2 "$old" sub orders --format '{key}:{value}' --group billing
 spawn worker1 "$old" sub orders --format '{key}:{value}' --group mail --queue
 works
 expect $((old_level - 1)) "the old program, held lower"
+refused 'the running cluster is at feature level' 1 "$new" check-config
 
 for node in 1 2 3; do replace $node "$old"; done
 expect "$old_level" "raised on the old program"
+(as_node 1 "$new" check-config) >"$dir/said" 2>&1 || fail "check-config refuses the upgrade: $(cat "$dir/said")"
 
 for node in 1 2; do replace $node "$new" $hold; done
 # Old and new nodes call each other for a client.

@@ -61,7 +61,8 @@ impl BucketConfigArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Don't read the certificates and keys that it names, or ask the running node, as on another machine
+    /// Don't read the certificates and keys that it names, as on another machine; ask a running node only with --server
+    /// or --context
     #[arg(long)]
     skip_files: bool,
     #[command(flatten)]
@@ -76,6 +77,8 @@ pub(crate) async fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     level_check::check_limit(&config)?;
     if !args.skip_files {
         busbar_broker::service::authentication::check_files(&config)?;
+    }
+    if !args.skip_files || args.server.names_cluster() {
         level_check::check_running_node(&config, &args.server).await?;
     }
 

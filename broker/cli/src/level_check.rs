@@ -26,10 +26,10 @@ pub(crate) fn check_limit(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if the node of this configuration runs, in a cluster below the floor.
+/// Fails if the cluster that `server` names, or else the node of this configuration, runs below the floor.
 pub(crate) async fn check_running_node(config: &Config, server: &ServerArgs) -> anyhow::Result<()> {
     // Without an identity there is no node to upgrade, and whatever listens at its address is another one.
-    if !config.node.data_dir.join(data_dir::IDENTITY).exists() {
+    if !server.names_cluster() && !config.node.data_dir.join(data_dir::IDENTITY).exists() {
         return Ok(());
     }
 

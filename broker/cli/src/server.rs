@@ -21,9 +21,14 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
+    /// Whether a flag names a server or a context.
+    pub(crate) fn names_cluster(&self) -> bool {
+        self.server.is_some() || self.context.is_some()
+    }
+
     /// These options with `--server address`, unless they name a server or a context.
     pub(crate) fn or_server(self, address: String) -> Self {
-        if self.server.is_some() || self.context.is_some() { self } else { Self { server: Some(address), ..self } }
+        if self.names_cluster() { self } else { Self { server: Some(address), ..self } }
     }
 
     pub(crate) fn target(&self) -> Result<Target, EnvironmentError> {

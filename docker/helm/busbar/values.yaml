@@ -37,7 +37,7 @@ settings:
   allowDataLoss: false
 
 jobs:
-  # Before an upgrade, a Job checks that the new image accepts the new configuration.
+  # Before an upgrade, a Job checks that the new image accepts the new configuration and the cluster's feature level.
   checkConfig: true
   # For the pods of both Jobs.
   podAnnotations: {}
