@@ -157,11 +157,6 @@ impl State {
         NUMBER_BYTES_MAX + ranges * (3 * varint::unsigned_bytes(span) + 2 * NUMBER_BYTES_MAX)
     }
 
-    /// Upper bound on what that many leased or given up records within `span` offsets add to [`Self::bytes_max`].
-    pub fn leases_bytes_max(records: usize, span: u64) -> usize {
-        2 * NUMBER_BYTES_MAX + records * (varint::unsigned_bytes(span) + 1 + ID_BYTES + 5)
-    }
-
     /// The most records within `start..end` that are not done. `start` is not below the committed offset.
     pub fn unfinished_within(&self, start: Offset, end: Offset) -> u64 {
         let waiting: u64 = self.delayed.iter().map(|range| range.waiting_within(start, end)).sum();

@@ -248,23 +248,3 @@ async fn offsets_are_copied_and_restored_and_mistakes_get_warnings() -> anyhow::
     }
     cluster.finish().await
 }
-
-/// A node of level 11 can't decode a skip or a group's creation, and would ignore a pause.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_skip_a_new_group_and_a_pause_need_level_12() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, &[("groups.shards", "1"), ("cluster.feature_level_max", "11")]).await?;
-    let busbar = Busbar::new(cluster.servers());
-    run(&busbar, "topic create t --replicas 1").await?;
-    run(&busbar, "pub t a b").await?;
-    run(&busbar, "sub t --group g -n 1").await?;
-
-    // The commands run together, because each waits a few seconds for the level to rise.
-    let lines = ["group skip g t/0/1", "group reset new --to-group g", "group pause g"];
-    for output in futures::future::try_join_all(lines.map(|line| attempt(&busbar, line))).await? {
-        assert_ne!(output.code, Some(0), "{output:?}");
-        assert!(output.stderr.contains("needs feature level 12"), "{output:?}");
-    }
-
-    assert_eq!(run(&busbar, "sub t --group g -n 1").await?.stdout, "b\n");
-    cluster.finish().await
-}

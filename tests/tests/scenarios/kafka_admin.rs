@@ -7,13 +7,12 @@ use busbar_client::{Client, Permission, TopicChanges};
 use busbar_kafka::{
     ErrorCode,
     messages::{
-        AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest, CreateAclsRequest, CreatePartitionsRequest,
-        CreateTopicsRequest, DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeConfigsRequest,
-        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest, ElectLeadersRequest,
-        IncrementalAlterConfigsRequest, ListPartitionReassignmentsRequest, alter_configs,
+        AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest, CreatePartitionsRequest, CreateTopicsRequest,
+        DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeConfigsRequest, DescribeLogDirsRequest,
+        DescribeQuorumRequest, DescribeTopicPartitionsRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest,
+        ListPartitionReassignmentsRequest, alter_configs,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
-        create_acls::AclCreation,
         create_partitions::{CreatePartitionsAssignment, CreatePartitionsTopic},
         create_topics::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
         delete_acls::DeleteAclsFilter,
@@ -375,49 +374,22 @@ async fn a_reset_config_returns_to_the_clusters_default() -> anyhow::Result<()> 
     cluster.finish().await
 }
 
-fn acl(name: &str, operation: i8, permission_type: i8) -> AclCreation {
-    AclCreation {
-        resource_type: TOPIC,
-        resource_name: name.trim_end_matches('*').into(),
-        resource_pattern_type: if name.ends_with('*') { 4 } else { 3 },
-        principal: "User:shop".into(),
-        host: "*".into(),
-        operation,
-        permission_type,
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
+async fn native_rules_are_listed_as_acls_and_a_denial_is_deleted_only_whole() -> anyhow::Result<()> {
     let any = 1;
     let all = 2;
     let read = 3;
-    let write = 4;
     let create = 5;
-    let describe = 8;
     let deny = 2;
-    let allow = 3;
-    let cluster = ProcessCluster::start_kafka(1, &[("cluster.feature_level_max", "4")]).await?;
-    busbar_tests::secure::create_user(&cluster.client().await?, "ready", &[Permission::Monitor]).await?;
+    let cluster = ProcessCluster::start_kafka(1, &[]).await?;
+    // Below feature level 5, Kafka's ACLs were stored as such rules too.
+    let acls = cluster.client().await?.admin().acls();
+    acls.allow("shop", [Permission::Publish("orders*".into())]).await?;
+    for topic in ["orders.eu", "orders.us"] {
+        let rights = [Permission::Publish, Permission::Subscribe, Permission::Manage];
+        acls.deny("shop", rights.map(|right| right(topic.into()))).await?;
+    }
     let mut kafka = connect(&cluster, 1).await?;
-    let (creations, accepted): (Vec<_>, Vec<_>) = [
-        (acl("orders*", write, allow), true),
-        (acl("orders*", describe, allow), true),
-        // The right to manage would also allow deleting.
-        (acl("orders*", create, allow), false),
-        (acl("other", describe, allow), false),
-        (AclCreation { host: "192.0.2.1".into(), ..acl("other", read, allow) }, false),
-        (AclCreation { principal: "User:shop*".into(), ..acl("other", read, allow) }, false),
-        (AclCreation { principal: "User:CN=shop".into(), ..acl("other", read, deny) }, false),
-        (acl("orders.eu", all, deny), true),
-        (acl("orders.us", all, deny), true),
-    ]
-    .into_iter()
-    .unzip();
-    let results = kafka.call(3, CreateAclsRequest { creations }).await?.results;
-    assert_eq!(results.iter().map(|result| result.error_code.is_ok()).collect::<Vec<_>>(), accepted, "{results:?}");
-    let again = CreateAclsRequest { creations: vec![acl("orders*", describe, allow)] };
-    assert_eq!(kafka.call(3, again).await?.results[0].error_code, ErrorCode::NONE, "an existing rule implies it");
 
     let listed = async |kafka: &mut KafkaClient| {
         let request = DescribeAclsRequest {

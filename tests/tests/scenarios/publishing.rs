@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{ErrorCode, Permission, Reason, Record, TopicOptions, blocking, partition_of_key};
+use busbar_client::{ErrorCode, Permission, Record, TopicOptions, blocking, partition_of_key};
 use busbar_proto::{
     ProducerEpoch, Sequence,
     batch::{BatchBuilder, BatchHeader, BatchOptions, NO_HEADERS, ProducerState},
@@ -93,20 +93,6 @@ async fn publishing_once_needs_only_the_right_to_publish_and_each_principal_has_
 
     let denied = publish(&till, "readable").await.err().context("stored without a right")?;
     ensure!(denied.to_string().contains("not allowed to publish"), "{denied}");
-    cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn publishing_once_with_credentials_names_its_feature_level() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_secure(1, &[("cluster.feature_level_max", "12")]).await?;
-    let client = cluster.client().await?;
-    client.admin().create_topic("t", one_partition()).await?;
-    let producer = client.producer("t").build().await?;
-
-    let refusal = producer.publish_once("id", "a").await.err().context("stored")?;
-    assert_eq!(refusal.reason, Reason::FailedPrecondition);
-    ensure!(refusal.message.contains("feature level 13"), "the cause is not named: {refusal}");
-    assert_eq!(producer.send_and_wait("b").await?.offset, 0);
     cluster.finish().await
 }
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Client, DeadLetterPolicy, GroupConsumer, HealthStatus, Job, MultiConsumer, Permission, PullOptions, Reason, Record,
-    StartAt, TopicOptions,
+    Client, DeadLetterPolicy, GroupConsumer, HealthStatus, Job, MultiConsumer, Permission, Reason, Record, StartAt,
+    TopicOptions,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -289,24 +289,6 @@ async fn a_pattern_follows_growth_and_outlives_its_coordinator() -> anyhow::Resu
     create_with(&client, "orders.us", 3, "us").await?;
     publish(&client, "orders.eu", Record::new("after the failover").partition(1)).await?;
     readers.expect(&["us", "after the failover"]).await?;
-    cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_below_level_13_refuses_patterns() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "12")]).await?;
-    let client = cluster.client().await?;
-    let member = client.group("g").topics(["t.*"]).build();
-    let worker = client.group("q").topics(["t.*"]).queue().build();
-    let queue = client.queue("q");
-    let pull = queue.pull(&["t.*"], PullOptions::default());
-    let (member, worker, pull, plain) = tokio::join!(member, worker, pull, client.multi_consumer(["t.*"]).build());
-
-    for error in [member.err(), worker.err(), pull.err(), plain.err()] {
-        let error = error.context("a pattern was accepted")?;
-        ensure!(error.reason() == Some(Reason::FailedPrecondition), "{error}");
-        ensure!(error.to_string().contains("needs feature level 13"), "{error}");
-    }
     cluster.finish().await
 }
 

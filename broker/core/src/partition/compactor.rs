@@ -46,22 +46,12 @@ pub struct CompactionOptions {
     pub bytes_per_second: u64,
     /// How long a tombstone is kept after the horizon has passed it.
     pub delete_retention_ms: u64,
-    /// Whether batches may be thinned, which removes some of their records. A node of release 0.1.0 would send them to
-    /// consumers that can't read them.
-    pub thins: bool,
     /// Whether a partition's last record stays even if it is a tombstone.
     pub keeps_last_record: bool,
     /// Records that were appended after this time are not removed, and supersede no others.
     pub protected_after_ms: Option<i64>,
     /// A run is due if a record that was appended before this time has not been scanned.
     pub overdue_before_ms: Option<i64>,
-}
-
-impl CompactionOptions {
-    /// The settings whose change makes another run worthwhile without any new record.
-    fn rules(&self) -> (bool, bool) {
-        (self.thins, self.keeps_last_record)
-    }
 }
 
 /// A replica's compaction state. It is not persisted.
@@ -74,8 +64,8 @@ struct CompactionState {
     is_requested: bool,
     /// The entries below this one were scanned.
     scanned_below: u64,
-    /// The [`CompactionOptions::rules`] of that scan.
-    rules: (bool, bool),
+    /// The option of that scan. Its change makes another run worthwhile without any new record.
+    keeps_last_record: bool,
     scanned: BTreeMap<Slot, Scanned>,
     held_back: HeldBack,
     /// This replica's report.
@@ -236,7 +226,7 @@ impl Compactor {
     /// The first entry that no run with these options has scanned.
     fn first_new(&self, options: &CompactionOptions) -> u64 {
         let state = self.current_state();
-        if state.rules == options.rules() { self.first_unscanned(&state) } else { 0 }
+        if state.keeps_last_record == options.keeps_last_record { self.first_unscanned(&state) } else { 0 }
     }
 
     /// The first entry that a new run has to scan. Entries that an open transaction has held back count only once the
@@ -342,7 +332,7 @@ impl Compactor {
             }
         }
         state.scanned_below = range.indexes.end;
-        state.rules = options.rules();
+        state.keeps_last_record = options.keeps_last_record;
         state.scanned = scanned;
         state.held_back = transactions.held_back;
         Ok(stats)

@@ -1,7 +1,6 @@
-//! Serves thinned and transactional batches, and those with an append time, to a subscriber that can't read them, such
-//! as one of release 0.1.0. That subscriber gets plain batches without gaps, and learns of gaps as it does of removed
-//! batches. Large batches are split in the same way for a subscriber that can't read those, such as one of release
-//! 0.2.0.
+//! Serves thinned and transactional batches, and those with an append time, to a subscriber that does not say that it
+//! reads them. That subscriber gets plain batches without gaps, and learns of gaps as it does of removed batches. Large
+//! batches are split in the same way. The protocol promises this to every gRPC client.
 
 use busbar_machine::partition::records::{DenseBatch, OpenBatch, is_thinned};
 use busbar_proto::{
@@ -14,7 +13,7 @@ use super::{opener::BatchOpener, reader::Run};
 
 /// The dense batches of one read have about this size at most, however well their records were compressed.
 const DENSE_BYTES_MAX: usize = 1 << 20;
-/// A larger batch is split into pieces of this size, the most that release 0.1.0 reads. Each costs a read of the batch.
+/// A larger batch is split into pieces of this size, which every client reads. Each costs a read of the batch.
 const PIECE_BYTES_MAX: usize = BATCH_BYTES_MAX as usize;
 /// A piece with a single record may fill a message, except for the other fields.
 const SINGLE_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64;

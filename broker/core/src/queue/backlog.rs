@@ -18,7 +18,7 @@ use busbar_delivery::{
 };
 use busbar_machine::group::{Committed, queue::Totals};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{Offset, limits};
+use busbar_proto::Offset;
 use tokio::time::Instant;
 
 use super::{
@@ -105,9 +105,8 @@ impl Backlog {
     }
 
     /// Adopts new settings, except for key order.
-    pub(crate) fn configure(&mut self, settings: PartitionSettings, allows_large_state: bool) {
+    pub(crate) fn configure(&mut self, settings: PartitionSettings) {
         self.settings = PartitionSettings { by_key: self.settings.by_key, ..settings };
-        self.saver.allows_large_state = allows_large_state;
     }
 
     pub(crate) fn set_jobs_max(&mut self, jobs_max: usize) {
@@ -135,7 +134,7 @@ impl Backlog {
         let in_window = self.jobs.len() - self.jobs.index().parked;
         let window = self.settings.window.unwrap_or(usize::MAX).saturating_sub(in_window);
         let memory = self.jobs_max.saturating_sub(self.jobs.len());
-        let room = self.saver.room(self.source()).min(window).min(memory);
+        let room = self.saver.room(&self.jobs).min(window).min(memory);
         // Without jobs, nothing could free any room, so one job is always allowed.
         if self.jobs.len() == 0 { room.max(1) } else { room }
     }
@@ -240,7 +239,7 @@ impl Backlog {
         let has_place = self.jobs.index().leases.len() < self.settings.leases_max();
         let offset = self.jobs.first(pick).filter(|_| has_place)?;
         let is_untried = pick == Pick::New && !self.jobs.is_handed_back(offset);
-        self.saver.has_room_for_lease(self.source(), is_untried).then_some(offset)
+        self.saver.has_room_for_lease(&self.jobs, is_untried).then_some(offset)
     }
 
     /// Drops a job or gives it up, if it has expired. Returns whether it has.
@@ -391,11 +390,6 @@ impl Backlog {
 
     pub(crate) fn durable(&self) -> Version {
         self.saver.durable()
-    }
-
-    /// The largest state that all nodes can decode.
-    pub(crate) fn state_bytes_max(&self) -> usize {
-        if self.saver.allows_large_state { limits::QUEUE_STATE_BYTES_MAX } else { limits::COMMIT_STATE_BYTES_MAX }
     }
 
     /// Takes a snapshot. Call [`Self::committed`] or [`Self::commit_failed`] before the next.

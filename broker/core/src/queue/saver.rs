@@ -2,8 +2,7 @@
 //!
 //! A commit has an offset, and a *state* that describes the records beyond the offset for the next leader.
 //!
-//! From feature level 10, a commit usually appends its changes to the last one. Below that level it rewrites a state of
-//! at most 64 KiB, which older nodes can read.
+//! A commit usually appends its changes to the last one.
 //!
 //! Invariants: at most one snapshot is in flight. A snapshot appends only to one that is known to be committed.
 
@@ -11,7 +10,6 @@ use busbar_delivery::{
     delayed_ranges::DelayedRange,
     queue_state::{JOBS_MAX, Removed, SavedJob, SavedQueue},
     ranges::Ranges,
-    state::{STATE_BYTES_MAX, State},
     window::Clock,
 };
 use busbar_machine::group::Committed;
@@ -26,11 +24,6 @@ const GROWTH_BYTES_MAX: usize = QUEUE_STATE_BYTES_MAX / 2;
 const APPENDED_BYTES_MIN: usize = 4 << 10;
 /// The state is also rewritten once the wall clock has stepped by this much, because the saved times count by it.
 const CLOCK_STEP_MS: u64 = 500;
-/// Below level 10: the jobs whose gaps fit into the state, and the leases for which reading leaves room.
-const SMALL_STATE_JOBS_MAX: usize = 10_000;
-const SMALL_STATE_LEASES_MIN: usize = 500;
-/// The most that a gap between finished records takes in such a state.
-const GAP_BYTES_MAX: usize = 8;
 
 /// Counts the snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,24 +75,6 @@ impl Source<'_> {
         saved.jobs.retain(|_, job| *job != SavedJob::default());
         saved
     }
-
-    /// An upper bound on what a state below level 10 can't leave out, after `more_leases` leases and `more_gaps` gaps
-    /// between finished records are added.
-    fn small_state_bytes(self, more_leases: usize, more_gaps: usize) -> usize {
-        let index = self.jobs.index();
-        let held = index.leases.len() + index.given_up + more_leases;
-        // The end of each held job may add a range of finished records.
-        let done_ranges = self.jobs.done().count() + held + more_gaps;
-
-        // The size of an encoded offset depends on the span, which includes the jobs that may still be read.
-        let last_job = self.jobs.all().next_back().map_or(Offset::ZERO, |(offset, _)| offset);
-        let span = last_job.max(self.jobs.done().end()).distance_from(self.offset()) + SMALL_STATE_JOBS_MAX as u64;
-
-        let identities = 0;
-        State::bytes_max(done_ranges, held, span, identities)
-            + State::leases_bytes_max(held, span)
-            + State::delayed_bytes_max(self.delayed.len() + 1, span)
-    }
 }
 
 /// The last whole state, to which commits append.
@@ -113,8 +88,6 @@ struct Base {
 
 #[derive(Debug, Default)]
 pub(super) struct Saver {
-    /// The cluster is at feature level 10.
-    pub(super) allows_large_state: bool,
     sent: Version,
     durable: Version,
     /// `None` if the next snapshot must be whole.
@@ -144,29 +117,13 @@ impl Saver {
     }
 
     /// How many jobs may be added.
-    pub(super) fn room(&self, source: Source<'_>) -> usize {
-        let jobs = source.jobs;
-        let room = JOBS_MAX.saturating_sub(jobs.len());
-        if self.allows_large_state {
-            return if self.bytes < GROWTH_BYTES_MAX { room } else { 0 };
-        }
-
-        // A parked job waits for a long delay, or for a dead letter that can't be stored now.
-        let active = jobs.len() - jobs.index().parked;
-        let reserved_leases = SMALL_STATE_LEASES_MIN.saturating_sub(jobs.index().leases.len());
-        // At worst, every second job finishes.
-        let reserved_gaps = active / 2;
-        let free_bytes = STATE_BYTES_MAX.saturating_sub(source.small_state_bytes(reserved_leases, reserved_gaps));
-        room.min(SMALL_STATE_JOBS_MAX.saturating_sub(active)).min(free_bytes / GAP_BYTES_MAX)
+    pub(super) fn room(&self, jobs: &Jobs) -> usize {
+        if self.bytes < GROWTH_BYTES_MAX { JOBS_MAX.saturating_sub(jobs.len()) } else { 0 }
     }
 
     /// Whether the state has room for one more lease. `is_new` says that the job was never leased.
-    pub(super) fn has_room_for_lease(&self, source: Source<'_>, is_new: bool) -> bool {
-        let index = source.jobs.index();
-        if self.allows_large_state {
-            return !is_new || self.bytes < GROWTH_BYTES_MAX || index.tried == 0;
-        }
-        index.leases.len() + index.given_up == 0 || source.small_state_bytes(1, 0) <= STATE_BYTES_MAX
+    pub(super) fn has_room_for_lease(&self, jobs: &Jobs, is_new: bool) -> bool {
+        !is_new || self.bytes < GROWTH_BYTES_MAX || jobs.index().tried == 0
     }
 
     /// `changed` has the offsets that differ from the last snapshot, and `has_tables` says that the delayed or removed
@@ -202,17 +159,13 @@ impl Saver {
         !has_stepped && !is_long && !has_shrunk
     }
 
-    /// Encodes the whole state. Only the format of level 10 sets a `base` to which later commits can append.
+    /// Encodes the whole state. Only the queue's own format sets a `base` to which later commits can append.
     fn rewrite(&mut self, source: Source<'_>, clock: &Clock) -> bytes::Bytes {
         let offset = source.offset();
         let saved = source.whole(clock);
         self.base = None;
-        if !self.allows_large_state {
-            return saved.to_state(offset).encode(offset);
-        }
 
-        // Prefer the older format where it loses nothing. Released clients can read that format, for the lag or to go
-        // on as a consumer group.
+        // Prefer a consumer group's format where it loses nothing. The state then stays small, as nothing is appended.
         if saved.jobs.is_empty() && saved.removed == Removed::default() {
             let state = saved.to_state(offset).encode(offset);
             if state.len() <= APPENDED_BYTES_MIN {

@@ -36,7 +36,7 @@ pub const DEAD_LETTER_COPY: &str = "errors.deadletterqueue.copy.record.enable";
 pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
 /// The principal that last widened what dead letters copy. Brokers store this key and the next two; users can't set them.
 pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
-/// The roles that this principal had then, as a JSON list. Absent if it had none, and below feature level 13.
+/// The roles that this principal had then, as a JSON list. Absent if it had none, or chose below level 13.
 pub(crate) const DEAD_LETTER_ROLES: &str = "busbar.dead.letter.roles";
 /// With a topic's name after it: the dead-letter topic to which that principal was allowed to copy its records.
 pub(crate) const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";

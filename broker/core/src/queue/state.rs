@@ -15,7 +15,7 @@ use busbar_machine::group::{
     Canary, HeldClaim, PartitionKey,
     queue::{QueueCommit, QueueUpdate},
 };
-use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, Reason, Refusal, TopicId};
+use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, Reason, Refusal, TopicId, limits::QUEUE_STATE_BYTES_MAX};
 use tokio::{
     sync::{Notify, oneshot, watch},
     time::Instant,
@@ -264,7 +264,7 @@ impl QueueState {
 
         let snapshot = is_dirty.then(|| partition.backlog.snapshot(clock));
         let state_bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.committed.state.len());
-        if state_bytes > partition.backlog.state_bytes_max() {
+        if state_bytes > QUEUE_STATE_BYTES_MAX {
             return Err(StateTooLarge { bytes: state_bytes });
         }
 

@@ -2,14 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::{Access, Command, Entity, EntityChange, EntityConfigs, FeatureLevel, Operation};
+use busbar_machine::catalog::{Access, Command, Entity, EntityChange, EntityConfigs, Operation};
 use busbar_proto::Refusal;
 
-use super::{
-    RequestContext,
-    authorization::Authorizer,
-    topic_configs::defaults::{self, DefaultKey},
-};
+use super::{RequestContext, authorization::Authorizer};
 use crate::cluster::LocalNode;
 
 /// New values by name. `None` removes one.
@@ -33,8 +29,7 @@ impl EntityConfigHandler {
     /// Makes all of the changes or none. `changes` is the result of parsing the request: a parse error is returned only
     /// after authorization.
     ///
-    /// `require_level` fails until all nodes have the feature level that can apply the change. The random `number` lets
-    /// the catalog, the cluster's replicated metadata, recognize a retry.
+    /// The random `number` lets the catalog, the cluster's replicated metadata, recognize a retry.
     pub async fn alter(
         &self,
         context: &RequestContext,
@@ -55,16 +50,13 @@ impl EntityConfigHandler {
         self.authorizer.require(context, access).await?;
 
         let values = changes?;
-        if values.iter().any(|(name, value)| value.is_some() && DefaultKey::find(name).is_some()) {
-            self.node.catalog.require_level(defaults::LEVEL).await?;
-        }
         if let Entity::Group(name) = &entity
             && values.values().any(Option::is_some)
         {
             self.all().check_room_for(name)?;
         }
         if validate_only {
-            return self.node.catalog.require_level(FeatureLevel::V5).await;
+            return Ok(());
         }
 
         let command =

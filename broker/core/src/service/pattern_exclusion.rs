@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use busbar_machine::{
-    catalog::{Catalog, Command, FeatureLevel, MATCH_PATTERNS, Outcome, Reconfiguration, Topic, TopicKind},
+    catalog::{Catalog, Command, MATCH_PATTERNS, Outcome, Reconfiguration, Topic, TopicKind},
     group::PartitionKey,
 };
 use busbar_macros::boxed;
@@ -55,7 +55,7 @@ pub(super) async fn exclude_if_empty(node: &LocalNode, name: &str) -> Result<Exc
 
 /// The topic, if a pattern can match it and nobody has chosen whether one should.
 fn undecided(catalog: &Catalog, name: &str) -> Option<Topic> {
-    let can_match = catalog.feature_level() >= FeatureLevel::V13 && TopicSelection::can_match(name);
+    let can_match = TopicSelection::can_match(name);
     let topic = catalog.topics().by_name(name)?;
     (can_match && topic.kind == TopicKind::Records && topic.matches_patterns().is_none()).then(|| topic.clone())
 }

@@ -6,7 +6,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, AclCommand, Catalog, Command, FeatureLevel, Outcome, PrincipalTag};
+use busbar_machine::catalog::{Access, AclCommand, Catalog, Command, Outcome, PrincipalTag};
 use busbar_proto::{ANONYMOUS, ErrorCode, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
 use parking_lot::Mutex;
 
@@ -59,10 +59,6 @@ impl ProducerHandler {
             _ => self.authorizer.admit(context).await?,
         }
 
-        // An older node would refuse to fence a random id.
-        if self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
-            return self.next_of_block().await;
-        }
         if self.node.catalog.isolation.reach() == Reach::Catalog
             && let Ok(Ok(id)) = tokio::time::timeout(BLOCK_WAIT, self.next_of_block()).await
         {
@@ -101,10 +97,9 @@ impl ProducerHandler {
 
         let principal = context.caller.principal();
         let now_ms = self.node.clock.unix_ms();
-        let has_owner = principal != ANONYMOUS && self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         // The command is idempotent, because the number identifies the instance. An instance without a number gets the
         // epoch of the last run, and earlier ones stay unused.
-        let command = if has_owner {
+        let command = if principal != ANONYMOUS {
             let owner = PrincipalTag::of(principal);
             let may_take_over = self.authorizer.may_take_over(context, &name);
             Command::Acl(AclCommand::ClaimProducer { name, instance: number, renews, now_ms, owner, may_take_over })

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use busbar_machine::catalog::{
-    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, FeatureLevel, Operation,
-    RelationCommand, Topic, TopicKind,
+    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, Operation, RelationCommand, Topic,
+    TopicKind,
 };
 use busbar_macros::boxed;
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, TopicName, ops};
@@ -20,10 +20,7 @@ use super::{
     },
     pattern_exclusion::{Exclusion, exclude_if_empty},
 };
-use crate::{
-    cluster::{LocalNode, local_node::unknown_topic_id},
-    controller::remote::companions::make_remote,
-};
+use crate::cluster::{LocalNode, local_node::unknown_topic_id};
 
 /// Serves the requests about relations between topics.
 pub struct RelationHandler {
@@ -58,11 +55,6 @@ impl RelationHandler {
         if !links.are_stored(&self.node) {
             let resource = format!("{topic} {companion}");
             self.authorizer.audit().record(context, "topic.add_companion", &resource, links.store(&self.node)).await?;
-        }
-
-        // A client of release 0.5.0 makes only this call.
-        if let Err(refusal) = self.exclude_from_patterns(context, companion).await {
-            tracing::warn!(%refusal, "patterns may match the dead letters or the journal in {companion}");
         }
 
         let lacking = links.without_backup(&self.node).into_iter().map(|name| name.to_string());
@@ -143,7 +135,7 @@ pub(super) struct Links(Vec<Link>);
 impl Links {
     /// `allows` decides for the principal that has chosen the companion. Missing topics get no entry.
     pub(super) fn new(node: &LocalNode, topic: &str, companion: &str, allows: impl Fn(Access<'_>) -> bool) -> Self {
-        // Link the journal here too, because an older client does not do so when it replays dead letters.
+        // A stored journal may have no entry yet. Without one it would get no backup before its next replay.
         let journal = DerivedTopic::journal_of(companion);
 
         let mut links = Vec::new();
@@ -197,19 +189,10 @@ impl Link {
     }
 
     fn is_stored(&self, catalog: &Catalog) -> bool {
-        if catalog.feature_level() >= FeatureLevel::V12 {
-            catalog.topics().companions().has(self.owner.id, &self.companion.name, self.upload)
-        } else {
-            self.upload == CompanionUpload::Manual || !self.lacks_backup(catalog)
-        }
+        catalog.topics().companions().has(self.owner.id, &self.companion.name, self.upload)
     }
 
     async fn store(&self, node: &LocalNode) -> Result<(), Refusal> {
-        // An older catalog can't hold the relation, so only the relation's present effect is stored.
-        if node.catalog.read(Catalog::feature_level) < FeatureLevel::V12 {
-            return make_remote(node, self.companion.clone()).await;
-        }
-
         let topic = self.owner.id;
         let companion = self.companion.name.clone();
         // A queue tries again with every dead letter, and refused commands would fill the catalog's log.

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Acls, Catalog, FeatureLevel, Topic, TopicKind};
+use busbar_machine::catalog::{Access, Acls, Catalog, Topic, TopicKind};
 use busbar_proto::{GroupName, TopicSelection, replay_topic::ReplayTopic};
 use tokio::{sync::watch, time::Instant};
 
@@ -97,10 +97,6 @@ pub(super) fn replay_topics<'a, 'n>(
     group: &GroupName,
     origins: impl Iterator<Item = &'n str>,
 ) -> Vec<&'a Topic> {
-    if catalog.feature_level() < FeatureLevel::V13 {
-        return Vec::new();
-    }
-
     let names = origins.filter_map(|origin| ReplayTopic { origin, group: group.as_str() }.name().ok());
     let topics = names.filter_map(|name| catalog.topics().by_name(name.as_str()));
     topics.filter(|topic| authorizer.allows(context, Access::Subscribe(topic.name.as_str()))).collect()

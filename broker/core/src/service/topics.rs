@@ -5,8 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome, Properties,
-    Reconfiguration, ReplicaChange, Topic, TopicConfig, TopicKind,
+    Access, Catalog, Command, ConfigChange, Growth, NewTopic, Operation, Outcome, Properties, Reconfiguration,
+    ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
@@ -24,7 +24,7 @@ use crate::cluster::{
     LocalNode,
     flush::deletion::upload_and_delete,
     local_node::unknown_topic_id,
-    placement::{avoided_with_assignments, reaches_level, wait_for_disks, wait_for_racks},
+    placement::{avoided_with_assignments, wait_for_disks, wait_for_racks},
     replica_counts::{self, origin_replicas, wait_for_default_replicas},
     sharing::{Choice, Sharing},
     storage_quotas::{self, Expansion},
@@ -86,7 +86,7 @@ impl TopicHandler {
         }
 
         let id = TopicId::from_bytes(rand::random());
-        let wanted = NewTopic { config: self.with_last_record(context, wanted.config).await, ..wanted };
+        let wanted = NewTopic { config: with_last_record(context, wanted.config), ..wanted };
         let choice = self.choose_groups(&wanted).await;
         let NewTopic { partitions, config, properties, assignments, .. } = wanted;
         let command = Command::CreateTopic {
@@ -166,16 +166,6 @@ impl TopicHandler {
         self.sharing.choose(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await
     }
 
-    /// Completes the settings of a topic that was not compacted before. Kafka's applications expect a partition's last
-    /// record to stay. Other topics erase it like any tombstone, as release 0.2.0 promised.
-    async fn with_last_record(&self, context: &RequestContext, mut config: TopicConfig) -> TopicConfig {
-        let is_expected = config.cleanup.compacts() && context.protocol == ClientProtocol::Kafka;
-        if is_expected && config.keeps_last_record.is_none() && reaches_level(&self.node, FeatureLevel::V5).await {
-            config.keeps_last_record = Some(true);
-        }
-        config
-    }
-
     /// Authorizes a creation. A right to create that only follows from other rights does not include the choice of
     /// nodes, Raft groups or properties.
     async fn authorize_creation(
@@ -188,11 +178,6 @@ impl TopicHandler {
             return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
         }
         self.authorizer.require(context, Access::CreateCustomTopic(name.as_str())).await
-    }
-
-    /// The cluster's level, which decides the settings that a topic may have.
-    pub fn feature_level(&self) -> FeatureLevel {
-        self.node.catalog.read(Catalog::feature_level)
     }
 
     /// The defaults for a new topic, with each change that was complete before this call: an outdated retention would
@@ -263,7 +248,6 @@ impl TopicHandler {
 
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
     pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
-        self.node.catalog.read(|catalog| catalog.change_before_growth(topic.id, rand::random()))?;
         self.check_quota(&topic.name, growth.partitions)?;
         self.check_new_partitions(topic, growth).await
     }
@@ -292,7 +276,6 @@ impl TopicHandler {
         let known = self.node.catalog.read(|catalog| Some(catalog.resolved(catalog.topics().by_name(&name)?)));
         if let Some(topic) = known.as_ref().filter(|topic| growth.partitions > topic.partition_count()) {
             wait_for_disks(&self.node, topic.config.replicas).await;
-            self.prepare_growth(context, topic).await?;
         }
 
         let raft_groups = match &known {
@@ -321,13 +304,6 @@ impl TopicHandler {
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some_and(is_grown)).await;
         self.wait_for_replicas(context, id).await;
         Ok(())
-    }
-
-    /// Below feature level 12, stores the number of replicas that moves have given a topic which is about to grow.
-    async fn prepare_growth(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
-        let change = self.node.catalog.read(|catalog| catalog.change_before_growth(topic.id, rand::random()))?;
-        let Some(change) = change else { return Ok(()) };
-        self.submit(context, "topic.alter", topic.name.as_str(), Command::ChangeReplicas(change)).await.map(drop)
     }
 
     /// Every partition count that a topic has had, with each growth that was committed before this call.
@@ -448,11 +424,9 @@ impl TopicHandler {
             let topic = self.get(context, name, |name| Access::OnTopic(Operation::AlterConfigs, name)).await?;
             let (mut config, properties) = change(&topic)?;
             if !topic.config.cleanup.compacts() {
-                config = self.with_last_record(context, config).await;
+                config = with_last_record(context, config);
             }
-            self.node.catalog.read(|catalog| {
-                catalog.topics().check_reconfiguration(&topic, &config, &properties, catalog.feature_level())
-            })?;
+            self.node.catalog.read(|catalog| catalog.check_reconfiguration(&topic, &config, &properties))?;
 
             let changed = Topic { config, properties, ..topic };
             if is_dry_run {
@@ -533,6 +507,15 @@ impl TopicHandler {
         let deleted = self.authorizer.audit().record(context, "topic.delete", name, deletion).await;
         deleted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
+}
+
+/// Completes the settings of a topic that was not compacted before. Kafka's applications expect a partition's last
+/// record to stay. Other topics erase it like any tombstone.
+fn with_last_record(context: &RequestContext, mut config: TopicConfig) -> TopicConfig {
+    if config.cleanup.compacts() && context.protocol == ClientProtocol::Kafka {
+        config.keeps_last_record.get_or_insert(true);
+    }
+    config
 }
 
 fn unexpected(outcome: &Outcome) -> Refusal {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Access, Catalog, FeatureLevel, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, TopicKind};
 use busbar_macros::boxed;
 use busbar_proto::{Reason, Refusal, ops};
 
@@ -49,7 +49,6 @@ impl UploadHandler {
             let message = "this node has no bucket: set the same remote.url on all nodes";
             return Err(Refusal::new(Reason::FailedPrecondition, message));
         }
-        node.catalog.require_level(FeatureLevel::V8).await?;
 
         let mut response = ops::UploadAllResponse::default();
         response.began_at_ms = node.clock.unix_ms();

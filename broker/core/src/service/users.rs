@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Command, FeatureLevel, Operation, Outcome, ScramHash, User, UserChange, UserCommand, check_user_name,
+    Access, Command, Operation, Outcome, ScramHash, User, UserChange, UserCommand, check_user_name,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 
@@ -65,7 +65,6 @@ impl UserHandler {
             let message = format!("the overlap may be at most {OVERLAP_DAYS_MAX} days");
             return Err(Refusal::new(Reason::InvalidArgument, message));
         }
-        self.node.catalog.require_level(FeatureLevel::V12).await?;
 
         // SCRAM offers a client one salt, which must fit both tokens.
         self.catch_up().await?;
@@ -188,7 +187,6 @@ impl UserHandler {
     /// conflict. Returns the number of ACL rules that were removed.
     async fn submit(&self, name: &str, change: UserChange) -> Result<u32, Refusal> {
         let catalog = &self.node.catalog;
-        catalog.require_level(FeatureLevel::V3).await?;
         self.catch_up().await?;
 
         let seen = catalog.read(|catalog| match change {

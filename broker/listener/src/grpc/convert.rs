@@ -7,7 +7,7 @@ use busbar_broker::service::{
     validate,
 };
 use busbar_machine::{
-    catalog::{Cleanup, ConfigChange, Durability, FeatureLevel, TopicConfig},
+    catalog::{Cleanup, ConfigChange, Durability, TopicConfig},
     group::{CommitEntry, Committed, HeldClaim, PartitionKey, ResetEntry},
 };
 use busbar_proto::{
@@ -81,8 +81,7 @@ pub(super) fn topic_config(config: Option<&v1::TopicConfig>) -> Result<TopicConf
         ..TopicConfig::default()
     };
 
-    // Large batch limits pass here. The later proposal to the catalog waits for the feature level that the limit needs.
-    TopicConfig::check_batch_limit(config.max_batch_bytes, FeatureLevel::V5)?;
+    TopicConfig::check_batch_limit(config.max_batch_bytes)?;
     config.validate()?;
     Ok(config)
 }

@@ -218,9 +218,7 @@ impl PublishStream {
             Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
         };
         reply.count = self.meter.count(topic, &batch);
-        if let Err(refusal) = self.guard.bind_producer(&mut batch).await {
-            return reply.send(&self.responses, &self.connection, Err(refusal));
-        }
+        self.guard.bind_producer(&mut batch);
 
         let partition = PartitionId::new(partition);
         let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);

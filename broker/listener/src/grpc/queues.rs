@@ -222,8 +222,7 @@ impl Queues for QueuesService {
             let validate_only = false;
             admin.set_settings(&context, &group, changes, validate_only).await?;
         } else {
-            let topics = validate::member_topics(&request.default_dead_letters_for)?;
-            admin.default_dead_letters(&context, &group, &topics).await?;
+            admin.default_dead_letters(&context, &group).await?;
         }
         Ok(Response::new(ops::SetQueueSettingsResponse::default()))
     }

@@ -27,7 +27,7 @@ use busbar_env::{
     Net as _, descriptors,
     net::{ByteStream, Stream, forward_writes},
 };
-use busbar_machine::catalog::{Access, FeatureLevel};
+use busbar_machine::catalog::Access;
 use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicSelection, address};
 use futures::StreamExt as _;
@@ -102,14 +102,10 @@ impl Delegate {
     /// Authenticates a request to the HTTP port.
     ///
     /// # Errors
-    /// The credentials are refused, or some node is too old for tunnels.
+    /// The credentials are refused.
     #[boxed]
     pub async fn identify(&self, head: &Parts) -> Result<HttpCaller, Refusal> {
-        let Shared { local, broker, .. } = &*self.0;
-        let context = authenticate::context(broker, ClientProtocol::Http, head).await?;
-        if local.catalog.read(|catalog| catalog.feature_level()) < FeatureLevel::V3 {
-            Box::pin(local.catalog.require_level(FeatureLevel::V3)).await?;
-        }
+        let context = authenticate::context(&self.0.broker, ClientProtocol::Http, head).await?;
 
         let security = head.extensions.get::<ConnectionSecurity>();
         let certificate = security.and_then(|security| security.client_certificate.as_ref());

@@ -61,7 +61,7 @@ pub(super) struct Origin {
     pub(super) authorization: Option<String>,
     /// The name and the expiry of the certificate that the other node has verified.
     pub(super) certificate: Option<(String, i64)>,
-    /// That certificate's subject. Older nodes send none.
+    /// That certificate's subject.
     pub(super) subject: Option<String>,
 }
 

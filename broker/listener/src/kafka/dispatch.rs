@@ -6,19 +6,18 @@ use std::ops::RangeInclusive;
 
 use busbar_broker::cluster::read_barrier::ReadWait;
 use busbar_kafka::{ApiKey, ErrorCode, Request, Response, messages::api_versions::*};
-use busbar_machine::catalog::{Catalog, FeatureLevel};
 
 use super::{Call, admin, groups, login::Login, sasl, share, transactions};
 
 /// The APIs with state on the connection, which calls their handlers itself. They need a login.
 const STATEFUL: &[ApiKey] =
     &[ApiKey::Produce, ApiKey::Fetch, ApiKey::EndTxn, ApiKey::ShareFetch, ApiKey::ShareAcknowledge];
-/// The features by which clients choose their protocols, each with the level that it needs and its versions.
-const FEATURES: [(&str, FeatureLevel, RangeInclusive<i16>); 4] = [
-    ("transaction.version", FeatureLevel::V6, 1..=2),
-    ("share.version", FeatureLevel::V7, 1..=1),
-    ("group.version", FeatureLevel::V3, 1..=1),
-    ("metadata.version", FeatureLevel::V1, METADATA_VERSION..=METADATA_VERSION),
+/// The features by which clients choose their protocols, each with its versions.
+const FEATURES: [(&str, RangeInclusive<i16>); 4] = [
+    ("transaction.version", 1..=2),
+    ("share.version", 1..=1),
+    ("group.version", 1..=1),
+    ("metadata.version", METADATA_VERSION..=METADATA_VERSION),
 ];
 /// The version of Kafka that tools are told, and its name. It is not the newest, because tools look it up in a table
 /// and turn functions off if theirs lacks it.
@@ -134,8 +133,7 @@ async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -
     let api_keys = ApiKey::ALL.iter().filter(is_served).map(|api| api.advertised()).collect();
     let mut response = ApiVersionsResponse { api_keys, ..Default::default() };
 
-    let level = call.broker.catalog().read(Catalog::feature_level);
-    for (name, _, versions) in FEATURES.into_iter().filter(|(_, needed, _)| level >= *needed) {
+    for (name, versions) in FEATURES {
         let (min_version, version) = versions.into_inner();
         response.supported_features.push(SupportedFeatureKey { name: name.into(), min_version, max_version: version });
         let finalized =

@@ -1,6 +1,6 @@
 //! The catalog's rules that involve several of its parts. Each makes all its checks before it changes a part.
 //!
-//! Replicas of different versions must compute the same state, so a changed rule applies only from its feature level.
+//! A changed rule applies only from its feature level, and the old rule stays: see [`Catalog::apply`].
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use busbar_proto::{
 
 use super::{
     Access, AclCommand, Applied, BucketCommand, Catalog, Changed, Claim, Command, Decision, Demand, FeatureLevel,
-    Growth, Load, NODES_MAX, NewTopic, Outcome, PARTITIONS_MAX, PlacedSet, PrincipalTag, REPLICAS_DEFAULT,
+    Growth, Load, NODES_MAX, NewTopic, Outcome, PARTITIONS_MAX, PlacedSet, PrincipalTag, Properties, REPLICAS_DEFAULT,
     Reassignment, ReplicaChange, Requester, Room, SweepCommand, Targets, Topic, TopicConfig, TopicKind, USERS_MAX,
     Unchanged, UserChange, UserCommand, bucket::EVIDENCE_BYTES_MAX, count, drain, refusal, replica_counts,
     topic_reserve::owner, topics,
@@ -79,6 +79,19 @@ impl Catalog {
         self.topics.check_growth(topic, growth.partitions, self.feature_level, room)?;
         self.nodes.replicas_for(&topic.name, topic.config.replicas, unreachable)?;
         self.check_new_sets(topic, growth, unreachable, Some(node_replicas_max), room)
+    }
+
+    /// Checks that `topic` may get these settings and properties, without applying that.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn check_reconfiguration(
+        &self,
+        topic: &Topic,
+        config: &TopicConfig,
+        properties: &Properties,
+    ) -> Result<(), Refusal> {
+        self.topics.check_reconfiguration(topic, config, properties, self.feature_level)
     }
 
     /// The commands that redirect the moves which hold up a drain of `node`. Empty from feature level 2, where the
@@ -382,41 +395,7 @@ impl Catalog {
         Topic { config: self.config_of(topic), ..topic.clone() }
     }
 
-    /// The change that must precede a topic's growth below feature level 12, where new partitions get the stored
-    /// setting. The change moves no replica. `number` becomes [`ReplicaChange::number`].
-    ///
-    /// # Errors
-    /// [`Reason::FailedPrecondition`] if the setting is too low, and can't be corrected without moves.
-    pub fn change_before_growth(&self, id: TopicId, number: u64) -> Result<Option<ReplicaChange>, Refusal> {
-        let Some(topic) = self.topics.by_id(id) else { return Ok(None) };
-        let from = topic.config.replicas;
-        let to = self.replicas_of(topic);
-        if from == to || self.feature_level >= FeatureLevel::V12 {
-            return Ok(None);
-        }
-
-        let name = topic.name.to_string();
-        let can_change_setting = self.feature_level >= FeatureLevel::V11;
-        let needs_moves = self.placement.sets_of(topic).any(|set| set.target().len() != to as usize);
-        if can_change_setting && !needs_moves {
-            let unreachable = Vec::new();
-            return Ok(Some(ReplicaChange { name, id, number, from, to, unreachable, node_replicas_max: u32::MAX }));
-        }
-
-        let remedy = if can_change_setting {
-            format!("set `replicas: {to}` with `busbar apply`")
-        } else {
-            "raise the cluster to feature level 12".to_owned()
-        };
-        let message = format!(
-            "topic '{name}' was moved to {to} replicas, but at feature level {} new partitions would get only \
-             {from}: first {remedy}",
-            self.feature_level
-        );
-        Err(refusal(Reason::FailedPrecondition, message))
-    }
-
-    /// A copy of a topic as commands see it. Below feature level 12 they use the stored setting, as older nodes do.
+    /// A copy of a topic as commands see it. Below feature level 12 they use the stored setting.
     pub(super) fn resolved_for_commands(&self, topic: &Topic) -> Topic {
         if self.feature_level >= FeatureLevel::V12 { self.resolved(topic) } else { topic.clone() }
     }

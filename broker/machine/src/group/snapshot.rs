@@ -112,8 +112,8 @@ pub(super) fn encode(shard: &GroupShard) -> Bytes {
 
 /// The lowest format version that can represent the state.
 ///
-/// A checkpoint may be read by a node of an older release, which knows only the older versions. The state that needs a
-/// newer version arises only once the cluster's feature level says that every node supports that state.
+/// Replicas run below the lowest level that serves clients, so that a dead node can be drained. They must then write
+/// nothing that the old program can't read. The state that needs a newer version arises only at a level that has it.
 fn lowest_version(shard: &GroupShard) -> u8 {
     if shard.limits.has_reserves {
         return VERSION_WITH_RESERVES;

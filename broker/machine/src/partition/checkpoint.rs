@@ -176,7 +176,8 @@ impl PartitionMachine {
 
     /// The lowest format version that can represent the state.
     ///
-    /// A checkpoint may be sent to a node of an older release, which refuses a version that it does not know.
+    /// Replicas run below the lowest level that serves clients, so that a dead node can be drained. They must then
+    /// write nothing that the old program can't read.
     fn lowest_version(&self, has_transactions: bool) -> u8 {
         if self.has_lineage() {
             VERSION_WITH_LINEAGE

@@ -10,8 +10,7 @@
 //! ```
 //! A record may be removed when it is superseded, or is a tombstone that the [`TombstoneHorizon`] has covered for the
 //! delete retention time. If that holds for all records of a batch, its bytes are removed. If it holds for some, the
-//! batch is thinned, provided that the cluster's feature level allows it. Its summary stays in both cases, so offsets,
-//! producers and Raft are unaffected.
+//! batch is thinned. Its summary stays in both cases, so offsets, producers and Raft are unaffected.
 //!
 //! Invariants:
 //! * The newest record of a key up to the scan end is never removed, unless it is a tombstone that the horizon covers.
@@ -231,10 +230,11 @@ impl CompactionFilter {
     /// A filter for the candidates that `keys` was built from. `findings` come from earlier passes over older
     /// candidates.
     pub fn new(keys: NewestKeys, horizon: TombstoneHorizon, retention_passed: bool, findings: Findings) -> Self {
-        Self { keys, horizon, retention_passed, thins: false, kept_end: None, findings }
+        Self { keys, horizon, retention_passed, thins: true, kept_end: None, findings }
     }
 
-    /// Sets whether batches are thinned. Otherwise a batch is removed only as a whole.
+    /// Sets whether batches are thinned, as a node always does. Otherwise a batch is removed only as a whole, which
+    /// gives tests the logs and horizons that a cluster below feature level 3 has left.
     #[must_use]
     pub fn thinning(self, thins: bool) -> Self {
         Self { thins, ..self }

@@ -32,7 +32,7 @@ pub enum Call {
         /// The partitions and groups that get the marker.
         participants: Vec<Participant>,
     },
-    /// Stages a Kafka client's offsets, for the shard's former leader. Needs feature level 11.
+    /// Stages a Kafka client's offsets, for the shard's former leader.
     Stage {
         /// The group's shard.
         shard: PartitionId,

@@ -59,23 +59,6 @@ fn a_new_partition_is_as_safe_as_the_safest_also_after_an_upgrade() {
 }
 
 #[test]
-fn below_level_12_growth_first_corrects_the_setting_or_is_refused() {
-    let change_of = |cluster: &Cluster| cluster.0.change_before_growth(topic(cluster).id, 7);
-
-    let mut cluster = raised_by_move(FeatureLevel::V11, 1);
-    let change = change_of(&cluster).unwrap().unwrap();
-    cluster.ok(Command::ChangeReplicas(change));
-    assert!(cluster.0.placement().sets().all(|set| set.moving_to.is_none()));
-    assert_eq!(grow(&mut cluster), [3, 3]);
-
-    let uneven = raised_by_move(FeatureLevel::V11, 2);
-    assert!(change_of(&uneven).unwrap_err().message.contains("`replicas: 3`"));
-
-    let older = raised_by_move(FeatureLevel::V10, 1);
-    assert!(change_of(&older).unwrap_err().message.contains("feature level 12"));
-}
-
-#[test]
 fn moves_take_back_added_replicas_but_never_go_below_the_setting() {
     let mut cluster = Cluster::new("---");
     raise_level(&mut cluster, FeatureLevel::V12);

@@ -41,7 +41,7 @@ fn log(entries: &[&[&str]]) -> Vec<(EntryHead, Vec<u8>)> {
 fn filter_for(log: &[(EntryHead, Vec<u8>)], horizon: TombstoneHorizon, retention_passed: bool) -> CompactionFilter {
     let mut keys = NewestKeys::default();
     log.iter().for_each(|(head, body)| keys.insert(&KeyedEntry::new(batches(head), body).unwrap()));
-    CompactionFilter::new(keys, horizon, retention_passed, Findings::default())
+    CompactionFilter::new(keys, horizon, retention_passed, Findings::default()).thinning(false)
 }
 
 fn horizon(offset: u64, blocked: &[u64]) -> TombstoneHorizon {

@@ -60,7 +60,8 @@ fn left(updates: &[u32], batch_records: usize) -> f64 {
         let EntryHead::Batches { batches, .. } = head else { unreachable!() };
         newest.insert(&KeyedEntry::new(batches, body).unwrap());
     }
-    let mut filter = CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default());
+    let mut filter =
+        CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default()).thinning(false);
     let kept = entries.iter().filter(|(head, body)| filter.compact(head, body).is_none()).count();
     let keys: BTreeSet<u32> = updates.iter().copied().collect();
     (kept * batch_records) as f64 / keys.len() as f64

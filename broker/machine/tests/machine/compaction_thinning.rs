@@ -70,7 +70,7 @@ fn compact(
     let mut keys = NewestKeys::default();
     keys.insert(&KeyedEntry::new(batches, body).unwrap());
     let horizon = TombstoneHorizon { offset: Offset::new(covered), ..TombstoneHorizon::default() };
-    let mut filter = CompactionFilter::new(keys, horizon, retention_passed, Findings::default()).thinning(true);
+    let mut filter = CompactionFilter::new(keys, horizon, retention_passed, Findings::default());
     (filter.compact(head, body), filter.into_findings())
 }
 
@@ -128,7 +128,7 @@ fn a_long_batch_is_skipped_only_if_all_its_records_stay() {
             keys.insert(&KeyedEntry::new(&batches, &body).unwrap());
         }
         let horizon = TombstoneHorizon { offset: Offset::new(18), ..TombstoneHorizon::default() };
-        let mut filter = CompactionFilter::new(keys, horizon, true, Findings::default()).thinning(true);
+        let mut filter = CompactionFilter::new(keys, horizon, true, Findings::default());
         let (batches, body) = long(rewritten);
         let new = filter.compact(&EntryHead::Batches { epoch: Term::new(3), stamped_ms: 2_000, batches }, &body);
         let left = new.map(|(_, body)| read(&body).iter().map(|record| record.offset.get()).collect::<Vec<u64>>());

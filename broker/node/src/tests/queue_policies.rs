@@ -116,20 +116,6 @@ async fn a_canary_worker_is_counted_and_its_expired_session_is_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limit_per_hour_and_a_pause_need_feature_level_12() {
-    let mut disk = TestDisk::new(Arc::new(MemoryState::default()));
-    disk.configure = |config| config.cluster.feature_level_max = Some(11);
-    let node = start(&disk, ANY_PORTS, None).await;
-    create(node.broker(), TOPIC).await;
-
-    for policy in ["name: p\nrate_limit: {consume_records_per_hour: 720}", "name: p\ngroups: [q]\npaused: true"] {
-        let refusal = node.broker().policies.apply(&CONTEXT, policy.as_bytes(), Default::default()).await.unwrap_err();
-        assert!(refusal.message.contains("needs feature level 12"), "{refusal}");
-    }
-    node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_queue_leases_nothing_even_after_a_pruning_apply() {
     let node = start_queue().await;
     let broker = node.broker();

@@ -9,7 +9,7 @@ use busbar_broker::{
 };
 use busbar_env::state::MemoryState;
 use busbar_machine::{
-    catalog::{Catalog, Command, FeatureLevel, Outcome},
+    catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, Outcome},
     group::{
         self,
         kafka::{Change, ClassicJoin, Client, Identity, KafkaCommand, Protocol},
@@ -29,12 +29,13 @@ fn name(text: &str) -> GroupName {
     text.parse().unwrap()
 }
 
-/// Below level 10, a worker stores the default dead-letter topic as a setting.
+/// Each queue has the default dead-letter topic as a setting, as workers stored it below feature level 10.
 async fn use_queues(broker: &Broker) {
-    let topics = [TOPIC.to_string().parse().unwrap()].into();
-    for queue in ["chosen", "implicit", "running", "tuned"].map(name) {
-        broker.queue_admin.create(&CONTEXT, &queue).await.unwrap();
-        broker.queue_admin.default_dead_letters(&CONTEXT, &queue, &topics).await.unwrap();
+    for (number, queue) in (1..).zip(["chosen", "implicit", "running", "tuned"]) {
+        broker.queue_admin.create(&CONTEXT, &name(queue)).await.unwrap();
+        let texts = [(settings::DEAD_LETTER_TOPIC.to_owned(), Some("{topic}.dlq".to_owned()))].into();
+        let change = EntityChange { entity: Entity::Group(queue.to_owned()), number, values: [].into(), texts };
+        let _ = broker.catalog().submit(Command::ConfigureEntity(change)).await.unwrap();
     }
     for (queue, key, text) in
         [("chosen", settings::DEAD_LETTER_TOPIC, "{topic}.dlq"), ("tuned", settings::LEASE, "9000")]

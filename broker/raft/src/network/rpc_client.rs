@@ -324,13 +324,11 @@ impl RpcClient {
         stall_timeout: Duration,
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
-            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status,
-            TakeTurn, Update, WorkerKinds,
+            Change, Claim, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status, TakeTurn,
+            Update, WorkerKinds,
         };
         let purpose = match call {
-            Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => {
-                Purpose::Queues
-            }
+            Claim { .. } | Resume { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => Purpose::Queues,
             Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | WorkerKinds { .. } | Publish { .. } => Purpose::QueuePartitions,
         };

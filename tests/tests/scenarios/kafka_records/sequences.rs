@@ -32,8 +32,6 @@ async fn an_unknown_producer_resumes_but_overtakes_nothing() -> anyhow::Result<(
     let (mut cluster, mut kafka) = single_node(&[], partitions(1)).await?;
     let client = cluster.client().await?;
     let stored = |offset| (ErrorCode::NONE, offset);
-    // Such a name waits for the same feature level.
-    client.admin().create_topic("__heartbeats", partitions(1)).await?;
     assert_eq!(pipeline(&mut kafka, &[one(7, 5), one(7, 6), one(7, 5)]).await?, [0, 1, 0].map(stored));
     assert_eq!(produce(&mut kafka, 0, one(7, 4)).await?, RETRY);
     assert_eq!(produce(&mut kafka, 0, one(7, 4)).await?, (ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER, -1));

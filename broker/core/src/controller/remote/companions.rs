@@ -35,7 +35,7 @@ fn next(catalog: &Catalog) -> Option<Topic> {
 }
 
 /// Turns remote storage on for a companion, and waits until this node knows it.
-pub(crate) async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Refusal> {
+async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Refusal> {
     let Topic { id, name, mut config, mut properties, changes, .. } = topic;
     config.remote.is_enabled = true;
     // Clients see the setting as this property, so a stored `false` would hide the change.

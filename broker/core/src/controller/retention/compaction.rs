@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::FeatureLevel;
 use busbar_proto::backoff::Backoff;
 use tokio::sync::Notify;
 
@@ -74,7 +73,6 @@ pub(crate) fn compaction_options(local: &LocalNode, replica: &PartitionSet) -> C
         memory_bytes: config.memory_bytes.as_usize(),
         bytes_per_second: config.bytes_per_second.get(),
         delete_retention_ms: topic.delete_retention_ms.unwrap_or(config.delete_retention_ms.get()),
-        thins: local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3,
         keeps_last_record: config.keep_last_record && topic.keeps_last_record == Some(true),
         protected_after_ms: topic.times.min_compaction_lag_ms.map(older_than),
         overdue_before_ms: topic.times.max_compaction_lag_ms.map(older_than),

@@ -80,7 +80,7 @@ impl Candidates {
             let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
             let filter = CompactionFilter::new(keys, horizon, retention_passed, std::mem::take(&mut known.findings));
             let kept_end = options.keeps_last_record.then_some(known.end);
-            filters.insert(slot, filter.thinning(options.thins).keeping_record_before(kept_end));
+            filters.insert(slot, filter.keeping_record_before(kept_end));
         }
         Filters(filters)
     }

@@ -21,7 +21,6 @@ pub(super) const OPTIONS: CompactionOptions = CompactionOptions {
     memory_bytes: 1 << 20,
     bytes_per_second: u64::MAX,
     delete_retention_ms: 0,
-    thins: true,
     keeps_last_record: false,
     protected_after_ms: None,
     overdue_before_ms: None,

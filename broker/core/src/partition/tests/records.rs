@@ -47,7 +47,7 @@ pub(super) fn at(found: Option<TimedOffset>) -> Option<(u64, i64)> {
     found.map(|found| (found.offset.get(), found.timestamp_ms))
 }
 
-/// The offsets of the stored records from `from` on, and whether release 0.1.0 accepts all their batches.
+/// The offsets of the stored records from `from` on, and whether all their batches are plain.
 async fn read(world: &World, from: u64, reads_thinned: bool) -> (Vec<u64>, bool) {
     let mut reader = world.replica.reader(Offset::new(from)).unwrap().reading_thinned(reads_thinned);
     let mut offsets = Vec::new();
@@ -105,8 +105,6 @@ async fn a_thinned_batch_is_still_deduplicated_and_read_by_old_and_new_consumers
     let first_ten =
         |(offsets, is_dense): (Vec<u64>, bool)| (offsets.into_iter().filter(|&at| at < 10).collect(), is_dense);
 
-    compact(&world, &CompactionOptions { thins: false, ..OPTIONS }).await;
-    assert_eq!(first_ten(read(&world, 0, true).await), (Vec::from_iter(0..10), true), "below feature level 3");
     compact(&world, &OPTIONS).await;
     assert_eq!(first_ten(read(&world, 0, true).await), (vec![1, 3, 4, 5, 6, 7, 9], false));
     assert_eq!(first_ten(read(&world, 0, false).await), (vec![1, 3, 4, 5, 6, 7, 9], true));

@@ -62,19 +62,20 @@ fn a_hundred_thousand_records_of_one_key_block_no_other() {
 }
 
 #[test]
-fn below_level_10_the_state_stays_small_and_older_nodes_can_read_it() {
-    let mut queue = Fixture::new((0..30_000).map(|at| Some(if at % 2 == 0 { 0 } else { at })), true);
-    queue.has_level_10 = false;
-    queue.rules.backoff = BackoffPolicy { base: MINUTE, cap: MINUTE };
+fn a_state_from_below_level_10_keeps_its_leases_backoffs_and_finished_records() {
+    let mut queue = Fixture::plain(801);
+    queue.rules.backoff = BackoffPolicy { base: 10 * MINUTE, cap: 10 * MINUTE };
     assert_eq!(queue.lease(7, 1), [0]);
-    let (failed, done) = queue.work(|offset| offset % 8 == 1);
-    assert!(failed + done > 5_000, "{failed} + {done}");
-    assert_eq!(queue.committed.state[0], 4);
-    assert_eq!(queue.inspect(29_999).obstacle(), Obstacle::WindowFull);
+    assert_eq!(queue.work(|offset| offset % 8 == 1), (100, 700));
 
-    queue.has_level_10 = true;
-    queue.elect();
-    assert_eq!(queue.work(|_| false), (0, 15_000 - failed - done));
+    queue.elect_after_upgrade();
+    assert_eq!(queue.committed.state[0], 4);
+    assert_eq!(queue.counts(), Counts { leased: 1, delayed: 100, ..Counts::default() });
+    assert_eq!(queue.settle(7, 0, &Action::Ack), Settled::Applied);
+
+    queue.advance(11 * MINUTE);
+    assert_eq!(queue.work(|_| false), (0, 100));
+    assert_eq!(queue.committed.offset.get(), 801);
 }
 
 #[test]

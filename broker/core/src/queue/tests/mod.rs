@@ -13,9 +13,12 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::window::{BackoffPolicy, Clock, Expired};
+use busbar_delivery::{
+    queue_state::SavedQueue,
+    window::{BackoffPolicy, Clock, Expired},
+};
 use busbar_machine::group::Committed;
-use busbar_proto::{Offset, ops::RecordInspection};
+use busbar_proto::{Offset, limits::QUEUE_STATE_BYTES_MAX, ops::RecordInspection};
 use bytes::Bytes;
 
 use super::{
@@ -47,7 +50,6 @@ struct Fixture {
     readable_from: Offset,
     settings: PartitionSettings,
     rules: Rules,
-    has_level_10: bool,
     committed: Committed,
     /// The bytes of all commits so far.
     sent_bytes: usize,
@@ -89,7 +91,6 @@ impl Fixture {
             partition: QueuePartition::new(&committed, settings.clone(), Arc::new(rules.clone()), &clock),
             settings,
             rules,
-            has_level_10: true,
             committed,
             sent_bytes: 0,
             workers: Workers::default(),
@@ -109,7 +110,7 @@ impl Fixture {
     /// Does what the leader's task does, until there is nothing to read.
     fn read(&mut self) {
         let end = Offset::new(self.log.len() as u64);
-        self.partition.backlog.configure(self.settings.clone(), self.has_level_10);
+        self.partition.backlog.configure(self.settings.clone());
         self.partition.follow(&Arc::new(self.rules.clone()));
         self.partition.tick(&mut self.workers, &self.clock);
         let backlog = &mut self.partition.backlog;
@@ -136,13 +137,21 @@ impl Fixture {
         self.sent_bytes += snapshot.committed.state.len();
         let head = if snapshot.is_appended { &self.committed.state[..] } else { &[] };
         self.committed = Committed { state: [head, &snapshot.committed.state].concat().into(), ..snapshot.committed };
-        assert!(self.committed.state.len() <= backlog.state_bytes_max());
+        assert!(self.committed.state.len() <= QUEUE_STATE_BYTES_MAX);
     }
 
     fn elect(&mut self) {
         let rules = Arc::new(self.rules.clone());
         self.partition = QueuePartition::new(&self.committed, self.settings.clone(), rules, &self.clock);
         self.workers = Workers::default();
+    }
+
+    /// Elects a leader that finds the last commit in the format of a cluster below feature level 10.
+    fn elect_after_upgrade(&mut self) {
+        let offset = self.committed.offset;
+        let saved = SavedQueue::decode(offset, &self.committed.state, self.clock.unix_ms).unwrap();
+        self.committed.state = saved.to_state(offset).encode(offset);
+        self.elect();
     }
 
     fn advance(&mut self, time: Duration) {

@@ -13,7 +13,6 @@ fn random_queue(random: &mut StdRng) -> Fixture {
         logged.due_ms = Some(START_MS + random.random_range(0..200_000));
     }
     queue.settings.window = random.random_bool(0.5).then_some(20);
-    queue.has_level_10 = random.random_bool(0.7);
     queue.rules.deliveries_max = 3;
     queue
 }
@@ -37,6 +36,7 @@ fn no_key_has_two_leases_and_no_record_returns_overtakes_or_is_lost() {
         for worker in 0..3000 {
             live.retain(|(_, _, until)| *until > queue.clock.now);
             match random.random_range(0..21) {
+                0 if seed % 3 == 0 => queue.elect_after_upgrade(),
                 0 => queue.elect(),
                 1 | 2 => queue.advance(Duration::from_secs(random.random_range(0..20))),
                 3..10 => {

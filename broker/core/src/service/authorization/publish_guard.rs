@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::{Access, Acls, FeatureLevel};
+use busbar_machine::catalog::{Access, Acls};
 use busbar_proto::{
     ErrorCode, Offset, ProducerId, Reason, Refusal, TopicId, TopicName,
     batch::{self, BatchHeader, ChunkedBatch, HEADER_BYTES},
@@ -55,22 +55,12 @@ impl PublishGuard {
         Self(Arc::new(Shared { authorizer, context, state: Mutex::new(state) }))
     }
 
-    /// Binds a derived producer id to the caller. Call it exactly once for each batch, before [`Self::check`]. Cancel
-    /// safe.
-    ///
-    /// # Errors
-    /// The batch has such an id, and the cluster is below feature level 13.
-    pub async fn bind_producer(&self, batch: &mut ChunkedBatch) -> Result<(), Refusal> {
-        let Shared { authorizer, context, .. } = &*self.0;
-        let Some(sent) = producer_of(batch).filter(|id| derived_ids::needs_binding(context, *id)) else {
-            return Ok(());
-        };
-
-        // An older leader would store a retry under the id that was sent, as a second copy. The wait is boxed, because
-        // it would enlarge the future of every publish.
-        Box::pin(authorizer.node.catalog.require_level(FeatureLevel::V13)).await?;
-        batch.set_producer_id(derived_ids::bind(context.caller.principal(), sent));
-        Ok(())
+    /// Binds a derived producer id to the caller. Call it exactly once for each batch, before [`Self::check`].
+    pub fn bind_producer(&self, batch: &mut ChunkedBatch) {
+        let context = &self.0.context;
+        if let Some(sent) = producer_of(batch).filter(|id| derived_ids::needs_binding(context, *id)) {
+            batch.set_producer_id(derived_ids::bind(context.caller.principal(), sent));
+        }
     }
 
     /// Checks a batch. It is left to the listener to refuse a malformed `topic_id`. Cancel safe.

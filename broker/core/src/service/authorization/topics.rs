@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Topic, TopicConfig};
-use busbar_proto::{Reason, Refusal, TopicId, limits::BATCH_BYTES_MAX};
+use busbar_proto::{Reason, Refusal, TopicId};
 
 use super::{Authorizer, authorizer::not_allowed};
 use crate::{config::SecurityMode, service::RequestContext};
@@ -96,8 +96,7 @@ fn fault_of(derived: DerivedTopic<'_>, origin: &Topic, partitions: u32, config: 
     }
 
     let batch_bytes_min = match derived {
-        // Clients of release 0.2.0 ask for at most `BATCH_BYTES_MAX`.
-        DerivedTopic::DeadLetters { .. } => origin.config.max_batch_bytes.min(BATCH_BYTES_MAX),
+        DerivedTopic::DeadLetters { .. } => origin.config.max_batch_bytes,
         _ => TopicConfig::default().max_batch_bytes,
     };
     let is_alike = (config.replicas, config.durability) == (origin.config.replicas, origin.config.durability);

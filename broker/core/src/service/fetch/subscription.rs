@@ -204,8 +204,8 @@ impl<S: FetchSink> Subscription<'_, S> {
         }
     }
 
-    /// Waits for the bucket. If that is slow, the client gets a skip of no offsets, which older clients ignore. A group's
-    /// member can then leave its delayed records for later, and read new ones. Cancel safe.
+    /// Waits for the bucket. If that is slow, the client gets a skip of no offsets. A group's member can then leave its
+    /// delayed records for later, and read new ones. Cancel safe.
     async fn wait_for_download(&self, reader: &mut Reader) {
         if tokio::time::timeout(SLOW_DOWNLOAD, reader.downloaded()).await.is_ok() {
             return;

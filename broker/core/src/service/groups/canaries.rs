@@ -180,7 +180,7 @@ impl Reach {
             None if group.queue().is_some() => Self::Queue,
             None => Self::Full,
             Some(KafkaGroup::Consumer(consumer)) if consumer.follows_canary => Self::WithoutRollback,
-            Some(KafkaGroup::Consumer(_)) => Self::None("Kafka groups follow a canary from feature level 5 on"),
+            Some(KafkaGroup::Consumer(_)) => Self::None("the coordinator has yet to apply it to this Kafka group"),
             Some(KafkaGroup::Classic(_)) => Self::None("the members need group.protocol=consumer"),
         }
     }

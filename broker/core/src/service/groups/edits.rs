@@ -1,8 +1,8 @@
 //! Skips single records, and creates empty groups. Only a group's coordinator serves these requests.
 //!
 //! The member that holds the partition is asked to skip the record, so that its other deliveries go on. Without such a
-//! member, or if it hangs or is of an older release, the skip edits the partition's last commit. The member or the
-//! queue then restarts from the edited commit.
+//! member, or if it hangs, the skip edits the partition's last commit. The member or the queue then restarts from the
+//! edited commit.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -11,7 +11,7 @@ use std::{
 
 use busbar_delivery::skip::{self, Skip};
 use busbar_machine::{
-    catalog::{Access, FeatureLevel},
+    catalog::Access,
     group::{Command, Committed, Edit, Outcome, PartitionKey, ReplaceCommit},
 };
 use busbar_macros::boxed;
@@ -95,7 +95,6 @@ impl GroupEditHandler {
     pub async fn create(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         require_native_name(group)?;
-        self.node.catalog.require_level(FeatureLevel::V12).await?;
         let shard = self.router.led_shard(group)?;
 
         let edit = Edit::Create { group: group.clone(), now_ms: self.node.clock.unix_ms() };
@@ -113,7 +112,6 @@ impl GroupEditHandler {
     pub async fn skip(&self, context: &RequestContext, request: &SkipRecord) -> Result<SkipRecordResponse, Refusal> {
         self.authorizer.require(context, Access::Group(request.group.as_str())).await?;
         self.authorizer.require(context, Access::Subscribe(request.topic.as_str())).await?;
-        self.node.catalog.require_level(FeatureLevel::V12).await?;
 
         // A deposed coordinator could report a record as finished that a reset has brought back.
         let shard = self.router.led_shard_of_existing(&request.group)?;

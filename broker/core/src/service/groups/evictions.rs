@@ -8,7 +8,7 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use busbar_delivery::skip;
 use busbar_machine::{
-    catalog::{Access, Catalog, FeatureLevel, Operation},
+    catalog::{Access, Catalog, Operation},
     group::{Command, Committed, Edit, Group, Outcome, PartitionKey, ReplaceCommit, queue::Queue},
 };
 use busbar_macros::boxed;
@@ -74,7 +74,6 @@ impl EvictionHandler {
     pub async fn evict(&self, context: &RequestContext, request: &EvictMember) -> Result<EvictMemberResponse, Refusal> {
         let name = &request.group;
         self.authorizer.require(context, Access::OnGroup(Operation::AlterConfigs, name.as_str())).await?;
-        self.node.catalog.require_level(FeatureLevel::V13).await?;
         if !DURATIONS.contains(&request.duration) {
             return Err(Refusal::new(Reason::InvalidArgument, "an eviction lasts from a second to a week"));
         }

@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
-    catalog::{Access, FeatureLevel, Operation},
+    catalog::{Access, Operation},
     group::{Command, Outcome, PartitionKey, kafka, queue},
 };
 use busbar_macros::boxed;
@@ -41,7 +41,6 @@ impl ForgetHandler {
     ) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::OnGroup(Operation::Delete, group.as_str())).await?;
         self.authorizer.require(context, Access::Subscribe(topic.as_str())).await?;
-        self.node.catalog.require_level(FeatureLevel::V12).await?;
 
         let shard = self.router.led_shard_of_existing(group)?;
         shard.read_barrier().await?;

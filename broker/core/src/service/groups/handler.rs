@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Access, Catalog, FeatureLevel},
+    catalog::{Access, Catalog},
     group::{Command, CommitEntry, Join, Outcome, PartitionKey, PendingCommand},
 };
 use busbar_proto::{
@@ -152,7 +152,6 @@ impl GroupHandler {
         } = request;
         require_native_name(&group)?;
         if patterns.is_some() {
-            self.node.catalog.require_level(FeatureLevel::V13).await?;
             // A topic that was created before the join must not count as a later one.
             self.authorizer.before_read(ReadWait::WhileLed).await;
         }
@@ -184,9 +183,6 @@ impl GroupHandler {
             seen: seen.ok_or_else(no_leader)?,
         };
 
-        // Older nodes can't store a version. The member joins without one, and joins again after the upgrade.
-        let is_version_pending =
-            !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
         let mut subscription = patterns.or_else(|| reads_replays.then(TopicSelection::default)).map(|patterns| {
             let matcher = Matcher::new(&self.node, self.authorizer.clone(), context.clone(), patterns);
             Subscription::new(self.node.clone(), matcher, join.clone(), version.clone(), reads_replays)
@@ -195,7 +191,7 @@ impl GroupHandler {
             && let Some(command) = subscription.join(&shard)?
         {
             command
-        } else if version.is_empty() || is_version_pending {
+        } else if version.is_empty() {
             Command::Join(join)
         } else {
             Command::JoinAs { join, version: version.clone() }
@@ -221,7 +217,6 @@ impl GroupHandler {
             instance,
             subject,
             has_left: Arc::default(),
-            is_version_pending,
             session_timeout_ms,
             watch,
             subscription,

@@ -34,8 +34,6 @@ pub struct Membership {
     pub(super) subject: Subject,
     /// The member has sent `Leave`, so the end of its session is no crash.
     pub(super) has_left: Arc<AtomicBool>,
-    /// The member names a version, and the feature level was too low to record it.
-    pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
     pub(super) watch: Arc<MemberWatch>,
     /// Only if the member has patterns, or reads replay topics.
@@ -118,11 +116,6 @@ impl Membership {
     pub fn heartbeat(&self) -> Result<(), Refusal> {
         self.check()?;
         self.shard.touch(&self.group, self.member);
-        // A canary rule gives a share of the partitions to the members of one version. A revision above 0 means that
-        // the shard has applied such a rule, so the cluster can store versions by now.
-        if self.is_version_pending && self.shard.read().policies_revision() > 0 {
-            return Err(Refusal::new(Reason::NoLeader, "the cluster now records the member's version: join again"));
-        }
         // Without a quorum there may be a newer leader that has reassigned this member's partitions.
         self.router.require_quorum(&self.shard)
     }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
-    catalog::{Access, FeatureLevel, Topic},
+    catalog::{Access, Topic},
     group::{Command, Edit, PartitionKey, ResetEntry},
 };
 use busbar_macros::boxed;
@@ -57,7 +57,6 @@ impl ReplayHandler {
         self.authorizer.require(context, Access::Publish(topic.as_str())).await?;
         let name = ReplayTopic { origin: topic.as_str(), group: group.as_str() }.name()?;
         self.authorizer.require(context, Access::Publish(name.as_str())).await?;
-        self.node.catalog.require_level(FeatureLevel::V13).await?;
 
         // The origin may have just grown, and a deposed coordinator would miss the group's offsets.
         let shard = self.router.led_shard_of_existing(group)?;

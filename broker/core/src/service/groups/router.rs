@@ -92,13 +92,7 @@ impl ShardRouter {
     /// As [`Self::led_shard`], for a group that must exist. None does until the shards are created.
     pub(crate) fn led_shard_of_existing(&self, name: &GroupName) -> Result<Arc<Shard>, Refusal> {
         self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
-        let shard = self.led_shard(name)?;
-        // An old node could not decode a command with a free-text name. Such a group can be created only after all
-        // nodes are upgraded, so a command for an existing group is safe.
-        if name.is_free_text() && shard.read().group(name).is_none() {
-            return Err(unknown_group(name));
-        }
-        Ok(shard)
+        self.led_shard(name)
     }
 
     /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader. Retries up

@@ -49,7 +49,7 @@ impl Subscription {
         Self { node, matcher, join, version, reads_replays, matched: Topics::new(), is_over_limit: false }
     }
 
-    /// The command with which the member joins; `None` if an ordinary join will do, which every feature level has.
+    /// The command with which the member joins; `None` if an ordinary join will do.
     pub(super) fn join(&mut self, shard: &Shard) -> Result<Option<Command>, Refusal> {
         let node = self.node.clone();
         node.catalog.read(|catalog| {

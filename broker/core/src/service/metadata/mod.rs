@@ -6,7 +6,7 @@ mod watcher;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Catalog, FeatureLevel, Topic, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, Topic, TopicKind};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicSelection, ops, v1};
 use futures::Stream;
@@ -240,7 +240,6 @@ impl MetadataHandler {
         selection: TopicSelection,
     ) -> Result<impl Stream<Item = Result<ops::WatchTopicsResponse, Refusal>> + Send + use<>, Refusal> {
         self.authorizer.admit(&context).await?;
-        self.node.catalog.require_level(FeatureLevel::V13).await?;
         self.wait_for_listener(&context).await;
         // A topic that was created before this call must not count as a later one.
         self.authorizer.before_read(ReadWait::WhileLed).await;

@@ -5,7 +5,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::FeatureLevel;
 use busbar_proto::{
     Reason, Refusal, TopicId,
     policy::{Fault, FaultTarget, PolicyRef, Scope},
@@ -128,8 +127,7 @@ impl<'a> ActiveFault<'a> {
                 let Some(topic) = catalog.topics().by_id(topic) else { continue };
 
                 let scope = Scope::new(topic.name.as_str(), context.caller.principal(), None);
-                let acts_on_kafka_clients = catalog.feature_level() >= FeatureLevel::V5;
-                if acts_on_kafka_clients && scope.is_selected_by(&active.policy) {
+                if scope.is_selected_by(&active.policy) {
                     return Some(Self { node, policy: active.id.clone(), section: section.clone(), remaining });
                 }
             }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Command, FeatureLevel, Outcome, Policies, PolicyAction, PolicyCommand, PolicyOutcome, PolicyVersion,
+    Access, Command, Outcome, Policies, PolicyAction, PolicyCommand, PolicyOutcome, PolicyVersion,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, ops, policy::Policy};
 use tokio::sync::Notify;
@@ -95,11 +95,11 @@ impl PolicyHandler {
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
         let command = match action {
-            Ok(action) => self.command(context, action, options.expected_version).await,
+            Ok(action) => self.command(context, action, options.expected_version),
             Err(refusal) => Err(refusal),
         };
         if options.dry_run {
-            return self.dry_run(command?).await;
+            return self.dry_run(command?);
         }
 
         let submit = async { self.submit(command?).await };
@@ -122,18 +122,12 @@ impl PolicyHandler {
         changes
     }
 
-    pub(crate) async fn command(
+    pub(crate) fn command(
         &self,
         context: &RequestContext,
         action: PolicyAction,
         expected_version: Option<u64>,
     ) -> Result<PolicyCommand, Refusal> {
-        if let PolicyAction::Apply(documents) = &action
-            && let Some(level) = documents.iter().filter_map(document::required_level).max()
-        {
-            self.node.catalog.require_level(level).await?;
-        }
-
         let author = context.caller.principal().to_owned();
         let now_ms = self.node.clock.unix_ms();
         let command = PolicyCommand { number: rand::random(), author, now_ms, expected_version, action };
@@ -153,8 +147,7 @@ impl PolicyHandler {
         }
     }
 
-    async fn dry_run(&self, command: PolicyCommand) -> Result<ops::PolicyChanges, Refusal> {
-        self.node.catalog.require_level(FeatureLevel::V3).await?;
+    fn dry_run(&self, command: PolicyCommand) -> Result<ops::PolicyChanges, Refusal> {
         let (policies, outcome) =
             self.node.catalog.read(|catalog| catalog.policies().after(command, catalog.topics()))?;
         Ok(self.with_warnings(describe(&policies, &outcome)))
@@ -199,7 +192,7 @@ impl PolicyHandler {
         response.node = self.node.id().get();
         response.revision = self.revision();
         response.lists_all_kafka_clients = self.kafka_clients.list(&self.node, &mut response.kafka_clients);
-        response.acts_on_kafka_clients = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
+        response.acts_on_kafka_clients = true;
 
         for ((policy, kind), count) in faults::injected(&self.node) {
             let mut id = ops::PolicyId::default();

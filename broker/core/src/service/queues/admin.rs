@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, FeatureLevel, Operation, TopicKind},
+    catalog::{Access, Operation, TopicKind},
     group::{
         kafka::Client,
         queue::{Call, Change, Description, Reply, Worker},
@@ -19,7 +19,7 @@ use busbar_machine::{
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
 
 use super::{
-    calls, has_level_10,
+    calls,
     letter_target::{check_rights, configure},
 };
 use crate::{
@@ -78,14 +78,12 @@ impl QueueAdmin {
     }
 
     async fn call_creating(&self, group: &GroupName, call: Call) -> Result<Reply, Refusal> {
-        self.node.catalog.require_level(FeatureLevel::V7).await?;
         ShardRouter::new(self.node.clone()).ensure_shards().await?;
         calls::to_shard(&self.node, group, call).await
     }
 
     async fn call_existing(&self, group: &GroupName, call: Call) -> Result<Reply, Refusal> {
-        let has_queues = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V7);
-        if !has_queues || locate(&self.node, group.as_str()).is_err() {
+        if locate(&self.node, group.as_str()).is_err() {
             return Err(Refusal::new(Reason::UnknownGroup, format!("there is no queue '{group}'")));
         }
         calls::to_shard(&self.node, group, call).await
@@ -120,7 +118,6 @@ impl QueueAdmin {
 
         // The worker may have lost the right to a matched topic a moment ago, which is no error.
         if let Some(matched) = matched {
-            self.node.catalog.require_level(FeatureLevel::V13).await?;
             let visible = matched.into_iter().filter(|topic| self.is_visible(context, topic.as_str()));
             topics.get_or_insert_default().extend(visible);
         }
@@ -241,11 +238,6 @@ impl QueueAdmin {
             texts.insert(name, text.map(|text| key.check(&text)).transpose()?);
         }
 
-        // A leader of an earlier release would ignore the grace period. Zero is what such a leader does anyway.
-        if texts.get(settings::OUTAGE_GRACE).and_then(Option::as_deref).is_some_and(|grace_ms| grace_ms != "0") {
-            self.node.catalog.require_level(FeatureLevel::V12).await?;
-        }
-
         if widens_dead_letters(&texts) {
             let topics = self.topics_of(group).await?;
             self.authorize_dead_letters(context, group, &topics, &mut texts).await?;
@@ -258,29 +250,10 @@ impl QueueAdmin {
         self.store(context, group, texts, validate_only).await
     }
 
-    /// Gives a queue the default dead-letter topics for a worker of `topics`, unless it has a setting for them. From
-    /// feature level 10 every leader uses those without a setting.
-    pub async fn default_dead_letters(
-        &self,
-        context: &RequestContext,
-        group: &GroupName,
-        topics: &BTreeSet<TopicName>,
-    ) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::Group(group.as_str())).await?;
-        let is_set = || self.settings(group, |settings| settings.get(DEAD_LETTER_TOPIC).is_some());
-        if has_level_10(&self.node) || is_set() {
-            return Ok(());
-        }
-
-        // This node's catalog may lack a setting that was just made.
-        self.authorizer.catch_up().await?;
-        if is_set() {
-            return Ok(());
-        }
-        let mut texts = [(DEAD_LETTER_TOPIC.to_owned(), Some(DEFAULT_DEAD_LETTER_TOPIC.to_owned()))].into();
-        self.authorize_dead_letters(context, group, topics, &mut texts).await?;
-        let validate_only = false;
-        self.store(context, group, texts, validate_only).await
+    /// Answers a worker that asks for the default dead-letter topics. Leaders use those without a setting, so nothing
+    /// is stored.
+    pub async fn default_dead_letters(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await
     }
 
     /// The topics that a queue reads, if it exists.
@@ -319,14 +292,11 @@ impl QueueAdmin {
         }
         let chooser = Actor { principal: context.caller.principal().into(), roles: context.caller.roles().into() };
         texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| chooser.principal.to_string()));
-        // An older node would leave the roles in place for the next chooser.
-        if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V13) {
-            let is_stored = !setting.is_empty() && !chooser.roles.is_empty();
-            texts.insert(
-                DEAD_LETTER_ROLES.to_owned(),
-                is_stored.then(|| serde_json::json!(context.caller.roles()).to_string()),
-            );
-        }
+        let is_stored = !setting.is_empty() && !chooser.roles.is_empty();
+        texts.insert(
+            DEAD_LETTER_ROLES.to_owned(),
+            is_stored.then(|| serde_json::json!(context.caller.roles()).to_string()),
+        );
 
         for source in topics {
             let source = source.as_str();
@@ -354,7 +324,6 @@ impl QueueAdmin {
         texts: SettingChanges,
         validate_only: bool,
     ) -> Result<(), Refusal> {
-        self.node.catalog.require_level(FeatureLevel::V7).await?;
         if texts.values().any(Option::is_some) {
             self.node.catalog.read(|catalog| catalog.entity_configs().check_room_for(group.as_str()))?;
         }

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use busbar_machine::{
-    catalog::FeatureLevel,
-    group::{
-        PartitionKey,
-        queue::{Call, Reply},
-    },
+use busbar_machine::group::{
+    PartitionKey,
+    queue::{Call, Reply},
 };
 use busbar_macros::boxed;
 use busbar_proto::{GroupId, GroupName, NodeId, Reason, Refusal};
@@ -48,7 +45,6 @@ pub(super) async fn to_leader(node: &LocalNode, group: GroupId, call: Call) -> R
 /// Calls the leader of the queue's shard, and waits for an election.
 #[boxed]
 pub(crate) async fn to_shard(node: &LocalNode, queue: &GroupName, call: Call) -> Result<Reply, Refusal> {
-    node.catalog.require_level(FeatureLevel::V7).await?;
     let is_transient = |refusal: &Refusal| refusal.reason.is_retryable();
     let attempt = || async { to_leader(node, locate(node, queue.as_str())?.1, call.clone()).await };
     match shards::retry(node, ELECTION_WAIT, is_transient, attempt).await {

@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, GroupName, Refusal};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{calls, clock, has_level_10, leader::USE_TIME, reopen};
+use super::{calls, clock, leader::USE_TIME, reopen};
 use crate::{
     cluster::{LocalNode, shards::RETRY_DELAY},
     queue::{Handle, LocalQueue, StateTooLarge, TakenCommit, Version},
@@ -98,15 +98,7 @@ impl Committer {
         let Batch { sent, updates, outcomes, .. } = batch;
         let outcomes = outcomes.into_iter().collect();
 
-        // Nodes below feature level 10 know only `Commit`. The level never falls, so an update that needs level 10 is
-        // never sent that way.
-        let call = if has_level_10(&self.node) {
-            Call::Update { updates, outcomes }
-        } else {
-            Call::Commit { commits: updates.into_iter().map(|update| update.commit).collect(), outcomes }
-        };
-
-        match calls::to_leader(&self.node, shard, call).await {
+        match calls::to_leader(&self.node, shard, Call::Update { updates, outcomes }).await {
             Ok(Reply::Committed(results)) if results.len() == sent.len() => {
                 for (sent, result) in sent.iter().zip(results) {
                     sent.finish(result, now);

@@ -1,5 +1,5 @@
-//! Serves the calls about queues on the node that leads their shard or partition. The caller has checked the feature
-//! level and the client's rights.
+//! Serves the calls about queues on the node that leads their shard or partition. The caller has checked the client's
+//! rights.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
 
-use super::{WorkerKind, calls, clock, has_level_10, leader::IDLE_TIME};
+use super::{WorkerKind, calls, clock, leader::IDLE_TIME};
 use crate::{
     cluster::{
         LocalNode,
@@ -72,16 +72,11 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             require_newest(node, key, term)?;
             propose(node, &*shard_of(node, &group)?, Change::Resume { group, key }).await
         }
-        Call::Commit { commits, outcomes } => {
-            let as_commits =
-                |updates: Vec<QueueUpdate>| Change::Commit(updates.into_iter().map(|it| it.commit).collect());
-            commit(node, commits.into_iter().map(QueueUpdate::from).collect(), outcomes, as_commits).await
-        }
         Call::Update { updates, outcomes } => {
             for QueueUpdate { commit, .. } in updates.iter().filter(|update| update.is_used) {
                 note_request(node, &commit.group, commit.held.key.topic)?;
             }
-            commit(node, updates, outcomes, Change::Update).await
+            commit(node, updates, outcomes).await
         }
         Call::Isolate { group, worker, node: caller, token, duration_ms } => {
             let shard = shard_of(node, &group)?;
@@ -323,12 +318,11 @@ async fn heartbeat(node: &LocalNode, group: GroupName, id: String, worker: Optio
 }
 
 /// Proposes the commits of a node's partitions. An update without a state only checks its claim. All updates are
-/// for one shard, and `change` wraps them in the command that the caller's feature level has.
+/// for one shard.
 async fn commit(
     node: &LocalNode,
     updates: Vec<QueueUpdate>,
     outcomes: Vec<(GroupName, (u64, u64))>,
-    change: fn(Vec<QueueUpdate>) -> Change,
 ) -> Result<Reply, Refusal> {
     let Some(first) = updates.first() else { return Ok(Reply::Committed(Vec::new())) };
     let shard = shard_of(node, &first.commit.group)?;
@@ -347,7 +341,7 @@ async fn commit(
             return Ok(Reply::Committed(updates.iter().map(|update| update.commit.check(&machine)).collect()));
         }
     }
-    propose(node, &shard, change(updates)).await
+    propose(node, &shard, Change::Update(updates)).await
 }
 
 /// Adds the reported deliveries and failures to the failure rate of each queue's canary.
@@ -463,7 +457,7 @@ async fn status(node: &LocalNode, group: &GroupName, key: PartitionKey, offset: 
         handle = Some(slot.handle.clone());
     }
 
-    if !status.is_open && offset < end && has_level_10(node) {
+    if !status.is_open && offset < end {
         node.queues.request_resume(group, key);
     }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, FeatureLevel},
+    catalog::Access,
     group::{
         PartitionKey,
         queue::{Call, Reply},
@@ -176,7 +176,7 @@ impl QueueHandler {
     /// may have taken effect, and the new leases are released.
     ///
     /// # Errors
-    /// The worker may not use the group, or the cluster has no queues yet.
+    /// The worker may not use the group.
     pub async fn exchange(
         &self,
         context: &RequestContext,
@@ -185,7 +185,6 @@ impl QueueHandler {
     ) -> Result<Exchanged, Refusal> {
         let Shared { node, authorizer, .. } = &*self.shared;
         authorizer.require(context, Access::Group(worker.group.as_str())).await?;
-        node.catalog.require_level(FeatureLevel::V7).await?;
 
         let mut request = Request {
             context,

@@ -25,11 +25,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Shared, WorkerKind, calls, clock, dead_letters, has_level_10, letter_target, policies::current_canary, reopen,
-    source_of, turns,
+    Shared, WorkerKind, calls, clock, dead_letters, letter_target, policies::current_canary, reopen, source_of, turns,
 };
 use crate::{
-    cluster::shards::locate,
+    cluster::{floor, shards::locate},
     partition::{Replica, reader::Isolation},
     queue::{
         Batches, Handle, LedPartition, LocalQueue, Memory, OutageReport, QueuePartition, Stage,
@@ -94,6 +93,8 @@ impl Drop for Leader {
 
 /// Opens the partitions that have unfinished records and no worker. Runs until the node stops.
 pub(super) async fn resume_partitions(shared: Arc<Shared>) {
+    // No client is needed to get here, and the cluster's earlier program may not be able to read a leader's commits.
+    floor::wait_reached(&shared.node).await;
     loop {
         for (group, key) in shared.node.queues.next_to_resume().await {
             if let Err(refusal) = resume(&shared, &group, key) {
@@ -190,8 +191,7 @@ impl Leader {
         letter_target::approve(self, &settings);
         letter_target::back_up_earlier_letters(self, &settings);
 
-        let mut partition = QueuePartition::new(&claimed.committed, settings.clone(), rules, &clock);
-        partition.backlog.configure(settings, has_level_10(node));
+        let mut partition = QueuePartition::new(&claimed.committed, settings, rules, &clock);
         partition.backlog.totals = claimed.totals;
         partition.gate.topic = self.handle.key.topic;
         partition.gate.canary = current_canary(node, &self.queue.name, claimed.canary);
@@ -451,7 +451,6 @@ impl Leader {
 
         self.handle.batches.remove_old(now);
         let settings = self.settings();
-        let allows_large_state = has_level_10(node);
 
         let mut state = self.queue.state.lock();
         let has_waiter = state.has_waiter_for(self.handle.key);
@@ -471,7 +470,7 @@ impl Leader {
             return Err(reopen("the queue's key order has changed"));
         }
 
-        partition.backlog.configure(settings, allows_large_state);
+        partition.backlog.configure(settings);
         Ok(())
     }
 

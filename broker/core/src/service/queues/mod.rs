@@ -51,7 +51,6 @@ mod unsent;
 use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
-use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupName, Reason, Refusal, policy::Scope, replay_topic::ReplayTopic};
 
 pub use self::{
@@ -94,11 +93,6 @@ impl Shared {
 /// The topic whose policies, settings and dead letters apply to `topic`. For the queue's replay topic, that is its origin.
 fn source_of<'a>(topic: &'a str, group: &GroupName) -> &'a str {
     ReplayTopic::origin_for(topic, group.as_str()).unwrap_or(topic)
-}
-
-/// Whether the cluster has the commits of feature level 10.
-fn has_level_10(node: &LocalNode) -> bool {
-    node.catalog.read(Catalog::feature_level) >= FeatureLevel::V10
 }
 
 fn clock(node: &LocalNode) -> Clock {

@@ -2,12 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
-    group::{
-        Canary,
-        queue::{Call, CanaryReport, Reply},
-    },
+use busbar_machine::group::{
+    Canary,
+    queue::{Call, CanaryReport, Reply},
 };
 use busbar_proto::{GroupName, Refusal, policy::Scope};
 
@@ -113,15 +110,12 @@ fn survey(node: &Arc<LocalNode>, queue: Arc<LocalQueue>, sources: &RuleSources) 
     let Some(report) = survey_canary(&mut state, section, &clock) else { return };
     drop(state);
 
-    // An older coordinator does not know this call.
-    if node.catalog.read(Catalog::feature_level) >= FeatureLevel::V12 {
-        let caller = node.clone();
-        node.tasks.spawn("report on a queue's canary", async move {
-            if let Err(refusal) = send(&caller, &queue, report).await {
-                tracing::debug!(group = %queue.name, %refusal, "a report on a canary failed; the next one follows");
-            }
-        });
-    }
+    let caller = node.clone();
+    node.tasks.spawn("report on a queue's canary", async move {
+        if let Err(refusal) = send(&caller, &queue, report).await {
+            tracing::debug!(group = %queue.name, %refusal, "a report on a canary failed; the next one follows");
+        }
+    });
 }
 
 /// Reports to the queue's coordinator, which replies with the topics that stable workers read on any node. A canary is

@@ -13,7 +13,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel, Topic},
+    catalog::{Catalog, Topic},
     group::{
         PartitionKey,
         queue::{Call, Reply},
@@ -79,10 +79,6 @@ pub(super) async fn retry(node: &LocalNode, queue: &LocalQueue, handle: &Arc<Han
 
 /// The request for the turn; `None` if the partition has no twin.
 fn request(catalog: &Catalog, group: &GroupName, key: PartitionKey) -> Option<Call> {
-    if catalog.feature_level() < FeatureLevel::V13 {
-        return None;
-    }
-
     let topics = catalog.topics();
     let name = topics.by_id(key.topic)?.name.as_str();
     let origin = ReplayTopic::origin_for(name, group.as_str());

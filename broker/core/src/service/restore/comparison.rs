@@ -7,10 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
-    group::PartitionKey,
-};
+use busbar_machine::{catalog::Catalog, group::PartitionKey};
 use busbar_proto::{
     Offset, PartitionId,
     ops::{self, restored_topic::Status},
@@ -87,7 +84,6 @@ impl Comparison<'_> {
     /// pin for later requests, because a running source deletes the backups that prove the time.
     fn compare_sets(&self, topic: &SourceTopic, plan: &mut PlannedTopic) -> Option<i64> {
         let earlier_pins = self.target.restores().pins(plan.id);
-        let pins_can_store_time = self.target.feature_level() >= FeatureLevel::V12;
         let mut entries: BTreeMap<_, _> =
             plan.report.partitions.drain(..).map(|entry| (entry.partition, entry)).collect();
 
@@ -109,7 +105,7 @@ impl Comparison<'_> {
                 set_until_ms = Some(stored_ms);
             }
 
-            if pins_can_store_time && let Some(pin) = plan.pins.get_mut(&set) {
+            if let Some(pin) = plan.pins.get_mut(&set) {
                 pin.complete_until_ms = set_until_ms;
             }
             topic_until_ms = both_complete_until(topic_until_ms, set_until_ms);

@@ -31,7 +31,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use busbar_machine::catalog::{Access, BucketCommand, Catalog, Command, FeatureLevel, Outcome, Pin, RestoreCommand};
+use busbar_machine::catalog::{Access, BucketCommand, Catalog, Command, Outcome, Pin, RestoreCommand};
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, ops};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
@@ -154,7 +154,6 @@ impl RestoreHandler {
     /// Plans the restore, tries the commands on a copy of the catalog, submits them, and reports what is missing.
     async fn restore(&self, context: &RequestContext, request: &ops::RestoreRequest) -> Result<Report, Refusal> {
         let node = &self.node;
-        node.catalog.require_level(FeatureLevel::V8).await?;
         wait_for_racks(node).await;
         wait_for_disks(node, 0).await;
         self.authorizer.catch_up().await?;
@@ -167,10 +166,9 @@ impl RestoreHandler {
         let source = Source::find(node, request, &target, &mut report).await?;
         let mut topics = topics::plan(node, &source, &target, request, &mut report).await?;
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
-        target.feature_level().require(required_level(&starts, &topics))?;
         let copies: Vec<_> = topics.iter().map(|topic| (topic.report.name.as_str(), topic.local_bytes)).collect();
         node.catalog.storage_quotas.check_copies(&target, &copies)?;
-        let relations = Relations::plan(&source, target.feature_level(), &mut report);
+        let relations = Relations::plan(&source, &mut report);
 
         // Only a restore of all topics adds the source's settings, and only once. A second one would bring back users
         // and rules that were revoked here since.
@@ -295,12 +293,6 @@ fn check_url(node: &LocalNode, url: &str) -> Result<(), Refusal> {
         _ => Some(format!("its URL must have 1 to {URL_BYTES_MAX} bytes")),
     };
     fault.map_or(Ok(()), |fault| Err(Refusal::new(Reason::InvalidArgument, format!("can't open the source: {fault}"))))
-}
-
-/// The feature level that the creation of the topics and their pins need.
-fn required_level(starts: &[Command], topics: &[PlannedTopic]) -> FeatureLevel {
-    let pins = topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins));
-    starts.iter().cloned().chain(pins).map(|command| command.required_level()).max().unwrap_or_default()
 }
 
 /// Splits a topic's pins into commands that fill at most half of the size limit.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel, OffsetPin, RestoredTopic, Topic},
+    catalog::{Catalog, OffsetPin, RestoredTopic, Topic},
     group::{PartitionKey, SavedGroups},
     remote::{Backup, Manifest, RecordEnds},
 };
@@ -100,11 +100,7 @@ impl Planner<'_> {
         for topic in wanted {
             let Some(pins) = pins.remove(&topic.origin.topic) else { continue };
             topic.offset_backups = readable;
-            // Without pins, the newest backups are used. Below level 9 that must do, unless it would skip work.
-            let are_newest_covered = pins.iter().all(|pin| pin.covered.as_ref() == Some(&pin.newest));
-            if self.target.feature_level() >= FeatureLevel::V9 || !are_newest_covered {
-                topic.offset_pins = pins;
-            }
+            topic.offset_pins = pins;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, RelationCommand,
+    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, RelationCommand,
 };
 use busbar_proto::{TopicId, TopicName, replay_topic::ReplayTopic};
 
@@ -35,7 +35,7 @@ pub(super) fn companions_of<'a>(
             names.extend(by_owner.get(name.as_str()).into_iter().flatten().map(|&companion| companion.to_owned()));
         }
 
-        // Any dead-letter topic may have a journal that is not recorded, because older clients record none.
+        // Any dead-letter topic may have a journal that is not recorded, because early releases recorded none.
         let has_dead_letter_name = matches!(DerivedTopic::of(&name), Some(DerivedTopic::DeadLetters { .. }));
         let is_itself_companion = found.contains_key(&name);
         if has_dead_letter_name || is_itself_companion {
@@ -106,15 +106,8 @@ struct TopicRelations {
 }
 
 impl Relations {
-    pub(super) fn plan(source: &Source, level: FeatureLevel, report: &mut Report) -> Self {
+    pub(super) fn plan(source: &Source, report: &mut Report) -> Self {
         let mut planned = Self::default();
-        if level < FeatureLevel::V12 {
-            let warning = "below feature level 12, restored topics forget their earlier ids, so dead-letter replays and \
-                           shadow followers start over";
-            report.warnings.push(warning.to_owned());
-            return planned;
-        }
-
         for topic in &source.topics {
             let name = topic.description.name.to_string();
             let companions = source.catalog.topics().companions().of(topic.id);

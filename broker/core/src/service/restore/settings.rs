@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{
-    Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, FeatureLevel,
-    PolicyAction, PolicyCommand, QueueTexts, Requester, User, UserChange, UserCommand,
+    Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, PolicyAction,
+    PolicyCommand, QueueTexts, Requester, User, UserChange, UserCommand,
 };
 use busbar_proto::{Reason, Refusal};
 
@@ -19,11 +19,7 @@ use super::{Trial, skip};
 use crate::{
     config::Config,
     groups::bans,
-    queue::settings::DEAD_LETTER_ROLES,
-    service::{
-        policies::document::required_level,
-        topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, LEVEL, REPLICAS, TopicDefaults},
-    },
+    service::topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, REPLICAS, TopicDefaults},
 };
 
 /// The rules in one command. They fit with the longest names.
@@ -227,12 +223,7 @@ fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
 fn configs(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
     let mut commands = Vec::new();
     let own = entities(&trial.catalog);
-    for (entity, mut wanted) in entities(theirs) {
-        // An older node would leave the roles in place for the next principal that chooses the dead-letter topic.
-        if trial.catalog.feature_level() < FeatureLevel::V13 {
-            wanted.1.remove(DEAD_LETTER_ROLES);
-        }
-
+    for (entity, wanted) in entities(theirs) {
         match own.get(&entity) {
             Some(own) if *own == wanted => {}
             Some(_) => skip(&mut trial.report, "config", entity_text(&entity), EXISTS),
@@ -277,7 +268,6 @@ fn defaults(node: &Config, trial: &mut Trial, theirs: &Catalog) -> Result<Option
 
 /// The stored form of a default, unless this cluster could create no topic with it.
 fn usable_default(node: &Config, catalog: &Catalog, key: &DefaultKey, text: &str) -> Result<u64, Refusal> {
-    catalog.feature_level().require(LEVEL)?;
     let value = key.encode(node, text)?;
     if key.config == REPLICAS && value > catalog.nodes().iter().filter(|node| !node.draining).count() as u64 {
         return Err(Refusal::new(Reason::FailedPrecondition, format!("this cluster has fewer than {value} nodes")));
@@ -315,8 +305,7 @@ fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
                     expected_version: Some(0),
                     action: PolicyAction::Apply(vec![document.clone()]),
                 });
-                let level = required_level(document).unwrap_or_default();
-                match trial.catalog.feature_level().require(level).and_then(|()| trial.apply(&command)) {
+                match trial.apply(&command) {
                     Ok(()) => commands.push(command),
                     Err(refusal) => skip(&mut trial.report, "policy", &document.name, refusal.message),
                 }
@@ -330,24 +319,7 @@ fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        groups::bans::{Ban, Subject},
-        service::policies::document,
-    };
-
-    #[test]
-    fn a_policy_is_skipped_below_the_feature_level_of_its_keys() {
-        let documents = document::read(b"name: team\ntopics: [a.*]\nstorage_quota: {topics: 2}").unwrap();
-        let action = PolicyAction::Apply(documents);
-        let command = PolicyCommand { number: 1, author: "a".to_owned(), now_ms: 1, expected_version: None, action };
-        let mut theirs = Catalog::new();
-        assert!(theirs.apply(Command::Policies(command)).into_result().is_ok());
-
-        let mut trial = Trial { catalog: Catalog::new(), report: super::super::Report::default() };
-        assert!(policies(&mut trial, &theirs).is_empty());
-        let skipped = format!("{:?}", trial.report.skipped);
-        assert!(skipped.contains("needs feature level 13"), "{skipped}");
-    }
+    use crate::groups::bans::{Ban, Subject};
 
     #[test]
     fn a_ban_is_no_config_to_restore() {

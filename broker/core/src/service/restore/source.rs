@@ -250,8 +250,7 @@ fn find_deleted(node: &LocalNode, catalog: &Catalog, name: &str) -> Result<Topic
     match found[..] {
         [(id, _)] => Ok(id),
         [] => Err(ErrorCode::NotFound.refusal(format!(
-            "no deleted topic '{shown}' can be restored: that needs remote storage and feature level 9, and ends {} \
-             after the deletion",
+            "no deleted topic '{shown}' can be restored: that needs remote storage, and ends {} after the deletion",
             humantime::format_duration(restorable_time(node))
         ))),
         _ => {

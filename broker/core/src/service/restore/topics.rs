@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use busbar_machine::{
     catalog::{
-        Catalog, Command, FeatureLevel, ObjectCheck, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RemoteConfig,
-        RestoreCommand, RestoredTopic, Topic, TopicConfig,
+        Catalog, Command, ObjectCheck, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RemoteConfig, RestoreCommand,
+        RestoredTopic, Topic, TopicConfig,
     },
     group::PartitionKey,
 };
@@ -178,10 +178,8 @@ pub(super) async fn plan(
         planner.plan(&mut wanted, report).await.map_err(|outage| refusal(&outage))?;
     }
 
-    if target.feature_level() >= FeatureLevel::V11 {
-        for topic in &mut planned {
-            topic.keep_findings(&report.warnings[first_offset_warning..]);
-        }
+    for topic in &mut planned {
+        topic.keep_findings(&report.warnings[first_offset_warning..]);
     }
     Comparison { source, ends: &ends, target, request }.judge(&mut planned, report);
 

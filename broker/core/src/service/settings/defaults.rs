@@ -14,7 +14,7 @@ use super::{
 use crate::service::{
     entity_configs::ValueChanges,
     topic_configs::{
-        defaults::{ALL_BROKERS, DEFAULT_KEYS, LEVEL, REPLICAS, TopicDefaults},
+        defaults::{ALL_BROKERS, DEFAULT_KEYS, REPLICAS, TopicDefaults},
         keys,
     },
 };
@@ -79,7 +79,6 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &DefaultsSpec) -> Result<(
         return Ok(());
     }
 
-    plan.catalog.feature_level().require(LEVEL)?;
     let mut values = ValueChanges::new();
     for key in DEFAULT_KEYS {
         let Some(edit) = edits.get(key.config) else { continue };

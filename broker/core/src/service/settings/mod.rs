@@ -189,7 +189,7 @@ pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportS
         topics: Some(topics::export(broker.config(), &catalog, &mut notes)),
         queues: Some(queues::export(&catalog)),
         rules: Some(rules::export(&catalog, |subject| !subject.is_role())),
-        // A cluster that has no use for roles exports a file that earlier releases can read.
+        // A cluster that has no use for roles exports no empty section for them.
         roles: (catalog.acls().has_roles() || broker.authorizer.reads_roles())
             .then(|| rules::export(&catalog, |subject| subject.is_role())),
         kafka_acls: Some(rules::export_kafka(&catalog)),

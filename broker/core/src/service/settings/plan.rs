@@ -18,8 +18,8 @@ use super::{
     policies, queues, rules, topics,
 };
 use crate::{
-    cluster::{placement::reaches_level, storage_quotas::with_context},
-    service::{Broker, RequestContext, entity_configs::ValueChanges, queues::SettingChanges, topic_configs},
+    cluster::storage_quotas::with_context,
+    service::{Broker, RequestContext, entity_configs::ValueChanges, queues::SettingChanges},
 };
 
 /// One call of a handler.
@@ -65,8 +65,6 @@ impl<'a> Plan<'a> {
         prunes: bool,
     ) -> Result<Self, Refusal> {
         topics::wait_for_nodes(broker, file).await?;
-        // A new cluster is about to reach its level. In an older one, each step checks the level that it needs.
-        reaches_level(broker.node(), topic_configs::defaults::LEVEL).await;
         broker.topics.confirm_catalog().await?;
 
         let catalog = broker.catalog().read(Catalog::clone);

@@ -109,6 +109,6 @@ fn change(name: &str, before: Option<&Policy>, after: Option<&Policy>) -> Settin
 }
 
 async fn rehearse(plan: &mut Plan<'_>, action: PolicyAction) -> Result<(), Refusal> {
-    let command = plan.broker.policies.command(plan.context, action, None).await?;
+    let command = plan.broker.policies.command(plan.context, action, None)?;
     plan.rehearse(Command::Policies(command)).await
 }

@@ -19,7 +19,7 @@ use crate::{
 
 /// The words for no dead-letter topic. Helm and other tools of YAML 1.1 turn the first into the second.
 const OFF: [&str; 2] = ["off", "false"];
-/// Words that look like a switch, but that release 0.4.0 reads as the name of a dead-letter topic.
+/// Words that look like a switch, but that are read as the name of a dead-letter topic.
 const SWITCH_LIKE: [&str; 9] = ["no", "n", "none", "disabled", "yes", "y", "on", "true", "enabled"];
 
 mapping! {

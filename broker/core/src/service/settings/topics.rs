@@ -9,8 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, NewTopic, ReplicaChange, Topic,
-    TopicConfig, TopicKind,
+    Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
@@ -68,7 +67,7 @@ impl TopicSpec {
     /// All the settings of a [resolved](Catalog::resolved) topic.
     fn of(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
         let config = &topic.config;
-        let mut others = other_configs(&TopicConfigs::of(node, catalog.feature_level(), topic));
+        let mut others = other_configs(&TopicConfigs::of(node, topic));
         others.extend(config.keeps_last_record.map(|keeps| (keys::KEEP_LAST_RECORD.to_owned(), keeps.to_string())));
         Self {
             partitions: Some(topic.partition_count()),
@@ -172,7 +171,7 @@ fn export_topic(node: &Config, catalog: &Catalog, topic: &Topic, notes: &mut Vec
         notes.push(format!("topic {}: the file has the {key} in force, not the stored one: {cause}", topic.name));
     };
 
-    let configs = TopicConfigs::of(node, catalog.feature_level(), &catalog.resolved(topic));
+    let configs = TopicConfigs::of(node, &catalog.resolved(topic));
     for (key, _) in configs.unhonoured() {
         spec.configs.get_or_insert_default().0.insert(key.name.to_owned(), configs.default_of(key));
         note(key.name, key.note);
@@ -261,7 +260,7 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
     }
 
     let base = TopicConfig { replicas, durability: spec.durability.unwrap_or_default(), ..TopicConfig::default() };
-    let mut configs = TopicConfigs::new(broker.config(), plan.catalog.feature_level(), base);
+    let mut configs = TopicConfigs::new(broker.config(), base);
     spec.to_configs()?.iter().try_for_each(|(name, value)| configs.set(name, value))?;
     defaults.fill(name.as_str(), &mut configs, &[])?;
     let wanted = NewTopic {
@@ -313,7 +312,7 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
     let changed = plan_configs(plan, subject, &resized, spec)?;
 
     // A config such as `min.insync.replicas` may promise more than that number of replicas can keep.
-    for (_, refusal) in TopicConfigs::of(plan.broker.config(), plan.catalog.feature_level(), &changed).unhonoured() {
+    for (_, refusal) in TopicConfigs::of(plan.broker.config(), &changed).unhonoured() {
         if replicas != current {
             return Err(within(&format!("with {replicas} replicas"))(refusal));
         }
@@ -335,14 +334,13 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
 fn can_finish_raise(catalog: &Catalog, topic: &Topic) -> bool {
     let replicas = catalog.replicas_of(topic);
     let is_uneven = catalog.placement().sets_of(topic).any(|set| set.planned_replicas() < replicas);
-    is_uneven && replicas > topic.config.replicas && catalog.feature_level() >= FeatureLevel::V11
+    is_uneven && replicas > topic.config.replicas
 }
 
 /// Returns the topic with the file's settings and configs.
 fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<Topic, Refusal> {
     let node = plan.broker.config();
-    let level = plan.catalog.feature_level();
-    let mut configs = TopicConfigs::of(node, level, topic);
+    let mut configs = TopicConfigs::of(node, topic);
     for (name, edit) in plan.edits(subject, &other_configs(&configs), &spec.to_configs()?) {
         match edit {
             Some(value) => configs.set(&name, &value)?,
@@ -354,7 +352,7 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     let before = TopicSpec::of(node, &plan.catalog, topic);
     let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &plan.catalog, &changed)));
     if !change.differences.is_empty() {
-        plan.catalog.topics().check_reconfiguration(topic, &changed.config, &changed.properties, level)?;
+        plan.catalog.check_reconfiguration(topic, &changed.config, &changed.properties)?;
         change.loss = loss(node, &topic.config, &changed.config);
         change.notes.extend(ignored_note(&configs));
         plan.push(Action::ConfigureTopic(Box::new(changed.clone())), change);
@@ -363,8 +361,6 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
 }
 
 async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitions: u32) -> Result<(), Refusal> {
-    // Called only for its error: below feature level 12, new partitions may get fewer replicas than the others have.
-    plan.catalog.change_before_growth(topic.id, rand::random())?;
     plan.broker.topics.check_new_partitions(topic, Growth { partitions, ..Growth::default() }).await?;
     let expansion = Expansion { topic: topic.name.as_str(), partitions };
     plan.broker.catalog().storage_quotas.check(&plan.catalog, expansion)?;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::{Catalog, DerivedTopic, Entity, EntityConfigs, FeatureLevel, MAX_BATCH_BYTES_MIN};
+use busbar_machine::catalog::{Catalog, DerivedTopic, Entity, EntityConfigs, MAX_BATCH_BYTES_MIN};
 use busbar_proto::{Reason, Refusal, limits};
 
 use super::{
@@ -22,8 +22,6 @@ use crate::{config::Config, queue::settings::is_chosen_for_dead_letters, service
 pub const REPLICAS: &str = "replicas";
 /// Where the defaults are stored.
 pub const ALL_BROKERS: Entity = Entity::Broker(String::new());
-/// A node of a lower level would create topics without the defaults.
-pub(crate) const LEVEL: FeatureLevel = FeatureLevel::V11;
 
 /// One default.
 pub struct DefaultKey {
@@ -67,7 +65,7 @@ impl DefaultKey {
             _ => i64::MAX,
         };
         match (self.config, number) {
-            (REMOTE_STORAGE, 1) => remote::check_available(node, LEVEL).map(|()| 1),
+            (REMOTE_STORAGE, 1) => remote::check_available(node).map(|()| 1),
             // To Busbar's flags 0 is forever, and to Kafka no time at all.
             (RETENTION_MS | RETENTION_BYTES, 0) => Err(invalid("above 0, or -1 for no limit".to_owned())),
             _ if number > max => Err(invalid(format!("at most {max}"))),

@@ -1,9 +1,8 @@
 //! The configs of remote storage. Pure.
 //!
-//! Invariant: while a topic has no remote storage, these configs are stored without effect, as in Kafka and in release
-//! 0.2.0, and need no feature level.
+//! Invariant: while a topic has no remote storage, these configs are stored without effect, as in Kafka.
 
-use busbar_machine::catalog::{FeatureLevel, Properties, RemoteConfig, TopicConfig};
+use busbar_machine::catalog::{Properties, RemoteConfig, TopicConfig};
 use busbar_proto::{Reason, Refusal};
 
 use super::keys::{
@@ -40,7 +39,7 @@ pub(super) fn settings(configs: &Properties, base: RemoteConfig) -> RemoteConfig
 /// Checks the change from the configs `before` to those `after`, which amount to `settings`. What has not changed is
 /// not checked: the native API may have lowered the retention, and this node may lack the bucket.
 pub(super) fn check(
-    (node, level): (&Config, FeatureLevel),
+    node: &Config,
     (before, after): (&Properties, &Properties),
     settings: &TopicConfig,
 ) -> Result<(), Refusal> {
@@ -50,7 +49,7 @@ pub(super) fn check(
 
     let is_new = !is_enabled(before);
     if is_new {
-        check_available(node, level)?;
+        check_available(node)?;
     }
 
     let is_changed = |name| is_new || before.get(name) != after.get(name);
@@ -81,16 +80,11 @@ pub(super) fn check(
 }
 
 /// Checks that remote storage can be turned on.
-pub(super) fn check_available(node: &Config, level: FeatureLevel) -> Result<(), Refusal> {
-    let unavailable =
-        |cause: &str| Refusal::new(Reason::FailedPrecondition, format!("remote storage can't be turned on: {cause}"));
-
-    // Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
-    if level >= FeatureLevel::V3 {
-        level.require(FeatureLevel::V8).map_err(|refusal| unavailable(&refusal.message))?;
-    }
+pub(super) fn check_available(node: &Config) -> Result<(), Refusal> {
     if node.remote.url.is_none() {
-        return Err(unavailable("this node has no bucket. Set the same remote.url on all nodes"));
+        let message =
+            "remote storage can't be turned on: this node has no bucket. Set the same remote.url on all nodes";
+        return Err(Refusal::new(Reason::FailedPrecondition, message));
     }
     Ok(())
 }
@@ -107,15 +101,15 @@ mod tests {
         node
     }
 
-    fn change(node: &Config, level: FeatureLevel, base: TopicConfig, text: &str) -> Result<TopicConfig, String> {
-        let mut configs = TopicConfigs::new(node, level, base);
+    fn change(node: &Config, base: TopicConfig, text: &str) -> Result<TopicConfig, String> {
+        let mut configs = TopicConfigs::new(node, base);
         let mut pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
         let set = pairs.try_for_each(|(name, value)| configs.set(name, value));
         set.and_then(|()| configs.checked_settings()).map_err(|refusal| refusal.message)
     }
 
     fn create(text: &str) -> Result<TopicConfig, String> {
-        change(&node(), FeatureLevel::V8, TopicConfig::default(), &format!("{ON} {text}"))
+        change(&node(), TopicConfig::default(), &format!("{ON} {text}"))
     }
 
     #[test]
@@ -129,7 +123,7 @@ mod tests {
             ..RemoteConfig::default()
         };
         assert_eq!(created.remote, want);
-        assert_eq!(change(&node(), FeatureLevel::V8, created, ""), Ok(created));
+        assert_eq!(change(&node(), created, ""), Ok(created));
         let unlimited = create("local.retention.ms=-1 local.retention.bytes=-2").unwrap();
         assert_eq!(unlimited.remote, RemoteConfig { is_enabled: true, ..RemoteConfig::default() });
         assert!(create("busbar.upload.within.ms=99").is_err());
@@ -152,20 +146,18 @@ mod tests {
     }
 
     #[test]
-    fn it_needs_a_bucket_and_the_feature_level() {
-        let refused = |node: &Config, level| change(node, level, TopicConfig::default(), ON).unwrap_err();
-        assert!(refused(&Config::default(), FeatureLevel::V8).contains("remote.url"));
-        assert!(refused(&node(), FeatureLevel::V7).contains("feature level 8"));
+    fn it_needs_a_bucket() {
+        assert!(change(&Config::default(), TopicConfig::default(), ON).unwrap_err().contains("remote.url"));
     }
 
     #[test]
     fn without_remote_storage_its_configs_are_only_stored() {
         let node = Config::default();
-        let mut configs = TopicConfigs::new(&node, FeatureLevel::V4, TopicConfig::default());
+        let mut configs = TopicConfigs::new(&node, TopicConfig::default());
         for (name, value) in [(RETENTION_MS, "5"), (LOCAL_RETENTION_MS, "6"), (REMOTE_STORAGE, "false")] {
             configs.set(name, value).unwrap();
         }
-        assert_eq!(configs.checked_settings().unwrap().remote, Default::default());
+        assert_eq!(configs.checked_settings().unwrap().remote, RemoteConfig::default());
         assert_eq!(configs.ignored().as_deref(), Some(LOCAL_RETENTION_MS));
     }
 
@@ -174,7 +166,7 @@ mod tests {
         let mut base = create("local.retention.ms=6").unwrap();
         base.retention_ms = Some(5);
         base.remote.expires_from_ms = Some(7);
-        let changed = change(&Config::default(), FeatureLevel::V8, base, "max.message.bytes=2000");
+        let changed = change(&Config::default(), base, "max.message.bytes=2000");
         assert_eq!(changed, Ok(TopicConfig { max_batch_bytes: 2000, ..base }));
     }
 }

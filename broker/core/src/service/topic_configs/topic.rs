@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{
-    ALL_REPLICAS, Cleanup, Durability, FeatureLevel, MATCH_PATTERNS, Properties, TimeConfig, Topic, TopicConfig,
-    is_replica_list, shorten_replica_lists,
+    ALL_REPLICAS, Cleanup, Durability, Properties, TimeConfig, Topic, TopicConfig, is_replica_list,
+    shorten_replica_lists,
 };
 use busbar_proto::{Reason, Refusal, limits};
 
@@ -35,7 +35,6 @@ const LIST_BYTES_MAX: usize = 64 << 10;
 /// The configs that are set for one topic.
 pub struct TopicConfigs<'a> {
     node: &'a Config,
-    level: FeatureLevel,
     /// Supplies the replica count and the durability, which no config changes.
     base: TopicConfig,
     overrides: Properties,
@@ -45,24 +44,24 @@ pub struct TopicConfigs<'a> {
 
 impl<'a> TopicConfigs<'a> {
     /// The configs of a new topic.
-    pub fn new(node: &'a Config, level: FeatureLevel, config: TopicConfig) -> Self {
-        Self::agreeing(node, level, config, Properties::new())
+    pub fn new(node: &'a Config, config: TopicConfig) -> Self {
+        Self::agreeing(node, config, Properties::new())
     }
 
-    pub fn of(node: &'a Config, level: FeatureLevel, topic: &Topic) -> Self {
-        Self::agreeing(node, level, topic.config, topic.properties.clone())
+    pub fn of(node: &'a Config, topic: &Topic) -> Self {
+        Self::agreeing(node, topic.config, topic.properties.clone())
     }
 
     /// Makes the stored `overrides` agree with the settings in `base`, which the native API may have changed since. An
     /// override keeps its text if it amounts to the actual setting, and is otherwise replaced or removed.
-    fn agreeing(node: &'a Config, level: FeatureLevel, base: TopicConfig, mut overrides: Properties) -> Self {
+    fn agreeing(node: &'a Config, base: TopicConfig, mut overrides: Properties) -> Self {
         // An empty policy deletes nothing, so it no longer holds once the native API has set a retention.
         let has_retention = base.retention_bytes.is_some() || base.retention_ms.is_some();
         if has_retention && overrides.get(CLEANUP_POLICY).is_some_and(|policy| policy.is_empty()) {
             overrides.remove(CLEANUP_POLICY);
         }
 
-        let mut configs = Self { node, level, base, overrides, unchanged: Properties::new() };
+        let mut configs = Self { node, base, overrides, unchanged: Properties::new() };
         // Different texts can mean the same. So turn the overrides into settings, and compare the canonical texts of
         // those with the canonical texts of `base`. Both lists have the same names in the same order.
         let implied_by_overrides = as_configs(&configs.settings().unwrap_or_default());
@@ -130,7 +129,7 @@ impl<'a> TopicConfigs<'a> {
 
         self.check_honoured(key, &value)?;
         self.overrides.insert(name.to_owned(), value);
-        if !Topic::has_room_for(&self.overrides, self.level) {
+        if !Topic::has_room_for(&self.overrides) {
             shorten_replica_lists(&mut self.overrides);
         }
         Ok(())
@@ -140,7 +139,8 @@ impl<'a> TopicConfigs<'a> {
     pub fn cap_warning(&self) -> Option<String> {
         let value = self.overrides.get(MAX_MESSAGE_BYTES).filter(|value| exceeds_batch_cap(value))?;
         let is_changed = self.unchanged.get(MAX_MESSAGE_BYTES) != Some(value);
-        is_changed.then(|| format!("{MAX_MESSAGE_BYTES} is {value}, and is capped at {}", self.batch_bytes_max()))
+        is_changed
+            .then(|| format!("{MAX_MESSAGE_BYTES} is {value}, and is capped at {}", limits::LARGE_BATCH_BYTES_MAX))
     }
 
     fn check_honoured(&self, key: &Key, value: &str) -> Result<(), Refusal> {
@@ -199,14 +199,7 @@ impl<'a> TopicConfigs<'a> {
     /// The settings that the configs amount to, if the changes are allowed.
     pub fn checked_settings(&self) -> Result<TopicConfig, Refusal> {
         let settings = self.settings()?;
-        // Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
-        if self.overrides.contains_key(MATCH_PATTERNS)
-            && !self.unchanged.contains_key(MATCH_PATTERNS)
-            && self.level >= FeatureLevel::V3
-        {
-            self.level.require(FeatureLevel::V13)?;
-        }
-        remote::check((self.node, self.level), (&self.unchanged, &self.overrides), &settings)?;
+        remote::check(self.node, (&self.unchanged, &self.overrides), &settings)?;
         Ok(settings)
     }
 
@@ -218,7 +211,7 @@ impl<'a> TopicConfigs<'a> {
         // As in Kafka, retention may be set on a topic that does not delete, and has no effect there.
         let retention = |name| if deletes { self.number(name).map(|limit| limit.max(1)) } else { None };
         let max_batch_bytes = match self.number(MAX_MESSAGE_BYTES) {
-            Some(bytes) => bytes.clamp(1, self.batch_bytes_max().into()) as u32,
+            Some(bytes) => bytes.clamp(1, limits::LARGE_BATCH_BYTES_MAX.into()) as u32,
             None => limits::BATCH_BYTES_DEFAULT,
         };
         let keeps_last_record = self.overrides.get(KEEP_LAST_RECORD).map(|value| value == "true");
@@ -250,23 +243,13 @@ impl<'a> TopicConfigs<'a> {
             timestamp_before_max_ms: finite(TIMESTAMP_BEFORE_MAX_MS).or(difference_max_ms),
             timestamp_after_max_ms: finite(TIMESTAMP_AFTER_MAX_MS).or(difference_max_ms),
             min_compaction_lag_ms: self.number(MIN_COMPACTION_LAG_MS).filter(|&ms| ms > 0),
-            max_compaction_lag_ms: if self.defers() { None } else { finite(MAX_COMPACTION_LAG_MS) },
+            max_compaction_lag_ms: finite(MAX_COMPACTION_LAG_MS),
         }
     }
 
     /// The number in an override. `None` if it is not set, or is negative, which means no limit.
     fn number(&self, name: &str) -> Option<u64> {
         self.overrides.get(name)?.parse().ok()
-    }
-
-    /// Whether a large batch limit and a maximum compaction lag are only stored, as release 0.2.0 does. The catalog
-    /// applies them at level 5. Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
-    fn defers(&self) -> bool {
-        (FeatureLevel::V3..FeatureLevel::V5).contains(&self.level)
-    }
-
-    fn batch_bytes_max(&self) -> u32 {
-        if self.defers() { limits::BATCH_BYTES_MAX } else { limits::LARGE_BATCH_BYTES_MAX }
     }
 
     pub fn has_no_effect(&self, key: &Key) -> bool {
@@ -276,8 +259,7 @@ impl<'a> TopicConfigs<'a> {
     /// The names of the configs whose values are not in force, as a list.
     pub fn ignored(&self) -> Option<String> {
         let is_ignored = |key: &Key, value: &str| match key.name {
-            MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > self.batch_bytes_max()),
-            MAX_COMPACTION_LAG_MS => self.defers() && value != key.default(self.node, &self.base),
+            MAX_MESSAGE_BYTES => exceeds_batch_cap(value),
             _ => self.has_no_effect(key) && value != key.default(self.node, &self.base),
         };
         let ignored = KEYS.iter().filter(|key| self.overrides.get(key.name).is_some_and(|it| is_ignored(key, it)));
@@ -361,18 +343,15 @@ mod tests {
     use super::*;
 
     /// The settings and the ignored names. Also checks that the configs are shown again as they were set.
-    fn set(level: FeatureLevel, text: &str) -> Result<(TopicConfig, Option<String>), Refusal> {
+    fn set(text: &str) -> Result<(TopicConfig, Option<String>), Refusal> {
         let node = Config::default();
-        let mut configs = TopicConfigs::new(&node, level, TopicConfig::default());
+        let mut configs = TopicConfigs::new(&node, TopicConfig::default());
         text.split(' ')
             .filter_map(|pair| pair.split_once('='))
             .try_for_each(|(name, value)| configs.set(name, value))?;
         let settings = configs.settings()?;
-        assert_eq!(
-            TopicConfigs::agreeing(&node, level, settings, configs.overrides.clone()).overrides,
-            configs.overrides
-        );
-        assert_eq!(TopicConfigs::new(&node, level, settings).settings(), Ok(settings));
+        assert_eq!(TopicConfigs::agreeing(&node, settings, configs.overrides.clone()).overrides, configs.overrides);
+        assert_eq!(TopicConfigs::new(&node, settings).settings(), Ok(settings));
         Ok((settings, configs.ignored()))
     }
 
@@ -388,15 +367,15 @@ mod tests {
             min_compaction_lag_ms: Some(3),
             max_compaction_lag_ms: Some(4),
         };
-        assert_eq!(set(FeatureLevel::V5, text), Ok((TopicConfig { times, ..TopicConfig::default() }, None)));
-        assert!(set(FeatureLevel::V5, "min.compaction.lag.ms=5 max.compaction.lag.ms=4").is_err());
+        assert_eq!(set(text), Ok((TopicConfig { times, ..TopicConfig::default() }, None)));
+        assert!(set("min.compaction.lag.ms=5 max.compaction.lag.ms=4").is_err());
     }
 
     #[test]
     fn the_configs_of_kafka_2_and_3_are_accepted() {
         let text = "message.format.version=2.8-IV1 message.downconversion.enable=true \
                     message.timestamp.difference.max.ms=5 message.timestamp.after.max.ms=2";
-        let (config, ignored) = set(FeatureLevel::V5, text).unwrap();
+        let (config, ignored) = set(text).unwrap();
 
         assert_eq!(config.times.timestamp_before_max_ms, Some(5));
         assert_eq!(config.times.timestamp_after_max_ms, Some(2));
@@ -406,33 +385,19 @@ mod tests {
     #[test]
     fn a_batch_limit_is_kept_or_refused() {
         for (bytes, want) in [(0, Some(1)), (100, Some(100)), (64 << 20, Some(64 << 20)), ((64 << 20) + 1, None)] {
-            let settings = set(FeatureLevel::V5, &format!("max.message.bytes={bytes}"));
+            let settings = set(&format!("max.message.bytes={bytes}"));
             assert_eq!(settings.ok().map(|(config, _)| config.max_batch_bytes), want);
         }
-    }
-
-    #[test]
-    fn what_release_0_2_accepts_needs_no_higher_level() {
-        let text = "max.message.bytes=10000000 max.compaction.lag.ms=4 min.compaction.lag.ms=0 \
-                    message.timestamp.type=CreateTime message.timestamp.after.max.ms=9223372036854775807";
-        let (config, ignored) = set(FeatureLevel::V4, text).unwrap();
-        assert_eq!(ignored.as_deref(), Some("max.compaction.lag.ms,max.message.bytes"));
     }
 
     #[test]
     fn lists_of_throttled_replicas_always_fit() {
         let names = ["leader", "follower"].map(|side| format!("{side}.replication.throttled.replicas"));
         let node = Config::default();
-        // With 185 and with 5,000 partitions each list fits, but not both.
-        for (level, partitions, is_kept) in [
-            (FeatureLevel::V10, 20, true),
-            (FeatureLevel::V10, 185, false),
-            (FeatureLevel::V11, 3000, true),
-            (FeatureLevel::V11, 5000, false),
-            (FeatureLevel::V11, 10_000, false),
-        ] {
+        // With 5,000 partitions each list fits, but not both.
+        for (partitions, is_kept) in [(3000, true), (5000, false), (10_000, false)] {
             let list = (0..partitions).map(|partition| format!("{partition}:1")).collect::<Vec<_>>().join(",");
-            let mut configs = TopicConfigs::new(&node, level, TopicConfig::default());
+            let mut configs = TopicConfigs::new(&node, TopicConfig::default());
             configs.set(&names[0], &list).unwrap();
             configs.edit_list(&names[1], &list, true).unwrap();
             configs.edit_list(&names[1], "0:1", true).unwrap();
@@ -444,6 +409,6 @@ mod tests {
 
     #[test]
     fn an_empty_cleanup_policy_keeps_everything() {
-        assert_eq!(set(FeatureLevel::V5, "cleanup.policy= retention.ms=5"), Ok((TopicConfig::default(), None)));
+        assert_eq!(set("cleanup.policy= retention.ms=5"), Ok((TopicConfig::default(), None)));
     }
 }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
-    catalog::{Access, Catalog, FeatureLevel, Operation, PrincipalTag},
+    catalog::{Access, Operation, PrincipalTag},
     group::PartitionKey,
     transaction::{
         Change, Description, Ended, Enlist, InitProducer, Outcome, Participant, Producer, Query, Reply, TransactionRef,
@@ -44,7 +44,6 @@ impl TransactionHandler {
     /// The node that coordinates an id, even an invalid one. Creates the shards if there are none.
     pub async fn find_coordinator(&self, context: &RequestContext, id: &str) -> Result<NodeId, Refusal> {
         self.authorizer.require(context, Access::DescribeTransaction(id)).await?;
-        self.node.catalog.require_level(FeatureLevel::V6).await?;
         self.router.find_leader(id).await
     }
 
@@ -97,7 +96,6 @@ impl TransactionHandler {
             return Err(ErrorCode::InvalidTransactionTimeout.refusal(message));
         }
 
-        self.node.catalog.require_level(FeatureLevel::V6).await?;
         self.router.ensure_shards().await?;
         match self.change(id, Change::Init { id: id.clone(), init }).await? {
             Reply::Initialized(producer) => Ok(producer),
@@ -226,10 +224,6 @@ impl TransactionHandler {
     #[boxed]
     pub async fn list(&self, context: &RequestContext, unfinished_only: bool) -> Result<Vec<Description>, Refusal> {
         self.authorizer.admit(context).await?;
-        if self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V6 {
-            return Ok(Vec::new());
-        }
-
         let query = if unfinished_only { Query::Unfinished } else { Query::All };
         let shards = shard_groups(&self.node).into_iter();
         let calls: Vec<_> = shards.map(|(shard, _)| transactions::describe(&self.node, shard, query.clone())).collect();

@@ -13,7 +13,7 @@ use busbar_kafka::{
         delete_topics::{DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
     },
 };
-use busbar_machine::catalog::{Access, FeatureLevel, Growth, NewTopic, Operation, Topic, TopicConfig};
+use busbar_machine::catalog::{Access, Growth, NewTopic, Operation, Topic, TopicConfig};
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, limits};
 
 use super::{Failure, check_described, configs, distinct, error_fields, for_each, nodes};
@@ -70,7 +70,7 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     let replicas = if wanted.config.replicas > 0 { wanted.config.replicas } else { topics.default_replicas() };
 
     let base = TopicConfig { replicas, ..TopicConfig::default() };
-    let mut configs = TopicConfigs::new(call.broker.config(), topics.feature_level(), base);
+    let mut configs = TopicConfigs::new(call.broker.config(), base);
     let entries = topic.configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref()));
     let invalid_config = |refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal);
     configs.replace(entries).map_err(invalid_config)?;
@@ -185,10 +185,7 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
 
     let assignments = wanted.assignments.iter().flatten().map(|assignment| nodes(&assignment.broker_ids)).collect();
     let growth = Growth { partitions, assignments, raft_groups: None };
-    // A compacted topic can grow only from feature level 5.
-    let is_too_early =
-        topic.config.cleanup.compacts() && call.broker.catalog().read(|it| it.feature_level()) < FeatureLevel::V5;
-    let invalid = if is_too_early { ErrorCode::POLICY_VIOLATION } else { invalid_replicas_code(&growth.assignments) };
+    let invalid = invalid_replicas_code(&growth.assignments);
 
     let grown = if validate_only {
         topics.check_growth(&topic, growth).await

@@ -19,7 +19,7 @@ use busbar_kafka::{
     messages::{FindCoordinatorRequest, FindCoordinatorResponse, find_coordinator::Coordinator},
 };
 use busbar_machine::group::kafka::{Client, KafkaError};
-use busbar_proto::{Reason, Refusal};
+use busbar_proto::Refusal;
 
 pub(super) use self::{
     admin::{authorized_operations, consumer_group_describe, delete_groups, describe_groups, list_groups},
@@ -107,14 +107,8 @@ async fn coordinator_node(call: &Call, key_type: i8, key: &str) -> Result<KafkaN
 }
 
 fn lookup_error(refusal: Refusal, resource: Resource) -> (ErrorCode, String) {
-    let code = if refusal.denies_access() {
-        errors::code(&refusal, resource)
-    } else if refusal.reason == Reason::FailedPrecondition && resource == Resource::Transaction {
-        // The feature level is too low. Only this code ends librdkafka's retries and has its message shown by Java.
-        ErrorCode::CLUSTER_AUTHORIZATION_FAILED
-    } else {
-        ErrorCode::COORDINATOR_NOT_AVAILABLE
-    };
+    let code =
+        if refusal.denies_access() { errors::code(&refusal, resource) } else { ErrorCode::COORDINATOR_NOT_AVAILABLE };
     (code, refusal.message)
 }
 

@@ -26,7 +26,7 @@ use busbar_kafka::{
     ErrorCode,
     messages::{InitProducerIdRequest, InitProducerIdResponse, produce::*},
 };
-use busbar_machine::catalog::{Access, Catalog, FeatureLevel};
+use busbar_machine::catalog::Access;
 use busbar_proto::{
     PartitionId, Reason, TopicId,
     batch::{self, BatchError, BatchHeader, ChunkedBatch, Compression},
@@ -204,7 +204,7 @@ impl Producer {
         let needs_ordering = !header.is_idempotent() && pending.is_acknowledged();
         let order_to_notify = needs_ordering.then(|| order.clone());
         // The partition also asks `order` before it lets an unknown producer start at a sequence above 0.
-        let has_precondition = needs_ordering || may_resume(call, &header);
+        let has_precondition = needs_ordering || header.is_idempotent();
 
         let mut batch = PublishBatch {
             batch,
@@ -251,11 +251,6 @@ impl Producer {
 async fn transactional_write(call: &Call, id: &str) -> Result<TransactionalWrite, Failure> {
     let id = transactions::authorize(call, id).await.map_err(Failure::of_transaction)?;
     Ok(TransactionalWrite { id: id.as_str().into(), adds_partition: call.version >= ADDS_PARTITION_VERSION })
-}
-
-/// Whether a partition that does not know the batch's producer may accept any sequence.
-fn may_resume(call: &Call, header: &BatchHeader) -> bool {
-    header.is_idempotent() && call.broker.catalog().read(Catalog::feature_level) >= FeatureLevel::V5
 }
 
 /// Checks what the partition does not: the right to the producer, and that the records can be read.

@@ -287,7 +287,7 @@ impl PendingProduce {
 /// The code for a sequence error, if it is not OUT_OF_ORDER_SEQUENCE_NUMBER.
 fn sequence_code(machine: &PartitionMachine, header: &BatchHeader, reason: Reason) -> Option<ErrorCode> {
     match (reason, machine.producer(header.producer_id)) {
-        // Below feature level 5, a producer can't resume. This code makes most clients start a new epoch.
+        // The producer was not allowed to resume. This code makes most clients start a new epoch.
         (Reason::SequenceGap, None) => Some(ErrorCode::UNKNOWN_PRODUCER_ID),
         (Reason::SequenceTooOld, Some(producer)) if producer.has_stored(&BatchSummary::of(header, Offset::ZERO)) => {
             Some(ErrorCode::DUPLICATE_SEQUENCE_NUMBER)

@@ -16,7 +16,7 @@ mod session;
 
 use busbar_broker::service::validate;
 use busbar_kafka::ErrorCode;
-use busbar_machine::catalog::{Access, FeatureLevel};
+use busbar_machine::catalog::Access;
 use busbar_proto::{GroupName, Reason, Refusal};
 
 pub(super) use self::{
@@ -59,16 +59,11 @@ impl Failure {
     }
 }
 
-/// Checks the right to a group, its name, and that the cluster has queues.
+/// Checks the right to a group, and its name.
 async fn open(call: &Call, name: &str, access: fn(&str) -> Access<'_>) -> Result<GroupName, Failure> {
     let failure = |refusal: Refusal| Failure::new(errors::code(&refusal, Resource::Group), refusal.message);
     call.broker.authorizer.require(&call.context, access(name)).await.map_err(failure)?;
-    let name = validate::group_name(name).map_err(failure)?;
-    call.broker.catalog().require_level(FeatureLevel::V7).await.map_err(|refusal| match refusal.reason {
-        Reason::FailedPrecondition => Failure::new(ErrorCode::UNSUPPORTED_VERSION, refusal.message),
-        _ => failure(refusal),
-    })?;
-    Ok(name)
+    validate::group_name(name).map_err(failure)
 }
 
 fn millis(time: std::time::Duration) -> i32 {

@@ -30,7 +30,7 @@ pub struct ConfigChange {
 
 impl ConfigChange {
     fn check(&self, level: FeatureLevel) -> Result<(), Refusal> {
-        self.max_batch_bytes.map_or(Ok(()), |bytes| TopicConfig::check_batch_limit(bytes, level))
+        self.max_batch_bytes.map_or(Ok(()), |bytes| TopicConfig::check_batch_limit_at(bytes, level))
     }
 
     /// The settings after this change. The limits depend on the feature `level`, so that a command which was refused

@@ -136,11 +136,15 @@ impl TopicConfig {
         self.remote_fault().map_or(Ok(()), invalid)
     }
 
-    /// Checks a batch limit that is set through the native API, in a cluster at `level`.
+    /// Checks a batch limit that is set through the native API.
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`], naming the value and its limits.
-    pub fn check_batch_limit(bytes: u32, level: FeatureLevel) -> Result<(), Refusal> {
+    pub fn check_batch_limit(bytes: u32) -> Result<(), Refusal> {
+        Self::check_batch_limit_at(bytes, FeatureLevel::FLOOR)
+    }
+
+    pub(super) fn check_batch_limit_at(bytes: u32, level: FeatureLevel) -> Result<(), Refusal> {
         let most = if level >= FeatureLevel::V5 { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
         check_batch_bytes(bytes, MAX_BATCH_BYTES_MIN, most)
     }

@@ -125,7 +125,7 @@ impl Topics {
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`]; [`Reason::LimitReached`] if all topics together would have too many properties.
-    pub fn check_reconfiguration(
+    pub(super) fn check_reconfiguration(
         &self,
         topic: &Topic,
         config: &TopicConfig,

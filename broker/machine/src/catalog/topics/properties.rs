@@ -61,11 +61,8 @@ impl Topic {
     }
 
     /// Whether one topic may have so many bytes of properties.
-    pub fn has_room_for(properties: &Properties, level: FeatureLevel) -> bool {
+    pub fn has_room_for(properties: &Properties) -> bool {
         let size = bytes(properties);
-        if level < FeatureLevel::V11 {
-            return size <= TOPIC_BYTES_MAX;
-        }
         let lists = properties.iter().filter(|(name, _)| is_replica_list(name));
         let saved_by_shortening: usize = lists.map(|(_, list)| list.len().saturating_sub(ALL_REPLICAS.len())).sum();
         size <= WITH_LISTS_BYTES_MAX && size - saved_by_shortening <= TOPIC_BYTES_MAX
@@ -104,7 +101,7 @@ impl Topics {
     pub(in crate::catalog) fn exclude_companions_from_patterns(&mut self) {
         for topic in self.by_id.values_mut().filter(|topic| self.companions.contains(&topic.name)) {
             let properties = topic.properties_without_patterns();
-            if Topic::has_room_for(&properties, FeatureLevel::V13) {
+            if Topic::has_room_for(&properties) {
                 topic.properties = properties;
                 topic.changes.record_unnumbered();
             }
@@ -162,7 +159,9 @@ pub(super) fn apply_deferred(topic: &mut Topic) {
 /// Only characters that JSON does not escape are allowed, so that `bytes` is the stored size.
 pub(super) fn are_valid(properties: &Properties, level: FeatureLevel) -> bool {
     let is_plain = |text: &str| text.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte));
-    Topic::has_room_for(properties, level) && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
+    let fits =
+        if level >= FeatureLevel::V11 { Topic::has_room_for(properties) } else { bytes(properties) <= TOPIC_BYTES_MAX };
+    fits && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
 }
 
 pub(in crate::catalog) fn bytes(properties: &Properties) -> usize {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, Offset, TopicId, TopicName};
 use bytes::Bytes;
 
-use super::{Change, Claimed, CommitResult, Queue, QueueCommit, QueueUpdate, Totals, Worker};
+use super::{Change, Claimed, CommitResult, Queue, QueueUpdate, Totals, Worker};
 use crate::{codec::DecodeError, field, group::PartitionKey};
 
 /// A request to the leader of a queue's shard or, from [`Self::Status`] on, of a partition.
@@ -35,13 +35,6 @@ pub enum Call {
         /// The caller's term in the partition.
         term: u64,
     },
-    /// Makes a [`Change::Commit`] in one shard.
-    Commit {
-        /// The commits.
-        commits: Vec<QueueCommit>,
-        /// The deliveries to canaries that have ended since the last call, and the failed ones among them.
-        outcomes: Vec<(GroupName, (u64, u64))>,
-    },
     /// Like [`Self::Claim`], for a [`Change::Resume`].
     Resume {
         /// The queue.
@@ -51,11 +44,11 @@ pub enum Call {
         /// The caller's term in the partition.
         term: u64,
     },
-    /// Like [`Self::Commit`], for a [`Change::Update`].
+    /// Makes a [`Change::Update`] in one shard.
     Update {
         /// The commits.
         updates: Vec<QueueUpdate>,
-        /// As in [`Self::Commit`].
+        /// The deliveries to canaries that have ended since the last call, and the failed ones among them.
         outcomes: Vec<(GroupName, (u64, u64))>,
     },
     /// Asks for an isolated delivery, in which a worker gets a record alone. No other node may make such a delivery to
@@ -72,14 +65,14 @@ pub enum Call {
         /// How long the delivery is isolated; 0 ends the isolation.
         duration_ms: u64,
     },
-    /// Reports on the workers of a queue that has a canary. Needs feature level 12.
+    /// Reports on the workers of a queue that has a canary.
     ReportCanary {
         /// The queue.
         group: GroupName,
         /// What the caller sees.
         report: CanaryReport,
     },
-    /// Asks whether a partition under key order may send the leases that it has committed. Needs feature level 13.
+    /// Asks whether a partition under key order may send the leases that it has committed.
     TakeTurn {
         /// The queue.
         group: GroupName,
@@ -108,7 +101,7 @@ pub enum Call {
         /// The record.
         offset: Offset,
     },
-    /// Asks which kinds of workers have lately used the callee's partitions of a topic. Needs feature level 13.
+    /// Asks which kinds of workers have lately used the callee's partitions of a topic.
     WorkerKinds {
         /// The queue.
         group: GroupName,
@@ -266,7 +259,7 @@ variants!(Call {
     1 => Change(change),
     2 => Heartbeat { group, id, worker },
     3 => Claim { group, key, start, term },
-    4 => Commit { commits, outcomes },
+    // 4 is retired.
     5 => Isolate { group, worker, node, token, duration_ms },
     6 => Describe(group),
     7 => Status { group, partitions },

@@ -201,7 +201,6 @@ pub async fn describe_consumers(
 /// Deletes a group that has no members.
 pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) -> Result<(), Refusal> {
     let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
-    groups.require_level().await?;
     let delete = async {
         let names = std::slice::from_ref(&led.name);
         let waiting = replay_topics::count_waiting(&groups.node, &led.shard, names);

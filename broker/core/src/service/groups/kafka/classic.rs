@@ -149,9 +149,8 @@ fn identify(
         return Ok(led.shard.kafka_timers().lock().take_reserved_id(&led.name, &join.identity.member_id));
     }
 
-    let may_mix = migration::is_available(led);
     led.read(|group, _| match Group::consumer(group) {
-        Ok(consumer) if may_mix && !consumer.members.is_empty() => consumer.check_protocols(protocol_type, join),
+        Ok(consumer) if !consumer.members.is_empty() => consumer.check_protocols(protocol_type, join),
         _ => Group::classic_to_join(group)?.unwrap_or(&ClassicGroup::default()).check_protocols(protocol_type, join),
     })?;
 

@@ -156,9 +156,7 @@ async fn subscribe(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) -> Result<(), 
 async fn propose(led: &LedGroup<'_>, heartbeat: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
     let names = heartbeat.topics.iter().chain(&heartbeat.matched).flatten().cloned().collect();
     let reply = match led.propose_with_topics(Change::Heartbeat(heartbeat.clone()), &names).await {
-        Err(GroupError::Protocol(KafkaError::OtherProtocol))
-            if heartbeat.epoch == Heartbeat::JOIN && migration::is_available(led) =>
-        {
+        Err(GroupError::Protocol(KafkaError::OtherProtocol)) if heartbeat.epoch == Heartbeat::JOIN => {
             migration::upgrade(led, heartbeat).await
         }
         Err(GroupError::Protocol(error)) => Err(unless_expired(error, heartbeat).into()),

@@ -90,7 +90,6 @@ impl LedGroup<'_> {
         &self,
         mut prepare: impl FnMut() -> Result<(Change, Option<TopicView>), GroupError>,
     ) -> Result<Reply, GroupError> {
-        self.groups.require_level().await?;
         for _ in 0..ATTEMPTS_MAX {
             let (change, topics) = prepare()?;
             self.refuse_queue(&change)?;

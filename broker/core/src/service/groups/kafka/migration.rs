@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use busbar_machine::{
-    catalog::FeatureLevel,
-    group::{
-        Group, GroupShard,
-        kafka::{Change, ClassicJoin, ConsumerGroup, Heartbeat, KafkaError, Reply, embedded},
-    },
+use busbar_machine::group::{
+    Group, GroupShard,
+    kafka::{Change, ClassicJoin, ConsumerGroup, Heartbeat, KafkaError, Reply, embedded},
 };
 use busbar_proto::TopicName;
 
@@ -18,13 +15,9 @@ use super::{
 };
 use crate::service::authorization::topics::is_visible;
 
-pub(super) fn is_available(led: &LedGroup<'_>) -> bool {
-    led.groups.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V11)
-}
-
 /// Whether a classic member would join members of the consumer protocol.
 pub(super) fn is_mixed(led: &LedGroup<'_>) -> bool {
-    is_available(led) && Group::consumer(led.shard.read().group(&led.name)).is_ok_and(|group| !group.members.is_empty())
+    Group::consumer(led.shard.read().group(&led.name)).is_ok_and(|group| !group.members.is_empty())
 }
 
 /// Adds the first member of the consumer protocol to a classic group.

@@ -20,11 +20,8 @@ pub mod regex;
 
 use std::sync::Arc;
 
-use busbar_machine::{
-    catalog::{Access, FeatureLevel},
-    group::kafka::KafkaError,
-};
-use busbar_proto::{NodeId, Reason, Refusal};
+use busbar_machine::{catalog::Access, group::kafka::KafkaError};
+use busbar_proto::{NodeId, Refusal};
 
 use self::{led_group::LedGroup, regex::RegexMatcher};
 use super::router::ShardRouter;
@@ -84,7 +81,6 @@ impl KafkaGroups {
     /// which refuses it: clients would retry a failed lookup for ever.
     pub async fn find_coordinator(&self, context: &RequestContext, name: &str) -> Result<NodeId, Refusal> {
         self.authorizer.require(context, Access::DescribeGroup(name)).await?;
-        self.require_level().await?;
         self.router.find_leader(name).await
     }
 
@@ -99,12 +95,6 @@ impl KafkaGroups {
         let name = validate::group_name(name)?;
         let shard = self.router.led_shard(&name)?;
         Ok(LedGroup { groups: self, context, shard, name, staging: None })
-    }
-
-    /// Fails until all nodes support Kafka groups. The reason is `NoLeader`, so that clients retry during an upgrade.
-    async fn require_level(&self) -> Result<(), Refusal> {
-        let reached = self.node.catalog.require_level(FeatureLevel::V3).await;
-        reached.map_err(|refusal| Refusal::new(Reason::NoLeader, refusal.message))
     }
 }
 

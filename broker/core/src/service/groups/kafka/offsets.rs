@@ -8,7 +8,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, Catalog, FeatureLevel, Operation, TopicKind},
+    catalog::{Access, Catalog, Operation, TopicKind},
     group::{
         Group, GroupShard, PartitionKey, Position,
         kafka::{
@@ -192,7 +192,7 @@ async fn commit_to(
             if metadata.text.len() > OFFSET_METADATA_BYTES_MAX {
                 return Err(GroupError::OffsetMetadataTooLarge);
             }
-            if offset < 0 && catalog.feature_level() >= FeatureLevel::V5 {
+            if offset < 0 {
                 negative.insert(key, offset);
             }
             let metadata = Some(metadata).filter(|metadata| *metadata != OffsetMetadata::default());

@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Access, FeatureLevel, TopicKind};
+use busbar_machine::catalog::{Access, TopicKind};
 use busbar_proto::{GroupId, GroupName, MemberId, Reason, Refusal, TopicId, ops};
 use parking_lot::Mutex;
 
@@ -228,16 +228,10 @@ impl TrafficHandler {
 
         // Without the right to monitor, the caller sees only its own producers and policies.
         let principal = (!self.authorizer.allows(context, Access::Monitor)).then(|| context.caller.principal());
-        let acts_on_kafka = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
         let selection = Selection {
             topics: topics.iter().map(|(id, topic)| (*id, topic.name.clone())).collect(),
             principal,
-            policies: Policies {
-                set: &policies,
-                now_ms: response.time_ms,
-                acts_on_kafka,
-                may_see_topic: &may_see_topic,
-            },
+            policies: Policies { set: &policies, now_ms: response.time_ms, may_see_topic: &may_see_topic },
             only_group: (!request.group.is_empty()).then_some(request.group.as_str()),
             history_from_ms,
         };

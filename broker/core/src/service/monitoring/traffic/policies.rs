@@ -30,8 +30,6 @@ impl Members {
 pub(super) struct Policies<'a> {
     pub(super) set: &'a PolicySet,
     pub(super) now_ms: i64,
-    /// Whether the cluster's feature level lets faults act on Kafka clients.
-    pub(super) acts_on_kafka: bool,
     pub(super) may_see_topic: &'a dyn Fn(&str) -> bool,
 }
 
@@ -109,8 +107,7 @@ impl Policies<'_> {
         if !fault.acts_on(&active.policy, target) {
             return false;
         }
-        let reaches_kafka = self.acts_on_kafka && active.policy.groups.is_empty();
-        if is_kafka && !reaches_kafka {
+        if is_kafka && !active.policy.groups.is_empty() {
             return false;
         }
 
@@ -147,7 +144,7 @@ mod tests {
         let json = r#"{"name": "p", "topics": ["t*"], "principals": ["shop"], "redelivery": {"max_deliveries": 2},
             "rate_limit": {"publish_records_per_second": 5}, "split": [{"topic": "t2"}], "shadow": {"topic": "secret"}}"#;
         let set = PolicySet::new(1, vec![Arc::new(ActivePolicy::new(Policy::from_json(json).unwrap(), 1, 0))]);
-        let policies = Policies { set: &set, now_ms: 0, acts_on_kafka: true, may_see_topic: &|name| name != "secret" };
+        let policies = Policies { set: &set, now_ms: 0, may_see_topic: &|name| name != "secret" };
         let text = |all: Vec<ops::AppliedPolicy>| {
             all.into_iter().flat_map(|it| [it.sections, it.targets].concat()).collect::<Vec<_>>().join(" ")
         };

@@ -4,7 +4,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-use busbar_machine::catalog::{FeatureLevel, Footprint, PolicyDocument};
+use busbar_machine::catalog::{Footprint, PolicyDocument};
 use busbar_proto::{
     Reason, Refusal,
     policy::{LimitKey, Policy, limits},
@@ -56,7 +56,7 @@ pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Prob
         Problem { line: Some(root.line_of(&path)), path: keys.map(str::to_owned).collect(), message }
     })?;
 
-    // Clients before 0.6.0 can't read `per: group`, and would skip the whole policy. It is the default anyway.
+    // `per: group` is the default. Stored policies omit it, and the same file must give the same JSON again.
     if let Some(limit) = &mut policy.rate_limit {
         limit.per.take_if(|key| *key == LimitKey::Group);
     }
@@ -69,24 +69,6 @@ fn suggest_hourly_rate(mut problem: Problem) -> Problem {
         problem.message += &format!("; for less than one a second, use `{direction}_records_per_hour`");
     }
     problem
-}
-
-/// The feature level that a document's keys need, if policies alone need less. An older node would ignore such a key.
-pub(crate) fn required_level(document: &PolicyDocument) -> Option<FeatureLevel> {
-    let policy = Policy::from_json(&document.json).ok()?;
-    let limits_groups = policy.rate_limit.is_some() && !policy.groups.is_empty();
-    if policy.storage_quota.is_some() || limits_groups {
-        return Some(FeatureLevel::V13);
-    }
-    if policy.paused_until_ms.is_some() {
-        return Some(FeatureLevel::V13);
-    }
-    if policy.paused {
-        return Some(FeatureLevel::V12);
-    }
-
-    let limit = policy.rate_limit?;
-    limit.publish_records_per_hour.or(limit.consume_records_per_hour).map(|_| FeatureLevel::V12)
 }
 
 /// What the catalog needs to check a policy against other policies and topics, without parsing the document.

@@ -39,12 +39,11 @@ fn a_document_has_its_text_and_its_footprint() {
 }
 
 #[test]
-fn a_storage_quota_holds_for_topics_and_waits_for_its_feature_level() {
+fn a_storage_quota_holds_for_topics() {
     let document = only("name: a\ntopics: [a.*]\nstorage_quota: {bytes: 1KiB, topics: 2, partitions: 3}");
     let json = r#"{"name":"a","topics":["a.*"],"storage_quota":{"bytes":1024,"topics":2,"partitions":3}}"#;
     assert_eq!(document.json, json);
     assert_eq!(document.footprint.sections, ["storage_quota"]);
-    assert_eq!(required_level(&document), Some(FeatureLevel::V13));
 
     assert!(message("name: a\nstorage_quota: {}").contains("it sets nothing"));
     assert!(message("name: a\nstorage_quota: {topics: 0}").contains("at least 1"));
@@ -169,14 +168,12 @@ fn a_mistake_names_its_line() {
     assert!(message(b"name: p\n# gr\xfcn").starts_with("line 2: the text is not UTF-8"));
 }
 
-/// Clients before 0.6.0 know only two values of `per`.
 #[test]
-fn a_limit_for_a_group_is_stored_as_released_clients_can_read_it() {
+fn a_limit_for_a_group_is_stored_without_its_default_key() {
     let file = b"name: p\ngroups: [g]\nrate_limit: {per: group, consume_records_per_second: 5}";
     let document = read(file).unwrap().remove(0);
     assert_eq!(document.json, r#"{"name":"p","groups":["g"],"rate_limit":{"consume_records_per_second":5}}"#);
     assert_eq!(document.footprint.sections, ["rate_limit per group"]);
-    assert_eq!(super::required_level(&document), Some(busbar_machine::catalog::FeatureLevel::V13));
 }
 
 #[test]

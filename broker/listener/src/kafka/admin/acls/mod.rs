@@ -21,7 +21,7 @@ use busbar_kafka::{
         describe_acls::{AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse},
     },
 };
-use busbar_machine::catalog::{AnyRule, Effect, FeatureLevel, RULES_MAX, RULES_PER_COMMAND_MAX};
+use busbar_machine::catalog::{AnyRule, Effect, RULES_MAX, RULES_PER_COMMAND_MAX};
 use busbar_proto::Refusal;
 
 use super::{Failure, error_fields};
@@ -88,13 +88,6 @@ pub(in crate::kafka) async fn create(call: &Call, request: CreateAclsRequest) ->
 
 async fn add(call: &Call, creations: &[Binding]) -> Result<Vec<Result<(), Failure>>, Refusal> {
     let editor = call.broker.acls.editor(&call.context).await?;
-    let current = editor.current().await?;
-    // Feature levels 3 and 4 can store only native rules. A new cluster is briefly at the first level: there, the
-    // command that adds Kafka ACLs waits for the level to rise.
-    if matches!(call.broker.catalog().read(|catalog| catalog.feature_level()), FeatureLevel::V3 | FeatureLevel::V4) {
-        return Ok(native::create(call, &current.all(), creations).await);
-    }
-
     let mut results = Vec::new();
     let mut valid = Vec::new();
     for (position, creation) in creations.iter().enumerate() {

@@ -203,7 +203,7 @@ pub(super) fn topic_entries(configs: &TopicConfigs<'_>) -> Vec<Entry> {
 }
 
 fn configs_of<'a>(broker: &'a Broker, topic: &Topic) -> TopicConfigs<'a> {
-    TopicConfigs::of(broker.config(), broker.topics.feature_level(), topic)
+    TopicConfigs::of(broker.config(), topic)
 }
 
 fn no_configs(resource_type: i8) -> Failure {

@@ -57,7 +57,7 @@ fn complete(
     let asked = wanted.config.replicas;
     let replicas = if asked > 0 { asked } else { broker.topics.default_replicas() };
     let base = TopicConfig { replicas, ..wanted.config };
-    let mut configs = TopicConfigs::new(broker.config(), broker.topics.feature_level(), base);
+    let mut configs = TopicConfigs::new(broker.config(), base);
     apply(changes, &mut configs)?;
     // The topic's properties are its explicit configs, so they are taken before the defaults are filled in.
     let properties = configs.overrides().clone();
