@@ -118,7 +118,7 @@ pub trait Net: Send + Sync + fmt::Debug {
 pub trait Listener: Send + Sync {
     /// The address that clients connect to.
     fn address(&self) -> io::Result<String>;
-    /// Returns the next connection and its peer address, for logging. Cancel safe.
+    /// Returns the next connection and its peer address, which logs and Kafka's members show. Cancel safe.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>>;
 }
 

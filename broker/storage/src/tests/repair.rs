@@ -1,13 +1,12 @@
 //! Repair tests: every kind and location of damage, with matching and mismatching copies.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::basic::{DIR, block, entry, open, read_all};
-use crate::segment::file::log_name;
+use super::basic::{block, entry, open, read_all};
 use crate::sim::entries::closed;
 use crate::sim::{Loss, SimVfs};
 use crate::*;
@@ -82,10 +81,6 @@ pub(super) fn read_driven(engine: &LogEngine, log: &GroupLog) -> Vec<Result<Entr
         Err(other) => panic!("{other}"),
     };
     (1..=COUNT).map(one).collect()
-}
-
-fn file(first: u64) -> PathBuf {
-    Path::new(DIR).join("groups").join(GROUP.to_string()).join(log_name(first))
 }
 
 pub(super) fn segments(vfs: &SimVfs) -> Vec<PathBuf> {
@@ -360,14 +355,21 @@ fn a_power_loss_during_a_repair_is_harmless() {
     }
 }
 
+/// The simulator damages exactly these files, and expects no loss.
 #[test]
-fn file_names_match_the_test_helpers() {
-    let vfs = filled();
-    let mut segments = segments(&vfs);
-    assert!(segments.contains(&file(1)));
-    segments.pop();
-    let closed = closed(&vfs);
-    assert!(segments.iter().all(|path| closed.contains(path)), "{closed:?}");
-    let journals = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal")).count();
-    assert!((segments.len() + 1..segments.len() + journals).contains(&closed.len()), "one file is active: {closed:?}");
+fn damage_to_any_closed_file_is_repaired() {
+    let whole = filled();
+    let closed = closed(&whole);
+    for kind in ["log", "journal"] {
+        assert!(closed.iter().any(|path| path.extension().is_some_and(|it| it == kind)), "{kind}: {closed:?}");
+    }
+
+    for path in closed {
+        let vfs = whole.fork();
+        vfs.flip_bit(&path, whole.content(&path).unwrap().len() as u64 / 2, 0);
+        let (engine, _) = open(&vfs);
+        engine.set_repair_source(peer());
+        let log = engine.group(GROUP).unwrap();
+        assert!(read_driven(&engine, &log).into_iter().eq(intact().into_iter().map(Ok)), "{}", path.display());
+    }
 }
