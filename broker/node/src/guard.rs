@@ -72,10 +72,6 @@ impl Standing {
     /// the more this cluster has to lose, the more evidence is needed. A cluster with records gives way only while it
     /// is new and has one node, and only to a cluster that has a quorum.
     fn must_stop(self, conflict: &Conflict) -> bool {
-        // A node of release 0.1.0 sends no address and does not say which member it expects, which is weak evidence.
-        if conflict.peer_address.is_none() {
-            return self.is_new && self.is_alone && self.is_empty;
-        }
         if !self.has_cluster_id {
             return true;
         }
@@ -206,18 +202,18 @@ impl Guard {
     fn explain(&self, conflict: &Conflict, standing: Standing) -> String {
         let node = self.local.id();
         let name = &self.local.config.cluster.name;
-        let at = conflict.peer_address.as_ref().map(|address| format!(" at {address:.261}")).unwrap_or_default();
         let records = if standing.is_empty {
             ""
         } else {
             ". Keep this data directory: it has topics that were created since, and no other node has them"
         };
         format!(
-            "node {node} is a member of cluster {name:?} with id {:.64}, says node {}{at}, but its data directory is \
-             new. It stops, so that clients do not use a second cluster of that name. Check its node.data_dir and that \
-             its disk is mounted. If its data is lost, {}{records}",
+            "node {node} is a member of cluster {name:?} with id {:.64}, says node {} at {:.261}, but its data \
+             directory is new. It stops, so that clients do not use a second cluster of that name. Check its \
+             node.data_dir and that its disk is mounted. If its data is lost, {}{records}",
             conflict.cluster_id,
             conflict.node,
+            conflict.peer_address,
             replacement_steps(node)
         )
     }
@@ -229,30 +225,30 @@ mod tests {
 
     #[test]
     fn a_node_that_lost_its_data_stops_and_a_healthy_one_does_not() {
-        let conflict = |peer_address: Option<&str>, has_quorum| Conflict {
+        let conflict = |has_quorum| Conflict {
             node: NodeId::new(2),
             cluster_id: "other".to_owned(),
-            peer_address: peer_address.map(str::to_owned),
+            peer_address: "b:1".to_owned(),
             has_quorum,
         };
-        let from = [conflict(Some("b:1"), true), conflict(Some("b:1"), false), conflict(None, false)];
+        let from = [conflict(true), conflict(false)];
         let no_id = Standing { is_new: true, is_empty: true, ..Standing::default() };
         let healthy = Standing { has_cluster_id: true, ..Standing::default() };
         let new = Standing { is_new: true, ..healthy };
         let empty = Standing { is_empty: true, ..healthy };
-        // Whether it stops for a cluster with a quorum, for a node without one, and for a node of release 0.1.0.
+        // Whether it stops for a cluster with a quorum, and for a node without one.
         for (what, standing, want) in [
-            ("about to bootstrap alone", Standing { is_alone: true, ..no_id }, [true, true, true]),
-            ("one of several initial nodes", no_id, [true, true, false]),
-            ("just bootstrapped alone", Standing { is_alone: true, is_empty: true, ..new }, [true, true, true]),
-            ("restarted, alone and empty", Standing { is_alone: true, ..empty }, [true, true, false]),
-            ("two of three, empty", Standing { awaits_other: true, ..empty }, [true, true, false]),
-            ("new and alone, with records", Standing { is_alone: true, ..new }, [true, false, false]),
-            ("new, complete and empty", Standing { has_other: true, is_empty: true, ..new }, [false; 3]),
-            ("two of three, with records", Standing { awaits_other: true, ..new }, [false; 3]),
-            ("a single node with records", Standing { is_alone: true, ..healthy }, [false; 3]),
-            ("empty but not new", empty, [false; 3]),
-            ("healthy", healthy, [false; 3]),
+            ("about to bootstrap alone", Standing { is_alone: true, ..no_id }, [true, true]),
+            ("one of several initial nodes", no_id, [true, true]),
+            ("just bootstrapped alone", Standing { is_alone: true, is_empty: true, ..new }, [true, true]),
+            ("restarted, alone and empty", Standing { is_alone: true, ..empty }, [true, true]),
+            ("two of three, empty", Standing { awaits_other: true, ..empty }, [true, true]),
+            ("new and alone, with records", Standing { is_alone: true, ..new }, [true, false]),
+            ("new, complete and empty", Standing { has_other: true, is_empty: true, ..new }, [false; 2]),
+            ("two of three, with records", Standing { awaits_other: true, ..new }, [false; 2]),
+            ("a single node with records", Standing { is_alone: true, ..healthy }, [false; 2]),
+            ("empty but not new", empty, [false; 2]),
+            ("healthy", healthy, [false; 2]),
         ] {
             assert_eq!(from.each_ref().map(|conflict| standing.must_stop(conflict)), want, "{what}");
         }

@@ -38,9 +38,8 @@ pub(super) struct Search<'a> {
     pub(super) ticket: u64,
 }
 
-/// An address, and the response of the node there. `Ok(None)` comes from a release that predates seeds, whose node
-/// therefore has a cluster.
-type Response = (String, Result<Option<DescribeSeedResponse>, String>);
+/// An address, and the response of the node there.
+type Response = (String, Result<DescribeSeedResponse, String>);
 
 /// What follows from one round of responses.
 #[derive(Debug, PartialEq, Eq)]
@@ -158,12 +157,7 @@ fn judge(own: &DescribeSeedResponse, address: &str, responses: &[Response]) -> V
     let mut empty = vec![Founder { ticket: own.ticket, peer_address: address.to_owned() }];
     for (at, response) in responses {
         let seed = match response {
-            Ok(Some(seed)) => seed,
-            // A node of a release without seeds always has a cluster.
-            Ok(None) => {
-                members.push(at.clone());
-                continue;
-            }
+            Ok(seed) => seed,
             Err(message) => {
                 obstacle = Some(message.clone());
                 continue;
@@ -220,19 +214,19 @@ mod tests {
     }
 
     /// The verdict of the seed `b`, whose ticket is 2.
-    fn verdict(a: DescribeSeedResponse, c: Result<Option<DescribeSeedResponse>, &str>) -> Verdict {
-        judge(&empty(2), "b", &[("a".to_owned(), Ok(Some(a))), ("c".to_owned(), c.map_err(str::to_owned))])
+    fn verdict(a: DescribeSeedResponse, c: Result<DescribeSeedResponse, &str>) -> Verdict {
+        judge(&empty(2), "b", &[("a".to_owned(), Ok(a)), ("c".to_owned(), c.map_err(str::to_owned))])
     }
 
     #[test]
     fn a_cluster_needs_all_seeds_to_be_empty() {
-        assert_eq!(verdict(empty(1), Ok(Some(empty(3)))), Verdict::Empty(founders([1, 2, 3])));
+        assert_eq!(verdict(empty(1), Ok(empty(3))), Verdict::Empty(founders([1, 2, 3])));
         for (c, cause) in [
             (Err("c did not respond"), "did not respond"),
-            (Ok(Some(DescribeSeedResponse { cluster: "test".to_owned(), ..empty(0) })), "cluster.name"),
-            (Ok(Some(DescribeSeedResponse { seeds: vec!["c".to_owned()], ..empty(3) })), "same list"),
-            (Ok(Some(empty(2))), "c and b are the same node"),
-            (Ok(Some(empty(1))), "c and a are the same node"),
+            (Ok(DescribeSeedResponse { cluster: "test".to_owned(), ..empty(0) }), "cluster.name"),
+            (Ok(DescribeSeedResponse { seeds: vec!["c".to_owned()], ..empty(3) }), "same list"),
+            (Ok(empty(2)), "c and b are the same node"),
+            (Ok(empty(1)), "c and a are the same node"),
         ] {
             assert!(matches!(verdict(empty(1), c), Verdict::Wait(reason) if reason.contains(cause)), "{cause}");
         }
@@ -241,19 +235,18 @@ mod tests {
     #[test]
     fn one_seed_with_a_cluster_is_enough_to_join() {
         assert_eq!(verdict(empty(0), Err("down")), Verdict::Join(vec!["a".to_owned()]));
-        assert_eq!(verdict(empty(1), Ok(None)), Verdict::Join(vec!["c".to_owned()]), "an older release");
     }
 
     #[test]
     fn only_the_directory_that_the_founders_saw_takes_their_id_for_it() {
         let founder = |tickets| DescribeSeedResponse { founders: describe_founders(&founders(tickets)), ..empty(0) };
-        assert_eq!(verdict(empty(0), Ok(Some(founder([1, 2, 3])))), Verdict::Founded(founders([1, 2, 3])));
+        assert_eq!(verdict(empty(0), Ok(founder([1, 2, 3]))), Verdict::Founded(founders([1, 2, 3])));
         assert_eq!(verdict(founder([1, 9, 3]), Err("down")), Verdict::Join(vec!["a".to_owned()]), "it was wiped");
     }
 
     #[test]
     fn a_member_that_does_not_respond_prevents_a_new_cluster() {
-        let seed = |address: &str, ticket| (address.to_owned(), Ok(Some(empty(ticket))));
+        let seed = |address: &str, ticket| (address.to_owned(), Ok(empty(ticket)));
         let responses = [seed("a", 1), seed("c", 3), ("d".to_owned(), Err("down".to_owned()))];
         assert!(matches!(judge(&empty(2), "b", &responses), Verdict::Wait(_)));
     }

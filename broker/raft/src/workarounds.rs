@@ -61,7 +61,7 @@
 //! - Voters refuse all candidates during the lease, and only a leader transfer ends it early. So failover fakes a
 //!   transfer to revoke a suspected leader's lease.
 //! - A transfer bypasses only the lease of the leader that its vote request names, so the request carries that leader's
-//!   vote. Releases before 0.4.0 send only a flag, for which the receiver supplies its own vote.
+//!   vote.
 //! - A leader that has named a transfer target waits for a whole election timeout. So another voter campaigns sooner,
 //!   or the leader steps down.
 //! - A restarted leader resumes its term unless `enable_leader_restore` is off. Repairs rely on it being off.

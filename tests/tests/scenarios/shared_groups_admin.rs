@@ -1,7 +1,7 @@
 //! Administration of a topic whose partitions share Raft groups: each partition appears with its own offsets, and a
 //! group moves as a whole.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, Record, TopicOptions};
@@ -191,22 +191,14 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
-async fn partitions_share_groups_from_feature_level_4() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "3")]).await?;
+async fn many_new_partitions_share_groups_by_default() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
-    let options = |partitions| TopicOptions { partitions, replicas: 1, ..TopicOptions::default() };
-    client.admin().create_topic("before", options(9)).await?;
+    let options = TopicOptions { partitions: 9, replicas: 1, ..TopicOptions::default() };
+    client.admin().placement().create_topic("before", options, 9).await?;
     has_sets(&client, "before", &[1; 9]).await?;
-    let refused = client.admin().placement().create_topic("chosen", options(9), 3).await.expect_err("the level is 3");
-    ensure!(refused.to_string().contains("feature level 4"), "{refused}");
-    client.admin().placement().create_topic("chosen", options(2), 2).await?;
 
-    cluster.stop(1).await?;
-    let node = cluster.node(1)?;
-    node.configure(&fs::read_to_string(node.config_file())?.replace("feature_level_max = 3\n", ""))?;
-    cluster.restart(1).await?;
     create(&cluster, "--partitions 10000 --replicas 1").await?;
-    let client = cluster.client().await?;
     has_sets(&client, TOPIC, &[&[239; 4][..], &[238; 38]].concat()).await?;
     client.admin().grow_topic("before", 18).await?;
     has_sets(&client, "before", &[&[1; 9][..], &[3; 3]].concat()).await?;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Catalog, FeatureLevel, PlacedSet};
+use busbar_machine::catalog::PlacedSet;
 use busbar_proto::NodeId;
 
-use super::{LocalNode, usability::Usability};
+use super::{LocalNode, floor, usability::Usability};
 
 /// A Raft group with a replica on a dead node, which no move replaces.
 pub(crate) struct Unhealed {
@@ -15,10 +15,10 @@ pub(crate) struct Unhealed {
     pub(crate) obstacle: &'static str,
 }
 
-/// How long a node must be down to count as dead. `None` while healing is off, or waits for its feature level.
+/// How long a node must be down to count as dead. `None` while healing is off, as it is below the floor.
 pub(crate) fn dead_after(local: &LocalNode) -> Option<Duration> {
     let after = local.config.cluster.heal_after_ms.duration();
-    (!after.is_zero() && local.catalog.read(Catalog::feature_level) >= FeatureLevel::V11).then_some(after)
+    (!after.is_zero() && floor::is_reached(local)).then_some(after)
 }
 
 /// The nodes that have not reported, or whose syncs have hung, for at least `time`. Every node measures this, so an

@@ -164,7 +164,7 @@ impl LocalNode {
     pub(crate) fn callee(&self, node: NodeId) -> Option<Callee> {
         let registered = self.catalog.read(|catalog| catalog.nodes().get(node).cloned())?;
         let peer_address = self.addresses.get(node).unwrap_or(registered.peer_address);
-        Some(Callee { node, peer_address, client_address: registered.address })
+        Some(Callee { node, peer_address })
     }
 
     /// The nodes that have missed their reports.

@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
+use busbar_machine::catalog::{Layout, PlannedMove};
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::{
-    LocalNode,
+    LocalNode, floor,
     usability::{Fault, Usability},
     usage,
 };
@@ -32,9 +32,7 @@ impl Excluded {
     pub(crate) fn of(local: &LocalNode) -> Self {
         let usability = Usability::of(local);
         let mut unreachable = usability.down();
-        if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
-            unreachable.extend(unreported_racks(local));
-        }
+        unreachable.extend(unreported_racks(local));
         unreachable.sort_unstable();
         unreachable.dedup();
         Self { unreachable, full: usability.with_fault(Fault::DiskFull) }
@@ -97,21 +95,6 @@ pub(crate) async fn plan_rebalance(
     planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
 }
 
-/// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first
-/// topics of a new cluster are like later ones.
-pub(crate) async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
-    let (voters, learners) = local.catalog.group().members();
-    let now = local.clock.now();
-    let holds_level = |node: &NodeId| {
-        local.leaders.is_silent(*node, now) || local.leaders.supported_level(*node, now).is_some_and(|max| max < level)
-    };
-    if local.supported_level() < level || voters.union(&learners).any(holds_level) {
-        return local.catalog.read(|catalog| catalog.feature_level()) >= level;
-    }
-
-    local.catalog.require_level(level).await.is_ok()
-}
-
 /// Waits briefly for racks that are about to reach the catalog, as in a new cluster or after a join. Call it before a
 /// command that places replicas.
 pub(crate) async fn wait_for_racks(local: &LocalNode) {
@@ -126,18 +109,10 @@ pub(crate) async fn wait_for_racks(local: &LocalNode) {
     }
 }
 
-/// Whether waiting can bring more racks. Racks are reported from feature level 2, so at level 1 a wait is useless if a
-/// silent or old node keeps the level from rising.
+/// Whether waiting can bring more racks. No node reports its rack below the floor, where a drain may place replicas.
 fn are_racks_pending(local: &LocalNode) -> bool {
-    let nodes = unreported_racks(local);
     let now = local.clock.now();
-    let is_silent = |node: &NodeId| local.leaders.is_silent(*node, now);
-    if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
-        return !nodes.iter().all(is_silent);
-    }
-
-    let holds_level = |node| is_silent(node) || local.leaders.supported_level(*node, now) == Some(FeatureLevel::V1);
-    !nodes.is_empty() && !nodes.iter().any(holds_level)
+    floor::is_reached(local) && !unreported_racks(local).iter().all(|node| local.leaders.is_silent(*node, now))
 }
 
 /// The nodes that have not reported their rack. Empty in a cluster without racks, where no node reports one.

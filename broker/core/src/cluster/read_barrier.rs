@@ -9,7 +9,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{AclCommand, Command, FeatureLevel, Outcome};
 use busbar_macros::boxed;
 use busbar_proto::{LogPosition, NodeId, Reason, Refusal};
 
@@ -19,8 +18,6 @@ use super::{LocalNode, quorum};
 const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// The further pause after a round that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The pause before a round that writes an entry.
-const ENTRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long the leader waits for a quorum's responses. The next round sends new heartbeats.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for the leader's response.
@@ -123,51 +120,23 @@ async fn round(node: &LocalNode) -> Result<(), Refusal> {
 }
 
 async fn catch_up_with(node: &LocalNode, leader: NodeId) -> Result<(), Refusal> {
-    let read_index = if leader == node.id() {
-        Some(read_index(node).await?)
+    let wanted = if leader == node.id() {
+        read_index(node).await?
     } else {
         let address = node.addresses.get(leader).ok_or_else(|| failed("the leader's address is not known"))?;
         let response = tokio::time::timeout(CALL_TIMEOUT, node.rpc.read_index(&address)).await;
         response.map_err(|_| failed("the catalog's leader did not respond"))??
     };
-    let Some(wanted) = read_index else { return catch_up_by_entry(node).await };
 
     let mut applied = node.catalog.group().machine().watch();
     let reached = applied.wait_for(|applied| applied.at >= wanted);
     let is_applied = tokio::time::timeout(APPLIED_WAIT, reached).await.is_ok_and(|seen| seen.is_ok());
-    is_applied.then_some(()).ok_or_else(lagging)
+    is_applied.then_some(()).ok_or_else(|| failed("this node lags behind the catalog's leader"))
 }
 
 /// The leader's part of a round: the entry that a node must have applied.
 pub(crate) async fn read_index(node: &LocalNode) -> Result<LogPosition, Refusal> {
     node.catalog.group().read_index(CONFIRM_TIMEOUT).await.map_err(|error| failed(&error.to_string()))
-}
-
-/// For a leader of release 0.2.0 or older, which serves no read index: commits an entry and waits for it.
-async fn catch_up_by_entry(node: &LocalNode) -> Result<(), Refusal> {
-    tokio::time::sleep(ENTRY_PAUSE).await;
-    let catalog = &node.catalog;
-    // The allocation of an id, which is never used, raises the catalog's version. That sends metadata to every client.
-    let command = if catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3 {
-        Command::Acl(AclCommand::Barrier)
-    } else {
-        Command::AllocateProducerIds { count: 1 }
-    };
-
-    let is_applied = match catalog.submit(command).await? {
-        Outcome::AclsApplied { version } => catalog.wait_until(APPLIED_WAIT, |it| it.version() >= version).await,
-        Outcome::ProducerIds { start, .. } => {
-            catalog.wait_until(APPLIED_WAIT, |it| it.producers().next_id() > start).await
-        }
-        other => {
-            return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
-        }
-    };
-    is_applied.then_some(()).ok_or_else(lagging)
-}
-
-fn lagging() -> Refusal {
-    failed("this node lags behind the catalog's leader")
 }
 
 fn failed(message: &str) -> Refusal {

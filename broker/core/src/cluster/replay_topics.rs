@@ -7,10 +7,7 @@ use std::{
 };
 
 use busbar_delivery::state::State;
-use busbar_machine::{
-    catalog::FeatureLevel,
-    group::{Committed, PartitionKey},
-};
+use busbar_machine::group::{Committed, PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, replay_topic::ReplayTopic};
 
 use super::{LocalNode, flush::deletion::upload_and_delete, known_bounds::bounds};
@@ -67,11 +64,6 @@ pub(crate) async fn delete_of(
     waiting: &WaitingReplays,
 ) -> Result<(), Refusal> {
     let topics: Vec<(String, TopicId)> = node.catalog.read(|catalog| {
-        // Below this level, a topic of such a name is a user's own.
-        if catalog.feature_level() < FeatureLevel::V13 {
-            return Vec::new();
-        }
-
         let is_gone = |replays: ReplayTopic<'_>| groups.iter().any(|group| group.as_str() == replays.group);
         let topics = catalog.topics().iter().filter(|topic| ReplayTopic::of(topic.name.as_str()).is_some_and(is_gone));
         topics.map(|topic| (topic.name.to_string(), topic.id)).collect()

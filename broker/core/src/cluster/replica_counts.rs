@@ -26,8 +26,7 @@ pub(crate) fn default_replicas(local: &LocalNode) -> u32 {
 
 /// Returns [`default_replicas`] once that many nodes have registered.
 ///
-/// A topic can't start with fewer replicas and get the rest later: the late node holds the cluster at feature level 1,
-/// where the catalog can't record that replicas are missing.
+/// A topic does not start with fewer replicas to get the rest later, because its first records would lack copies.
 pub(crate) async fn wait_for_default_replicas(local: &LocalNode) -> Result<u32, Refusal> {
     if (default_replicas(local) as usize) < REPLICAS_DEFAULT {
         // This node may not have heard of a join yet. Without a quorum, the creation fails anyway.

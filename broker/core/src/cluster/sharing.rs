@@ -8,12 +8,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use busbar_machine::catalog::{Catalog, FeatureLevel, Growth, TopicConfig};
+use busbar_machine::catalog::{Catalog, Growth, TopicConfig};
 
-use super::{
-    LocalNode,
-    placement::{avoided_nodes, reaches_level},
-};
+use super::{LocalNode, placement::avoided_nodes};
 
 /// The most partitions that get a single group by default.
 const FEW_PARTITIONS: u32 = 8;
@@ -27,7 +24,7 @@ pub(crate) struct Sharing {
 
 /// A chosen number of Raft groups. The groups' replicas count in other choices until this value is dropped.
 pub(crate) struct Choice<'a> {
-    /// `None` = one for each partition, which needs no feature level.
+    /// `None` = one for each partition.
     pub(crate) raft_groups: Option<u32>,
     replicas: u64,
     sharing: &'a Sharing,
@@ -37,28 +34,18 @@ impl Sharing {
     /// The groups for `added` partitions: those that `growth` asks for, or the default.
     ///
     /// Each Raft group costs memory and heartbeats, but partitions that share a group also share its leader. `growth`
-    /// is the client's request, and `assignments` are replicas that the client has placed itself. `reaches_level` may
-    /// wait briefly for the cluster's feature level, so that call comes last in each condition.
-    pub(crate) async fn choose(
-        &self,
-        local: &LocalNode,
-        config: &TopicConfig,
-        growth: &Growth,
-        added: u32,
-    ) -> Choice<'_> {
+    /// is the client's request, and `assignments` are replicas that the client has placed itself.
+    pub(crate) fn choose(&self, local: &LocalNode, config: &TopicConfig, growth: &Growth, added: u32) -> Choice<'_> {
         let uses_default = growth.raft_groups.is_none() && growth.assignments.is_empty();
         let share_above = local.config.raft.share_above_partitions;
         // An operator who has raised `raft.share_above_partitions` wants partitions with their own groups.
         let adds_few = uses_default && share_above <= FEW_PARTITIONS && (2..=FEW_PARTITIONS).contains(&added);
         let adds_many = uses_default && added > share_above;
 
-        // Partitions can share a group from feature level 4, and compacted ones from level 5. A few partitions always
-        // need level 5, so that their topic can still become compacted.
-        let sharing_level = if config.cleanup.compacts() { FeatureLevel::V5 } else { FeatureLevel::V4 };
         let avoided = avoided_nodes(local, config.replicas);
-        let groups = if adds_few && self.has_many_replicas(local) && reaches_level(local, FeatureLevel::V5).await {
+        let groups = if adds_few && self.has_many_replicas(local) {
             1
-        } else if adds_many && reaches_level(local, sharing_level).await {
+        } else if adds_many {
             local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &avoided))
         } else {
             growth.raft_groups.unwrap_or(added)

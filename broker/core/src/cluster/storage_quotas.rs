@@ -3,7 +3,7 @@
 //! Topics and partitions are counted in the catalog. Bytes are measured by `controller/cluster/storage_quotas.rs`, and
 //! [`crate::admission::storage`] refuses the publishes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_machine::catalog::{Catalog, Command, DerivedTopic, PlacedSet, RestoreCommand, Topic, TopicKind};
 use busbar_proto::{
@@ -14,9 +14,6 @@ use parking_lot::Mutex;
 
 use super::{LocalNode, usage};
 use crate::admission::storage::{Account, describe_bytes, rounded};
-
-/// Clients up to 0.5.0 retry a change in silence for 30 s. With a delay of that length, they report the cause at once.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// This node's view of the storage quotas.
 #[derive(Default)]
@@ -200,7 +197,7 @@ pub(crate) fn is_running(node: &LocalNode, id: NodeId) -> bool {
 }
 
 fn exceeded(cause: String) -> Refusal {
-    ErrorCode::Throttled.refusal(format!("{cause}: free some of the quota, or raise it")).retry_after(RETRY_DELAY)
+    ErrorCode::Throttled.refusal(format!("{cause}: free some of the quota, or raise it"))
 }
 
 /// Puts `context` before the cause of a refused change. A quota's error code stays in front, where clients look for it.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::{catalog::PlacedSet, group::PartitionKey, remote::RecordEnds};
 use busbar_peer::{DescribeUploadsRequest, DescribeUploadsResponse, GroupUploads};
-use busbar_proto::{NodeId, Offset, Reason, Refusal, TopicId};
+use busbar_proto::{NodeId, Offset, Reason, Refusal};
 use futures::future::join_all;
 
 use super::{LocalNode, flush, quorum};
@@ -36,14 +36,10 @@ impl Uploads {
     }
 }
 
-/// Describes the uploads of this node's replicas. With a `flushed` topic, describes only that topic, and makes its
-/// leaders upload at once: release 0.4.0 asks for that before a deletion.
-pub(crate) fn describe(node: &LocalNode, flushed: Option<TopicId>) -> DescribeUploadsResponse {
+/// Describes the uploads of this node's replicas.
+pub(crate) fn describe(node: &LocalNode) -> DescribeUploadsResponse {
     let mut sets = node.replicas.sets();
-    sets.retain(|set| set.config().remote.is_enabled && flushed.is_none_or(|topic| topic == set.topic()));
-    if flushed.is_some() {
-        sets.iter().for_each(|set| set.remote().hurry());
-    }
+    sets.retain(|set| set.config().remote.is_enabled);
     DescribeUploadsResponse { groups: sets.iter().map(describe_set).collect(), ..Default::default() }
 }
 
@@ -64,7 +60,7 @@ pub(super) fn describe_set(set: &Arc<PartitionSet>) -> GroupUploads {
 }
 
 /// Asks all nodes for the ends of their partitions. A partition without a confirmed leader gets an unknown high
-/// watermark, and counts as not uploaded. Needs feature level 9.
+/// watermark, and counts as not uploaded.
 ///
 /// Backups record the high watermarks, so that a restore can tell whether the bucket lacks records. The deletion of old
 /// backups uses the uploaded ends to keep a backup whose records are all there. Followers are asked too, because their

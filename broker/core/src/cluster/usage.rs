@@ -85,5 +85,5 @@ async fn ask(node: &Arc<LocalNode>, id: NodeId) -> Result<DescribeUsageResponse,
         return describe(node).await;
     }
     let Some(callee) = node.callee(id) else { return Ok(DescribeUsageResponse::default()) };
-    node.rpc.describe_usage(&callee, CALL_TIMEOUT).await.map(Option::unwrap_or_default)
+    node.rpc.describe_usage(&callee, CALL_TIMEOUT).await
 }

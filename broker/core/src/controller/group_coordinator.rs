@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
+use busbar_machine::catalog::EntityConfigs;
 use busbar_machine::group::{
-    Command, Edit, Group, Outcome, ShardLimits, TopicView,
+    Command, Edit, Group, Outcome, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
     queue::{self, QueueCommand},
 };
@@ -193,15 +193,14 @@ impl GroupCoordinator {
         shard.kafka_timers().lock().update(&machine, timeouts, now);
     }
 
-    /// Proposes what is due in the Kafka groups. There are none below feature level 3.
+    /// Proposes what is due in the Kafka groups.
     async fn maintain_kafka_groups(&self, shard: &Shard) -> Result<(), Refusal> {
         let mut due = shard.kafka_timers().lock().due(self.node.clock.now());
         let before_ms = self.node.clock.older_than(UNUSED_KEPT_MS, Downtime::Ignored);
-        let has_canaries = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
 
         for (name, group) in shard.read().active_groups() {
             let ignores_canary = Group::consumer(Some(group)).is_ok_and(|consumer| !consumer.follows_canary);
-            if has_canaries && ignores_canary && group.canary().is_some() {
+            if ignores_canary && group.canary().is_some() {
                 due.push((name.clone(), Change::FollowCanary));
             }
             if group.idle_since_ms() < before_ms && group.is_unused_by_kafka() {
@@ -225,10 +224,6 @@ impl GroupCoordinator {
 
     /// Postpones the expiry of the groups for which replays wait, because those would be deleted with the group.
     async fn keep_groups_with_replays(&self, shard: &Shard, before_ms: i64) -> Result<(), Refusal> {
-        if self.node.catalog.read(|catalog| catalog.feature_level() < FeatureLevel::V13) {
-            return Ok(());
-        }
-
         let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
         names.retain(|name| replay_topics::may_have_waiting(&self.node, shard, name));
         for group in names {
@@ -280,14 +275,12 @@ impl GroupCoordinator {
         inherited: &Joins,
         synced_version: &mut Option<u64>,
     ) -> Result<(), Refusal> {
-        let (version, level) = self.node.catalog.read(|catalog| (catalog.version(), catalog.feature_level()));
-        let limits = shard.read().limits();
-        if level >= FeatureLevel::V11 && !limits.has_reserves {
+        // Every shard starts with the limits of the first release, because apply can't read the feature level.
+        if !shard.read().limits().has_reserves {
             shard.propose(&Command::AddReserves).await.map(drop)?;
-        } else if level >= FeatureLevel::V5 && limits == ShardLimits::INITIAL {
-            shard.propose(&Command::RaiseLimits).await.map(drop)?;
         }
 
+        let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             self.update_topics(shard).await?;
             *synced_version = Some(version);
@@ -399,8 +392,7 @@ fn note_lost_workers(shard: &Shard, expiries: &[queue::Change]) {
     }
 }
 
-/// The commands that give the shard's groups the canary rules of `policies`. There are none without a policy, and so
-/// none below feature level 3.
+/// The commands that give the shard's groups the canary rules of `policies`.
 ///
 /// A rule gives a percentage of a group's work to one version. During a *pause*, `wanted_rule` sets that percentage to
 /// 0, so that stable members can try the records that the canary has given up. The shard remembers the policies'

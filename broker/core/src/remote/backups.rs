@@ -23,8 +23,7 @@ const LISTINGS_MAX: usize = 5;
 /// The name of a backup. Later states have higher names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
-    /// The epoch of the backup's writer. Below feature level 9, the generation rises only when the Raft log has gone
-    /// back.
+    /// The epoch of the backup's writer.
     pub generation: u64,
     /// The term and index of an entry that the state includes.
     pub applied: (u64, u64),

@@ -30,7 +30,7 @@ pub(super) async fn create(node: &LocalNode, origin: &Topic, name: &str) -> Resu
 
     let partitions = origin.partition_count();
     let growth = Growth { partitions, ..Growth::default() };
-    let raft_groups = Sharing::default().choose(node, &config, &growth, partitions).await.raft_groups;
+    let raft_groups = Sharing::default().choose(node, &config, &growth, partitions).raft_groups;
     let command = Command::CreateTopic {
         name: name.to_owned(),
         id: TopicId::from_bytes(rand::random()),
@@ -62,7 +62,7 @@ pub(super) async fn grow(node: &LocalNode, topic: &Topic, partitions: u32) -> Re
 
     let config = node.catalog.read(|catalog| catalog.config_of(topic));
     let growth = Growth { partitions, ..Growth::default() };
-    let raft_groups = Sharing::default().choose(node, &config, &growth, added).await.raft_groups;
+    let raft_groups = Sharing::default().choose(node, &config, &growth, added).raft_groups;
     let command = Command::GrowTopic {
         id: Some(topic.id),
         name: topic.name.to_string(),

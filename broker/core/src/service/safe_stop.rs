@@ -145,8 +145,8 @@ async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Insta
             return Some((node, Peer::Uncertain));
         }
         let peer = match local.rpc.stop_state(&local.callee(node)?).await {
-            Ok(Some(state)) if state.is_leaving => Peer::Leaving,
-            Ok(Some(state)) if !state.has_caught_up => Peer::Uncertain,
+            Ok(state) if state.is_leaving => Peer::Leaving,
+            Ok(state) if !state.has_caught_up => Peer::Uncertain,
             Ok(_) => Peer::Serving,
             Err(_) => Peer::Uncertain,
         };

@@ -87,7 +87,7 @@ impl TopicHandler {
 
         let id = TopicId::from_bytes(rand::random());
         let wanted = NewTopic { config: with_last_record(context, wanted.config), ..wanted };
-        let choice = self.choose_groups(&wanted).await;
+        let choice = self.choose_groups(&wanted);
         let NewTopic { partitions, config, properties, assignments, .. } = wanted;
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
@@ -127,7 +127,7 @@ impl TopicHandler {
     ) -> Result<(), Refusal> {
         self.authorize_creation(context, name, wanted).await?;
         let wanted = self.with_replicas(name, wanted.clone()).await?;
-        let raft_groups = self.choose_groups(&wanted).await.raft_groups;
+        let raft_groups = self.choose_groups(&wanted).raft_groups;
         let wanted = &NewTopic { raft_groups, ..wanted };
 
         let id = TopicId::from_bytes(rand::random());
@@ -162,8 +162,8 @@ impl TopicHandler {
         if of_origin > usual { of_origin } else { default }
     }
 
-    pub(super) async fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
-        self.sharing.choose(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await
+    pub(super) fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
+        self.sharing.choose(&self.node, &wanted.config, &wanted.growth(), wanted.partitions)
     }
 
     /// Authorizes a creation. A right to create that only follows from other rights does not include the choice of
@@ -254,15 +254,15 @@ impl TopicHandler {
 
     /// Checks that the cluster can place new partitions with the settings of `topic`, which need not be stored yet.
     pub(super) async fn check_new_partitions(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
-        let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
+        let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth), ..growth };
         let unreachable = avoided_with_assignments(&self.node, topic.config.replicas, &growth.assignments);
         let max = self.node.config.limits.replicas_max;
         self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
     }
 
-    async fn groups_of_growth(&self, topic: &Topic, growth: &Growth) -> Option<u32> {
+    fn groups_of_growth(&self, topic: &Topic, growth: &Growth) -> Option<u32> {
         let added = growth.partitions.checked_sub(topic.partition_count()).filter(|added| *added > 0)?;
-        self.sharing.choose(&self.node, &topic.config, growth, added).await.raft_groups
+        self.sharing.choose(&self.node, &topic.config, growth, added).raft_groups
     }
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number
@@ -279,7 +279,7 @@ impl TopicHandler {
         }
 
         let raft_groups = match &known {
-            Some(topic) => self.groups_of_growth(topic, &growth).await,
+            Some(topic) => self.groups_of_growth(topic, &growth),
             None => growth.raft_groups,
         };
         let Growth { partitions, assignments, .. } = growth;

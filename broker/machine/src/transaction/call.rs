@@ -42,15 +42,6 @@ pub enum Call {
 }
 
 impl Call {
-    /// The id that the call names.
-    pub fn id(&self) -> Option<&TransactionalId> {
-        match self {
-            Self::Change { change, .. } => change.id(),
-            Self::Describe { query: Query::Id(id), .. } => Some(id),
-            Self::Describe { .. } | Self::Mark { .. } | Self::Stage { .. } => None,
-        }
-    }
-
     /// Encodes the call.
     pub fn encode(&self) -> Bytes {
         field::encode(self)

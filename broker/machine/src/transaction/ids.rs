@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr, sync::Arc};
 use busbar_proto::{GroupName, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, limits};
 
 use super::ID_BYTES_MAX;
-use crate::{capacity::Name, catalog::FeatureLevel, codec::put_bytes, field::Field, group::PartitionKey};
+use crate::{capacity::Name, codec::put_bytes, field::Field, group::PartitionKey};
 
 /// Coordinators allocate the producer ids from here to twice this. The catalog's are below, and HTTP's are above.
 const PRODUCER_ID_MIN: i64 = 1 << 61;
@@ -31,11 +31,6 @@ impl TransactionalId {
     /// Whether the id expires soon, and takes no room from the ids that applications have named.
     pub fn is_temporary(&self) -> bool {
         Self::temporary_owner(&self.0).is_some()
-    }
-
-    /// The level from which every node can decode the id.
-    pub fn required_level(&self) -> FeatureLevel {
-        if self.0.len() > limits::GROUP_NAME_BYTES_MAX { FeatureLevel::V11 } else { FeatureLevel::V6 }
     }
 
     /// The id as text.

@@ -7,7 +7,6 @@ use busbar_broker::service::{
     transactions::InTransaction,
 };
 use busbar_machine::{
-    catalog::FeatureLevel,
     group::kafka::{Committer, Identity},
     transaction::{Outcome, State},
 };
@@ -35,9 +34,6 @@ async fn coordinator(brokers: &[&Broker]) -> NodeId {
 async fn a_former_coordinator_finishes_its_transaction_but_never_the_next() {
     let cluster = TestCluster::start_with_three_voters().await;
     let brokers = running(&cluster);
-    for broker in &brokers {
-        assert!(broker.catalog().wait_until(TIMEOUT, |it| it.feature_level() >= FeatureLevel::V11).await);
-    }
     let writer = Writer::init(&brokers, NAME).await;
     let Writer { id, producer, .. } = writer.clone();
     writer.send(&brokers, TOPIC, 0).await.unwrap();

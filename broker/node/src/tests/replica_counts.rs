@@ -16,16 +16,15 @@ struct InitialCluster {
     nodes: Vec<Node>,
     ports: [ReservedPorts; 3],
     buckets: Arc<MemoryBuckets>,
-    level: FeatureLevel,
 }
 
 impl InitialCluster {
-    fn new(level: FeatureLevel) -> Self {
-        Self { nodes: Vec::new(), ports: [(); 3].map(|()| ReservedPorts::new()), buckets: Arc::default(), level }
+    fn new() -> Self {
+        Self { nodes: Vec::new(), ports: [(); 3].map(|()| ReservedPorts::new()), buckets: Arc::default() }
     }
 
-    async fn start(level: FeatureLevel) -> Self {
-        let mut cluster = Self::new(level);
+    async fn start() -> Self {
+        let mut cluster = Self::new();
         cluster.start_up_to(3).await;
         wait_until_formed(cluster.first().broker()).await;
         cluster
@@ -48,7 +47,6 @@ impl InitialCluster {
         });
         let mut config = Config::default();
         config.cluster.initial_nodes = initial.collect();
-        config.cluster.feature_level_max = Some(self.level.into());
         config.remote.url = Some("file:///bucket".to_owned());
         // A stall of the machine must not make a node look dead.
         config.raft.election_min_ms = Millis::new(3_000);
@@ -91,32 +89,30 @@ pub(super) async fn move_first_partition(broker: &Broker, topic: &str, replicas:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_from_a_move_reach_clients_dead_letter_topics_and_new_partitions() {
-    for level in [FeatureLevel::V11, FeatureLevel::LATEST] {
-        let cluster = InitialCluster::start(level).await;
-        let node = cluster.first();
-        let topics = &node.broker().topics;
-        apply(node, "{defaults: {replicas: 1}, topics: {t: {}}}", "").await.unwrap();
-        move_first_partition(node.broker(), "t", 3).await;
+    let cluster = InitialCluster::start().await;
+    let node = cluster.first();
+    let topics = &node.broker().topics;
+    apply(node, "{defaults: {replicas: 1}, topics: {t: {}}}", "").await.unwrap();
+    move_first_partition(node.broker(), "t", 3).await;
 
-        let listed = topics.list(&CONTEXT).await.unwrap().topics.remove(0);
-        assert_eq!(listed.config.unwrap().replicas, 3);
-        assert!(export(node).await.contains("replicas: 3"));
-        assert!(apply(node, "topics: {t: {replicas: 1}}", "").await.unwrap_err().contains("--allow-data-loss"));
+    let listed = topics.list(&CONTEXT).await.unwrap().topics.remove(0);
+    assert_eq!(listed.config.unwrap().replicas, 3);
+    assert!(export(node).await.contains("replicas: 3"));
+    assert!(apply(node, "topics: {t: {replicas: 1}}", "").await.unwrap_err().contains("--allow-data-loss"));
 
-        let file = "{queues: {q: {dead_letter: 'bad-{topic}'}}, topics: {t: {max_batch_bytes: 2MiB}, t.dlq, bad-t}}";
-        apply(node, file, "").await.unwrap();
-        assert_eq!(cluster.sizes("t.dlq"), [3]);
-        assert_eq!(cluster.sizes("bad-t"), [3]);
+    let file = "{queues: {q: {dead_letter: 'bad-{topic}'}}, topics: {t: {max_batch_bytes: 2MiB}, t.dlq, bad-t}}";
+    apply(node, file, "").await.unwrap();
+    assert_eq!(cluster.sizes("t.dlq"), [3]);
+    assert_eq!(cluster.sizes("bad-t"), [3]);
 
-        topics.grow(&CONTEXT, "t".to_owned(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
-        assert_eq!(cluster.sizes("t"), [3, 3], "level {level}");
-        cluster.shutdown().await;
-    }
+    topics.grow(&CONTEXT, "t".to_owned(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
+    assert_eq!(cluster.sizes("t"), [3, 3]);
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_reports_and_raises_what_a_move_has_left_behind() {
-    let cluster = InitialCluster::start(FeatureLevel::LATEST).await;
+    let cluster = InitialCluster::start().await;
     let node = cluster.first();
     apply(node, "topics: {t: {replicas: 1, partitions: 2}, t.dlq: {replicas: 1}}", "").await.unwrap();
     move_first_partition(node.broker(), "t", 3).await;
@@ -135,7 +131,7 @@ async fn a_file_reports_and_raises_what_a_move_has_left_behind() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_warns_of_fewer_replicas_until_they_are_added() {
-    let source = InitialCluster::start(FeatureLevel::LATEST).await;
+    let source = InitialCluster::start().await;
     apply(source.first(), "topics: {t: {replicas: 2, remote: true}}", "").await.unwrap();
 
     let new_disk = || TestDisk { buckets: source.buckets.clone(), ..TestDisk::new(Arc::new(MemoryState::default())) };
@@ -161,8 +157,8 @@ async fn a_restore_warns_of_fewer_replicas_until_they_are_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_undeleted_topic_keeps_the_replicas_from_a_move_at_level_11() {
-    let cluster = InitialCluster::start(FeatureLevel::V11).await;
+async fn an_undeleted_topic_keeps_the_replicas_from_a_move() {
+    let cluster = InitialCluster::start().await;
     let broker = cluster.first().broker();
 
     for (name, partitions) in [("even", 1), ("uneven", 2)] {
@@ -186,7 +182,7 @@ async fn an_undeleted_topic_keeps_the_replicas_from_a_move_at_level_11() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_initial_node_does_not_lower_the_default() {
-    let mut cluster = InitialCluster::new(FeatureLevel::LATEST);
+    let mut cluster = InitialCluster::new();
     cluster.start_up_to(2).await;
 
     let node = cluster.first();
@@ -208,7 +204,7 @@ async fn a_late_initial_node_does_not_lower_the_default() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn configs_are_judged_by_the_replicas_after_the_change() {
-    let cluster = InitialCluster::start(FeatureLevel::LATEST).await;
+    let cluster = InitialCluster::start().await;
     let node = cluster.first();
     let file = |replicas: u32, in_sync: u32| {
         format!("topics: {{t: {{replicas: {replicas}, configs: {{min.insync.replicas: {in_sync}}}}}}}")
@@ -319,7 +315,7 @@ async fn check_export(node: &Node, name: &str) -> Vec<String> {
 async fn every_export_applies() {
     let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|text| text.parse().ok());
     let mut random = StdRng::seed_from_u64(seed.unwrap_or(1));
-    let cluster = InitialCluster::start(FeatureLevel::LATEST).await;
+    let cluster = InitialCluster::start().await;
     let node = cluster.first();
     let broker = node.broker();
 

@@ -1,15 +1,15 @@
-//! Tests of what a running node does about its tables, across an upgrade.
+//! Tests of what a running node does about its tables.
 
 use std::sync::Arc;
 
 use busbar_broker::{
     partition::{PublishBatch, PublishResult},
-    service::{Broker, groups::admin::ResetOffsets, queues::settings, transactions::InitProducer},
+    service::{Broker, groups::admin::ResetOffsets, queues::settings},
     telemetry::exposition::Exposition,
 };
 use busbar_env::state::MemoryState;
 use busbar_machine::{
-    catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, Outcome},
+    catalog::{Catalog, Command, Entity, EntityChange, Outcome},
     group::{
         self,
         kafka::{Change, ClassicJoin, Client, Identity, KafkaCommand, Protocol},
@@ -43,10 +43,10 @@ async fn use_queues(broker: &Broker) {
         let changes = [(key.to_owned(), Some(text.to_owned()))].into();
         broker.queue_admin.set_settings(&CONTEXT, &name(queue), changes, false).await.unwrap();
     }
+    assert_eq!(broker.catalog().read(|catalog| catalog.entity_configs().queues().len()), 4);
     for queue in ["chosen", "implicit", "tuned"].map(name) {
         broker.group_admin.delete(&CONTEXT, &queue, false).await.unwrap();
     }
-    assert_eq!(broker.catalog().read(|catalog| catalog.entity_configs().queues().len()), 4);
 }
 
 async fn claim_long_ago(broker: &Broker, name: &str) -> ProducerState {
@@ -94,12 +94,9 @@ async fn assert_a_forced_reset_starts_the_expiry(broker: &Broker) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn level_11_frees_what_is_gone_keeps_what_is_used_and_takes_long_ids() {
+async fn a_node_frees_what_is_gone_keeps_what_is_used_and_takes_long_ids() {
     let mut disk = TestDisk::new(Arc::new(MemoryState::default()));
-    disk.configure = |config| {
-        config.groups.shards = 1;
-        config.cluster.feature_level_max = Some(9);
-    };
+    disk.configure = |config| config.groups.shards = 1;
     let node = start(&disk, ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
     create(broker, TOPIC).await;
@@ -108,17 +105,11 @@ async fn level_11_frees_what_is_gone_keeps_what_is_used_and_takes_long_ids() {
     let silent = claim_long_ago(broker, "silent").await;
     let writing = claim_long_ago(broker, "writing").await;
     write(broker, writing).await;
-    let long = "x".repeat(1_035);
-    let init = InitProducer { timeout_ms: 1_000, current: None, instance: 0 };
-    let refusal = broker.transactions.init(&CONTEXT, &long.parse().unwrap(), init).await.unwrap_err();
-    assert!(refusal.message.contains("feature level 11"), "{refusal}");
-    assert!(!broker.shards()[0].read().limits().has_reserves);
     node.shutdown().await;
 
-    disk.configure = |_| {};
     let node = start(&disk, ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V11).await);
+    let long = "x".repeat(1_035);
     let mut writer = Writer::init(&[broker], &long).await;
     writer.send(&[broker], TOPIC, 0).await.unwrap();
     writer.end(&[broker], transaction::Outcome::Commit).await;

@@ -60,13 +60,6 @@ impl AddressBook {
         changes_best_address
     }
 
-    /// Forgets the address that a node has announced, after a downgrade to a release that announces no address.
-    pub(crate) fn forget_announced(&self, node: NodeId) {
-        if let Some(known) = self.0.write().get_mut(&node) {
-            known.remove(&Source::Announced);
-        }
-    }
-
     /// Forgets the nodes for which `is_gone` holds.
     pub fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
         self.0.write().retain(|node, _| !is_gone(*node));
@@ -121,8 +114,6 @@ mod tests {
         assert!(book.is_uncertain(ONE));
         book.record(ONE, Source::Registered, "new:1");
         assert!(!book.is_uncertain(ONE));
-        book.forget_announced(ONE);
-        assert!(book.record(ONE, Source::Registered, "newer:1"));
     }
 
     #[test]

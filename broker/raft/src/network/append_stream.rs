@@ -40,7 +40,7 @@ const STOPPING: &str = "the group is stopping on this node";
 /// A leader's request.
 pub(crate) struct Request {
     pub(crate) append: AppendEntriesRequest<TypeConfig>,
-    /// Set in the first request of a stream, unless the leader runs an older version.
+    /// Set in the first request of a stream.
     pub(crate) start: Option<wire::StreamStart>,
 }
 

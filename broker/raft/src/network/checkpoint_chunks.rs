@@ -1,5 +1,5 @@
-//! Splits a large checkpoint, and joins the chunks again. A node that does not know chunks gets one message. Only shared
-//! groups and, from feature level 5, consumer group shards have checkpoints that exceed a message.
+//! Splits a large checkpoint, and joins the chunks again. Only shared groups and consumer group shards have checkpoints
+//! that exceed a message.
 //!
 //! Invariant: the receiver's memory grows only with the bytes that have arrived, up to [`CHECKPOINT_BYTES_MAX`].
 
@@ -18,7 +18,6 @@ use super::{
 /// The largest checkpoint that a node accepts. A shared group's state has at most 128 MiB.
 const CHECKPOINT_BYTES_MAX: u64 = 160 << 20;
 const _: () = assert!((limits::LARGE_SHARD_BYTES_MAX as u64) < CHECKPOINT_BYTES_MAX);
-/// Small, because the replies to chunks are the only sign of progress from a peer up to release 0.4.0.
 const CHUNK_BYTES: usize = 128 << 10;
 /// The chunks in flight. Entries of other groups wait behind at most this many.
 const WINDOW_CHUNKS: usize = 8;
@@ -130,10 +129,7 @@ pub(super) async fn send(
     checkpoint: Checkpoint,
     limit: Duration,
 ) -> Result<Body, LinkError> {
-    // Relays and chunks both came with release 0.3.0.
-    let knows_chunks = link.remote().is_some_and(|hello| hello.can_relay);
-    let is_small = checkpoint.data.len() <= WINDOW_CHUNKS * CHUNK_BYTES;
-    if is_small || (!knows_chunks && fits_one_message(&checkpoint)) {
+    if checkpoint.data.len() <= WINDOW_CHUNKS * CHUNK_BYTES {
         return link.send(group, 0, Body::Checkpoint(checkpoint)).await?.receive_after_arrival(limit).await;
     }
 

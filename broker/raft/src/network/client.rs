@@ -170,7 +170,6 @@ impl Network {
             vote: Some(convert::vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(convert::id_to_wire),
             pre_vote,
-            transfer: request.leadership_transfer_from.is_some(),
             transfer_from: request.leadership_transfer_from.as_ref().map(convert::vote_to_wire),
         };
 

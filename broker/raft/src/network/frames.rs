@@ -86,16 +86,8 @@ impl Outgoing {
     }
 
     /// Writes all frames, and flushes: TLS would hold back the last bytes until the next write.
-    async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin), on_progress: impl Fn()) -> io::Result<()> {
+    async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         self.close();
-        // A large write can outlast the link's idle timeout, so each part of it is reported as a sign of life.
-        if self.bytes > limits::ENTRY_BYTES_MAX {
-            while self.bytes > 0 {
-                socket.write_all_buf(&mut Buf::take(&mut *self, GATHER_BYTES)).await?;
-                on_progress();
-            }
-        }
-
         socket.write_all_buf(self).await?;
         socket.flush().await
     }
@@ -167,7 +159,7 @@ fn invalid_data(what: &str) -> io::Error {
 pub async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -> io::Result<()> {
     let mut outgoing = Outgoing::default();
     outgoing.push(frame);
-    outgoing.write_to(socket, || {}).await
+    outgoing.write_to(socket).await
 }
 
 /// A frame that has left the queue, and can still be overtaken.
@@ -194,11 +186,10 @@ impl Queued for Waiting {
 }
 
 /// Writes queued frames until the queue closes, and batches the frames that are queued together. Not cancel safe: a
-/// frame may be partly written. `on_progress` is called for each part of a large batch that the socket has taken.
+/// frame may be partly written.
 pub(crate) async fn write_queued(
     queue: &mut Receiver<Frame>,
     socket: &mut (impl AsyncWrite + Unpin),
-    on_progress: impl Fn(),
 ) -> io::Result<()> {
     let mut outgoing = Outgoing::default();
     let mut coalescer = WriteCoalescer::default();
@@ -224,7 +215,7 @@ pub(crate) async fn write_queued(
             outgoing.push(frame);
         }
 
-        outgoing.write_to(socket, &on_progress).await?;
+        outgoing.write_to(socket).await?;
         coalescer.record_drained();
     }
 }
@@ -372,7 +363,7 @@ mod tests {
             }
             drop(sender);
             let mut bytes = Vec::new();
-            write_queued(&mut queue, &mut bytes, || {}).await.expect("a write to memory succeeds");
+            write_queued(&mut queue, &mut bytes).await.expect("a write to memory succeeds");
             bytes
         })
     }
@@ -421,10 +412,7 @@ mod tests {
         write_frame(&mut near, heartbeat(1)).await.unwrap();
         assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(1)));
         sender.send(heartbeat(2)).await.expect("the queue has space");
-        assert!(
-            tokio::time::timeout(limit, write_queued(&mut queue, &mut near, || {})).await.is_err(),
-            "it waits for more"
-        );
+        assert!(tokio::time::timeout(limit, write_queued(&mut queue, &mut near)).await.is_err(), "it waits for more");
         assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(2)));
     }
 

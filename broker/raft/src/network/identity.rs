@@ -58,8 +58,7 @@ pub enum Rejection {
 pub struct Conflict {
     pub node: NodeId,
     pub cluster_id: String,
-    /// The peer's address. `None` from release 0.1.0, which does not say which member it expects either.
-    pub peer_address: Option<String>,
+    pub peer_address: String,
     /// Whether the peer's cluster works without this node.
     pub has_quorum: bool,
 }
@@ -187,10 +186,8 @@ impl Identity {
         }
 
         // The peer has a cluster id that this node lacks. If the peer counts this node as a member, this node may have
-        // lost its data. Release 0.1.0 sends no address, and does not say whom it expects.
-        let is_expected = hello.expected_members.contains(&ours.get());
-        let is_first_release = hello.peer_address.is_empty();
-        if is_expected || is_first_release {
+        // lost its data.
+        if hello.expected_members.contains(&ours.get()) {
             self.record_conflict(hello);
         }
         // A new node has yet to learn its cluster id from its peers.
@@ -215,7 +212,7 @@ impl Identity {
         self.conflict.send_replace(Some(Conflict {
             node: NodeId::new(hello.node),
             cluster_id: hello.incarnation.clone(),
-            peer_address: Some(hello.peer_address.clone()).filter(|address| !address.is_empty()),
+            peer_address: hello.peer_address.clone(),
             has_quorum: hello.has_quorum,
         }));
     }

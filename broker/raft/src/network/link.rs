@@ -448,10 +448,8 @@ impl Link {
     async fn exchange_frames(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
         let Connection { mut replies, mut requests } = connection;
         let received = AtomicBool::new(true);
-        // Up to release 0.4.0 a peer sends no receipts. That the socket takes a large batch is then the only sign of life.
-        let on_progress = || received.store(true, Ordering::Relaxed);
         let send = async {
-            match write_queued(frames, &mut requests, on_progress).await {
+            match write_queued(frames, &mut requests).await {
                 Ok(()) => "the node is stopping".to_owned(),
                 Err(error) => error.to_string(),
             }

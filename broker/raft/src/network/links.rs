@@ -127,17 +127,11 @@ impl Links {
         if node == self.identity.node {
             return Ok(());
         }
-        // An older release announces no address, so the node may have been downgraded.
-        if address.is_empty() {
-            self.addresses.forget_announced(node);
-            return Ok(());
-        }
 
         let connected = self.open.lock().get(&(node, Lane::Control)).and_then(Link::remote);
         // Each process has its own boot id. Another process at the same address is only a restart.
         if let Some(other) = connected
             && other.boot != hello.boot
-            && !other.peer_address.is_empty()
             && other.peer_address != *address
         {
             let message = format!(
@@ -175,13 +169,11 @@ impl Links {
         self.open.lock().keys().map(|(node, _)| *node).collect()
     }
 
-    /// The connected peers that can relay, with their addresses.
+    /// The connected peers, any of which can relay, with their addresses.
     pub(super) fn relays(&self) -> Vec<(NodeId, String)> {
         let mut nodes = self.addresses.all();
         let open = self.open.lock();
-        nodes.retain(|(node, _)| {
-            open.get(&(*node, Lane::Control)).and_then(Link::remote).is_some_and(|it| it.can_relay)
-        });
+        nodes.retain(|(node, _)| open.get(&(*node, Lane::Control)).is_some_and(Link::is_up));
         nodes
     }
 

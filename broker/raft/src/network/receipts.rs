@@ -1,8 +1,7 @@
 //! Tells the sender on a link that its bytes are arriving, and detects a sender that has disappeared.
 //!
 //! A sender can't see its own progress, because sockets and proxies buffer megabytes, and a ping waits behind them. So
-//! the receiver sends a *receipt* each second while bytes arrive. A receipt is a heartbeat without a sequence number,
-//! which senders of all releases take as a sign of life.
+//! the receiver sends a *receipt* each second while bytes arrive. A receipt is a heartbeat without a sequence number.
 
 use std::{
     io,

@@ -52,11 +52,8 @@ impl Net for RelayedNet {
         let dialed = self.direct.dial(&self.relay_address);
         Box::pin(async move {
             let mut stream = dialed.await?;
-            if exchange_hellos(&mut stream, hello).await?.can_relay {
-                Ok(stream)
-            } else {
-                Err(io::Error::other("the node is too old to relay connections"))
-            }
+            exchange_hellos(&mut stream, hello).await?;
+            Ok(stream)
         })
     }
 }

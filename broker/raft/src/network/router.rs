@@ -214,7 +214,7 @@ mod tests {
                         write_frame(&mut write, frame).await?;
                         continue;
                     };
-                    let ours = Hello { protocol: PROTOCOL, node, can_relay: true, ..Hello::default() };
+                    let ours = Hello { protocol: PROTOCOL, node, ..Hello::default() };
                     write_frame(&mut write, Frame { body: Some(Body::Hello(ours)), ..Frame::default() }).await?;
                     if !theirs.relay_to.is_empty() {
                         break;

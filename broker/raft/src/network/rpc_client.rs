@@ -1,8 +1,6 @@
 //! The client for the unary calls between nodes, such as forwarding a catalog command, joining, and
 //! collecting replica states for `describe`. A call fails when it makes no progress. Connections are opened on demand
 //! and cached.
-//!
-//! Calls go to the peer port. Only a node of release 0.1.0 is called on its client port, for the calls that it lacks.
 
 use std::{
     collections::BTreeMap,
@@ -27,19 +25,15 @@ use busbar_peer::{
     ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
-    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
+    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal,
     limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
-    v1::{
-        DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
-        DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,
-        groups_client::GroupsClient,
-    },
+    v1::{DescribeGroupResponse, DescribeReplicasResponse, ListGroupsResponse, ResetGroupRequest},
 };
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tonic::{
-    Code, ConnectError, Response, Status,
+    ConnectError, Response, Status,
     codegen::{Service, http::Uri},
     transport::Endpoint,
 };
@@ -89,34 +83,25 @@ pub(super) enum Purpose {
 /// A node that is called for a client's request.
 #[derive(Clone, Debug)]
 pub struct Callee {
-    /// No other node handles the call, even if it has these addresses now.
+    /// No other node handles the call, even if it has this address now.
     pub node: NodeId,
     /// The address of its peer port.
     pub peer_address: String,
-    /// The address of its client port.
-    pub client_address: String,
 }
 
 impl Callee {
-    /// Awaits `on_peer_port` and, only if the node lacks that call, `on_client_port`.
-    async fn call<T>(
-        &self,
-        on_peer_port: impl Future<Output = Result<Response<T>, Status>>,
-        on_client_port: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Refusal> {
-        let response = match on_peer_port.await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                on_client_port.await.map_err(|status| refusal(&self.client_address, &status))
-            }
-            response => response.map_err(|status| refusal(&self.peer_address, &status)),
-        };
-        response.map(Response::into_inner)
+    async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Refusal> {
+        call.await.map(Response::into_inner).map_err(|status| refusal(&self.peer_address, &status))
     }
 
     /// Limits a call that changes nothing to `limit`.
-    async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    async fn call_within<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Refusal> {
         let late = || Refusal::new(Reason::NoLeader, format!("node {} did not respond in time", self.node));
-        tokio::time::timeout(limit, call).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(limit, self.call(call)).await.unwrap_or_else(|_| Err(late()))
     }
 }
 
@@ -140,18 +125,15 @@ fn was_reached(status: &Status) -> bool {
     true
 }
 
-/// Awaits a quick call that older releases lack.
-async fn optional_call<T>(
+/// Awaits a call to whichever node is at `address`, for up to `limit`.
+async fn ask_within<T>(
     address: &str,
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<Option<T>, Refusal> {
+) -> Result<T, Refusal> {
     let response = tokio::time::timeout(limit, call).await;
-    match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
-        Ok(response) => Ok(Some(response.into_inner())),
-        Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        Err(status) => Err(refusal(address, &status)),
-    }
+    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+    response.map(Response::into_inner).map_err(|status| refusal(address, &status))
 }
 
 /// Fetches a checkpoint that is too large for one response.
@@ -212,16 +194,6 @@ impl RpcClient {
         self.hello().map(|hello| Hello { to_node: callee.node.get(), ..hello })
     }
 
-    /// A request for a client port, which only `callee` of this cluster may handle.
-    fn request<T>(&self, message: T, callee: &Callee) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        if let Some(cluster_id) = self.identity.get().and_then(|identity| identity.cluster_id()?.parse().ok()) {
-            request.metadata_mut().insert(headers::CLUSTER_ID, cluster_id);
-        }
-        request.metadata_mut().insert(headers::NODE_ID, callee.node.get().into());
-        request
-    }
-
     fn peer(&self, purpose: Purpose, address: &str) -> Result<PeerClient<ProgressChannel>, Refusal> {
         self.peer_within(purpose, address, STALL_TIMEOUT)
     }
@@ -263,25 +235,22 @@ impl RpcClient {
     #[boxed]
     pub async fn locate(&self, peer_address: &str, hello: Hello) -> Result<LocateResponse, Refusal> {
         let mut client = PeerClient::new(self.new_channel(peer_address)?);
-        let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
-        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-        response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
+        ask_within(peer_address, LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await
     }
 
-    /// Asks the node at `peer_address` what it knows of a cluster. `None` if its release lacks the call. Like
-    /// [`Self::locate`], it uses a new connection.
+    /// Asks the node at `peer_address` what it knows of a cluster. Like [`Self::locate`], it uses a new connection.
     #[boxed]
-    pub async fn describe_seed(&self, peer_address: &str) -> Result<Option<DescribeSeedResponse>, Refusal> {
+    pub async fn describe_seed(&self, peer_address: &str) -> Result<DescribeSeedResponse, Refusal> {
         let mut client = SeedClient::new(self.new_channel(peer_address)?);
-        optional_call(peer_address, self.connect_timeout, client.describe_seed(DescribeSeedRequest {})).await
+        ask_within(peer_address, self.connect_timeout, client.describe_seed(DescribeSeedRequest {})).await
     }
 
-    /// Asks whether `callee` is leaving. `None` if its release lacks the call.
+    /// Asks whether `callee` is leaving.
     #[boxed]
-    pub async fn stop_state(&self, callee: &Callee) -> Result<Option<GetStopStateResponse>, Refusal> {
+    pub async fn stop_state(&self, callee: &Callee) -> Result<GetStopStateResponse, Refusal> {
         let mut client = self.peer(Purpose::Cluster, &callee.peer_address)?;
         let request = GetStopStateRequest { hello: self.hello_to(callee) };
-        optional_call(&callee.peer_address, self.connect_timeout, client.get_stop_state(request)).await
+        callee.call_within(self.connect_timeout, client.get_stop_state(request)).await
     }
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
@@ -293,18 +262,16 @@ impl RpcClient {
         response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// Asks the catalog's leader at `peer_address` for its read index. `None` if its release lacks the call.
+    /// Asks the catalog's leader at `peer_address` for its read index.
     #[boxed]
-    pub async fn read_index(&self, peer_address: &str) -> Result<Option<LogPosition>, Refusal> {
+    pub async fn read_index(&self, peer_address: &str) -> Result<LogPosition, Refusal> {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
-        match client.read_index(ReadIndexRequest { hello: self.hello() }).await.map(Response::into_inner) {
-            Ok(at) => Ok(Some(LogPosition::new(at.term, at.index))),
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            Err(status) => Err(refusal(peer_address, &status)),
-        }
+        let response = client.read_index(ReadIndexRequest { hello: self.hello() }).await;
+        let at = response.map_err(|status| refusal(peer_address, &status))?.into_inner();
+        Ok(LogPosition::new(at.term, at.index))
     }
 
-    /// Makes a call about transactions to the node at `peer_address`. Needs feature level 6.
+    /// Makes a call about transactions to the node at `peer_address`.
     #[boxed]
     pub async fn transact(&self, peer_address: &str, call: &Call) -> Result<Reply, Refusal> {
         let purpose = if matches!(call, Call::Mark { .. }) { Purpose::Markers } else { Purpose::Transactions };
@@ -315,7 +282,6 @@ impl RpcClient {
     }
 
     /// Makes a call about a queue to the node at `peer_address`. The call fails after `stall_timeout` without progress.
-    /// Needs feature level 7.
     #[boxed]
     pub async fn call_queue(
         &self,
@@ -389,17 +355,12 @@ impl RpcClient {
         topic_id: Bytes,
         limit: Duration,
     ) -> Result<DescribeReplicasResponse, Refusal> {
-        let call = DescribeReplicasCall { hello: self.hello_to(callee), topic_id: topic_id.clone() };
-        let on_peer_port = async { self.peer(Purpose::Replicas, &callee.peer_address)?.describe_replicas(call).await };
-        let on_client_port = async {
-            let channel = self.channel(Purpose::Replicas, &callee.client_address)?;
-            let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.describe_replicas(self.request(DescribeReplicasRequest { topic_id }, callee)).await
-        };
-        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let call = DescribeReplicasCall { hello: self.hello_to(callee), topic_id };
+        callee.call_within(limit, client.describe_replicas(call)).await
     }
 
-    /// Describes the replicas with remote storage on `callee`. Needs feature level 9.
+    /// Describes the replicas with remote storage on `callee`.
     #[boxed]
     pub async fn describe_uploads(
         &self,
@@ -408,98 +369,72 @@ impl RpcClient {
         limit: Duration,
     ) -> Result<DescribeUploadsResponse, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
-        let call = async {
-            let response =
-                client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee), ..request }).await;
-            response.map(Response::into_inner).map_err(|status| refusal(&callee.peer_address, &status))
-        };
-        callee.within(limit, call).await
+        let request = DescribeUploadsRequest { hello: self.hello_to(callee), ..request };
+        callee.call_within(limit, client.describe_uploads(request)).await
     }
 
-    /// Reads the timestamps of records in the replicas of `callee`. `None` if its release lacks the call.
+    /// Reads the timestamps of records in the replicas of `callee`.
     #[boxed]
     pub async fn read_record_times(
         &self,
         callee: &Callee,
         records: Vec<RecordTime>,
         limit: Duration,
-    ) -> Result<Option<RecordTimes>, Refusal> {
+    ) -> Result<RecordTimes, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = ReadRecordTimesRequest { hello: self.hello_to(callee), records };
-        optional_call(&callee.peer_address, limit, client.read_record_times(request)).await
+        callee.call_within(limit, client.read_record_times(request)).await
     }
 
-    /// Measures the disk and the replicas of `callee`. `None` if its release lacks the call.
+    /// Measures the disk and the replicas of `callee`.
     #[boxed]
-    pub async fn describe_usage(
-        &self,
-        callee: &Callee,
-        limit: Duration,
-    ) -> Result<Option<DescribeUsageResponse>, Refusal> {
+    pub async fn describe_usage(&self, callee: &Callee, limit: Duration) -> Result<DescribeUsageResponse, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = DescribeUsageRequest { hello: self.hello_to(callee) };
-        optional_call(&callee.peer_address, limit, client.describe_usage(request)).await
+        callee.call_within(limit, client.describe_usage(request)).await
     }
 
-    /// Has `callee` look for a manifest in its bucket. `None` if its release lacks the call.
+    /// Has `callee` look for a manifest in its bucket.
     #[boxed]
     pub async fn probe_manifest(
         &self,
         callee: &Callee,
         request: ProbeManifestRequest,
         limit: Duration,
-    ) -> Result<Option<ProbeManifestResponse>, Refusal> {
+    ) -> Result<ProbeManifestResponse, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = ProbeManifestRequest { hello: self.hello_to(callee), ..request };
-        optional_call(&callee.peer_address, limit, client.probe_manifest(request)).await
-    }
-
-    fn groups(&self, callee: &Callee) -> Result<GroupsClient<ProgressChannel>, Refusal> {
-        let channel = self.channel(Purpose::Groups, &callee.client_address)?;
-        Ok(GroupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        callee.call_within(limit, client.probe_manifest(request)).await
     }
 
     /// Lists the consumer groups of the shards that `callee` leads.
     #[boxed]
     pub async fn list_groups(&self, callee: &Callee, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
-        let call = ListGroupsCall { hello: self.hello_to(callee) };
-        let on_peer_port = async {
-            let client = self.peer(Purpose::Groups, &callee.peer_address)?;
-            client.max_decoding_message_size(BATCH_MESSAGE_BYTES_MAX).list_groups(call).await
-        };
-        let request = ListGroupsRequest { direct: true };
-        let on_client_port = async { self.groups(callee)?.list_groups(self.request(request, callee)).await };
-        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
+        let client = self.peer(Purpose::Groups, &callee.peer_address)?;
+        let mut client = client.max_decoding_message_size(BATCH_MESSAGE_BYTES_MAX);
+        callee.call_within(limit, client.list_groups(ListGroupsCall { hello: self.hello_to(callee) })).await
     }
 
     /// Describes a consumer group whose shard `callee` leads.
     #[boxed]
     pub async fn describe_group(&self, callee: &Callee, group: String) -> Result<DescribeGroupResponse, Refusal> {
-        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
-        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.describe_group(call).await };
-        let request = DescribeGroupRequest { group, direct: true };
-        let on_client_port = async { self.groups(callee)?.describe_group(self.request(request, callee)).await };
-        callee.call(on_peer_port, on_client_port).await
+        let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
+        callee.call(client.describe_group(GroupCall { hello: self.hello_to(callee), group })).await
     }
 
     /// Sets the offsets of a consumer group whose shard `callee` leads.
     #[boxed]
     pub async fn reset_group(&self, callee: &Callee, request: ResetGroupRequest) -> Result<(), Refusal> {
-        let request = ResetGroupRequest { direct: true, ..request };
-        let call = ResetGroupCall { hello: self.hello_to(callee), request: Some(request.clone()) };
-        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.reset_group(call).await };
-        let on_client_port = async { self.groups(callee)?.reset_group(self.request(request, callee)).await };
-        callee.call(on_peer_port, on_client_port).await.map(drop)
+        let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
+        let call = ResetGroupCall { hello: self.hello_to(callee), request: Some(request) };
+        callee.call(client.reset_group(call)).await.map(drop)
     }
 
     /// Deletes a consumer group whose shard `callee` leads.
     #[boxed]
     pub async fn delete_group(&self, callee: &Callee, group: String) -> Result<(), Refusal> {
-        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
-        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.delete_group(call).await };
-        let request = DeleteGroupRequest { group, direct: true };
-        let on_client_port = async { self.groups(callee)?.delete_group(self.request(request, callee)).await };
-        callee.call(on_peer_port, on_client_port).await.map(drop)
+        let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
+        callee.call(client.delete_group(GroupCall { hello: self.hello_to(callee), group })).await.map(drop)
     }
 }
 
@@ -516,16 +451,6 @@ mod tests {
         for (status, certain) in [(interrupted, false), (unreachable, true)] {
             let reason = refusal("a:1", &status).reason;
             assert_eq!((reason.is_retryable(), reason.has_no_side_effects()), (true, certain), "{status}");
-        }
-    }
-
-    /// Otherwise a reset whose response was lost would be repeated in plaintext, and without credentials.
-    #[tokio::test]
-    async fn the_client_port_is_called_only_if_the_peer_port_lacks_the_call() {
-        let callee = Callee { node: NodeId::new(2), peer_address: "a:2".into(), client_address: "a:1".into() };
-        for code in [Code::Unimplemented, Code::Unavailable, Code::PermissionDenied, Code::Unknown] {
-            let called = callee.call(async { Err(Status::new(code, "")) }, async { Ok(Response::new(())) }).await;
-            assert_eq!(called.is_ok(), code == Code::Unimplemented, "{code}");
         }
     }
 }

@@ -200,7 +200,7 @@ impl<H: PeerHooks> PeerServer<H> {
         tokio::select! {
             () = WhenWoken::new(self.dispatch_frames(&hello, input, output)) => {}
             () = idle => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
-            written = write_queued(&mut responses, &mut write, || {}) => if let Err(error) = written {
+            written = write_queued(&mut responses, &mut write) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
             },
         }
@@ -498,11 +498,7 @@ pub(crate) async fn vote(
         }
     }
 
-    let leadership_transfer_from = match convert::vote_from_wire(message.transfer_from) {
-        Ok(from) => Some(from),
-        // A node before 0.4.0 does not name the leader, and expects to bypass any lease.
-        Err(_) => message.transfer.then(|| control.core.vote()),
-    };
+    let leadership_transfer_from = convert::vote_from_wire(message.transfer_from).ok();
     let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer_from };
     let response = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
     let response = response.map_err(|error| error.to_string())?;

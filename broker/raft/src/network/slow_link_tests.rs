@@ -52,9 +52,7 @@ const LARGE_BYTES: usize = 12 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Peer {
-    Current,
-    /// Release 0.4.0.
-    WithoutReceipts,
+    Link,
     Grpc,
 }
 
@@ -114,13 +112,13 @@ impl Net for SlowNet {
 
         match self.peer {
             Peer::Grpc => drop(tokio::spawn(serve_call(far))),
-            peer => drop(tokio::spawn(serve_link(peer, far))),
+            Peer::Link => drop(tokio::spawn(serve_link(far))),
         }
         Box::pin(async move { Ok(Box::new(near) as Stream) })
     }
 }
 
-async fn serve_link(peer: Peer, mut socket: DuplexStream) -> io::Result<()> {
+async fn serve_link(mut socket: DuplexStream) -> io::Result<()> {
     socket.read_exact(&mut [0; PREAMBLE.len()]).await?;
     let (read, mut write) = tokio::io::split(socket);
     let received = AtomicUsize::new(0);
@@ -138,17 +136,15 @@ async fn serve_link(peer: Peer, mut socket: DuplexStream) -> io::Result<()> {
     };
     tokio::select! {
         () = respond => Ok(()),
-        () = receipts::send_until_idle(&received, output.clone()), if peer == Peer::Current => Ok(()),
-        written = write_queued(&mut responses, &mut write, || {}) => written,
+        () = receipts::send_until_idle(&received, output.clone()) => Ok(()),
+        written = write_queued(&mut responses, &mut write) => written,
     }
 }
 
 fn response(frame: &Frame, transfer: &mut Transfer) -> Option<Body> {
     let installed = Body::CheckpointReply(wire::CheckpointReply::default());
     Some(match frame.body.as_ref()? {
-        Body::Hello(_) => {
-            Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), can_relay: true, ..Hello::default() })
-        }
+        Body::Hello(_) => Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), ..Hello::default() }),
         Body::Beat(beat) => Body::Beat(*beat),
         _ if frame.group == HANGING_GROUP.get() => return None,
         Body::Checkpoint(_) => installed,
@@ -208,33 +204,31 @@ async fn append(links: Arc<Links>, group: GroupId, sizes: Vec<usize>) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_crosses_a_slow_link() {
-    for peer in [Peer::Current, Peer::WithoutReceipts] {
-        let reply = SlowNet::to(peer).send_checkpoint(GROUP).await;
-        assert!(matches!(reply, Ok(Body::CheckpointReply(_))), "{peer:?}: {reply:?}");
-    }
+    let reply = SlowNet::to(Peer::Link).send_checkpoint(GROUP).await;
+    assert!(matches!(reply, Ok(Body::CheckpointReply(_))), "{reply:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_fails_when_the_link_or_the_group_hangs() {
-    let reply = SlowNet { peer: Peer::Current, bytes_max: 2 << 20 }.send_checkpoint(GROUP).await;
+    let reply = SlowNet { peer: Peer::Link, bytes_max: 2 << 20 }.send_checkpoint(GROUP).await;
     assert!(matches!(reply, Err(LinkError::Broken { .. })), "{reply:?}");
 
-    let reply = SlowNet::to(Peer::Current).send_checkpoint(HANGING_GROUP).await;
+    let reply = SlowNet::to(Peer::Link).send_checkpoint(HANGING_GROUP).await;
     assert!(matches!(reply, Err(LinkError::TimedOut { .. })), "{reply:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_entry_and_a_backlog_cross_a_slow_link() {
-    for (peer, sizes) in [(Peer::Current, vec![LARGE_BYTES]), (Peer::WithoutReceipts, vec![512 << 10; 10])] {
-        let links = SlowNet::to(peer).links().await;
-        assert_eq!(append(links, GROUP, sizes.clone()).await, sizes.len(), "{peer:?}");
+    for sizes in [vec![LARGE_BYTES], vec![512 << 10; 10]] {
+        let links = SlowNet::to(Peer::Link).links().await;
+        assert_eq!(append(links, GROUP, sizes.clone()).await, sizes.len());
     }
 }
 
 /// An open stream keeps the leader from purging the entries that the follower lacks.
 #[tokio::test(start_paused = true)]
 async fn the_streams_of_a_slow_and_of_a_hanging_replica_end() {
-    let links = SlowNet::to(Peer::Current).links().await;
+    let links = SlowNet::to(Peer::Link).links().await;
     let acknowledged = append(links.clone(), GROUP, vec![1 << 20; 100]).await;
     assert!((8..20).contains(&acknowledged), "{acknowledged}");
 

@@ -350,19 +350,17 @@ async fn a_restarted_follower_keeps_a_lease_only_for_a_leader_that_has_reached_i
 async fn a_transfer_bypasses_only_the_lease_of_the_leader_that_started_it() {
     let earlier_leader = RaftVote::new_committed(0, LEADER.get());
     let cases = [
-        ("no transfer", false, None, false),
-        ("a transfer by this leader", true, Some(leader_vote()), true),
-        ("a delayed transfer by an earlier leader", true, Some(earlier_leader), false),
-        ("a transfer to a node of an older release", true, None, true),
+        ("no transfer", None, false),
+        ("a transfer by this leader", Some(leader_vote()), true),
+        ("a delayed transfer by an earlier leader", Some(earlier_leader), false),
     ];
-    for (case, transfer, from, want) in cases {
+    for (case, from, want) in cases {
         let (fixture, _) = Fixture::new().await;
         fixture.follow().await;
         let message = wire::Vote {
             vote: Some(wire::RaftVote { term: 2, node: 3, committed: false }),
             last: Some(wire::LogId { term: 1, index: 0 }),
             pre_vote: false,
-            transfer,
             transfer_from: from.as_ref().map(convert::vote_to_wire),
         };
         assert_eq!(fixture.grants(message).await, want, "{case}");

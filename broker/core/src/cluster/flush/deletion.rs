@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{BucketCommand, Catalog, Command, FeatureLevel, PlacedSet, ReplicaChange, Topic};
+use busbar_machine::catalog::{BucketCommand, Catalog, Command, PlacedSet, Topic};
 use busbar_macros::boxed;
 use busbar_peer::FlushOrder;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, backoff::Backoff};
@@ -49,10 +49,6 @@ pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Opt
 
     // A move may have ended during the flush.
     let sets = placement_of(node, &topic);
-    if let Err(refusal) = store_replica_count(node, topic.id).await {
-        tracing::warn!(topic = %topic.name, %refusal, "a restore of this topic will lack the replicas that moves added");
-    }
-
     if let Err(refusal) = node.catalog.submit(command).await {
         // A deletion with an unknown outcome may yet be applied, so the lease runs out instead.
         if refusal.reason != Reason::OutcomeUnknown {
@@ -68,32 +64,6 @@ pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Opt
     Ok(())
 }
 
-/// Below feature level 12, the catalog remembers a deleted topic's stored setting, so that setting must first include
-/// the replicas that moves have added. Smaller partitions start to move, so call this right before the deletion.
-async fn store_replica_count(node: &LocalNode, id: TopicId) -> Result<(), Refusal> {
-    let level = node.catalog.read(Catalog::feature_level);
-    if level >= FeatureLevel::V12 {
-        return Ok(());
-    }
-
-    let change = node.catalog.read(|catalog| {
-        let topic = catalog.topics().by_id(id)?;
-        Some(ReplicaChange {
-            name: topic.name.to_string(),
-            id,
-            number: rand::random(),
-            from: topic.config.replicas,
-            to: catalog.replicas_of(topic),
-            unreachable: Vec::new(),
-            node_replicas_max: u32::MAX,
-        })
-    });
-    let Some(change) = change.filter(|change| change.from != change.to) else { return Ok(()) };
-
-    level.require(FeatureLevel::V11)?;
-    node.catalog.submit(Command::ChangeReplicas(change)).await.map(drop)
-}
-
 /// Remembers where a stopped replica's log ends, if the topic is deleted. Call this before the log is removed.
 pub(crate) fn note_stopped(node: &LocalNode, replica: &LocalReplica) {
     let LocalReplica::Set(set) = replica else { return };
@@ -107,7 +77,7 @@ pub(crate) fn note_stopped(node: &LocalNode, replica: &LocalReplica) {
 fn find_restorable(catalog: &Catalog, id: TopicId) -> Option<Topic> {
     let topic = catalog.topics().by_id(id)?;
     let remote = topic.config.remote;
-    (catalog.feature_level() >= FeatureLevel::V9 && remote.is_enabled && !remote.is_restoring).then(|| topic.clone())
+    (remote.is_enabled && !remote.is_restoring).then(|| topic.clone())
 }
 
 fn placement_of(node: &LocalNode, topic: &Topic) -> Vec<PlacedSet> {
@@ -158,9 +128,6 @@ async fn compare_final_marks(flush: &Flush<'_>, topic: TopicId, sets: &[PlacedSe
             return Ok(());
         }
 
-        if let Some(outdated) = survey.outdated_node {
-            return Err(format!("node {outdated} runs an older release, which does not stop publishes"));
-        }
         if flush.node.clock.now() >= deadline {
             return Err("too few replicas confirm that they stored nothing after the last upload".to_owned());
         }

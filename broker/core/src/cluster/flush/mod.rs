@@ -257,7 +257,7 @@ impl<'a> Flush<'a> {
             return (!is_stored).then_some(Gap { offsets: None, obstacle });
         }
 
-        // An older release names no manifest.
+        // A group has no manifest before its first upload.
         if let Ok(manifest) = report.manifest.parse() {
             self.manifests.insert(group, manifest);
         }

@@ -102,8 +102,7 @@ async fn find_objection(node: &LocalNode, witness: NodeId, location: Location) -
     };
     match node.rpc.probe_manifest(&callee, request, PROBE_TIMEOUT).await {
         Ok(response) => {
-            // An older release can't be asked, and has no response.
-            let cause = response?.failure?;
+            let cause = response.failure?;
             Some(format!("node {witness} can't read a manifest that node {} has read: {cause}. {ADVICE}", node.id()))
         }
         Err(refusal) => Some(format!("node {witness} has not confirmed that it shares the bucket: {refusal}")),

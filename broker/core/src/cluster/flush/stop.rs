@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_macros::boxed;
 use busbar_proto::{GroupId, NodeId};
 use futures::future::join_all;
@@ -29,7 +28,7 @@ const LOGGED_GROUPS_MAX: usize = 100;
 /// until the replicas have stopped.
 #[boxed]
 pub async fn upload(node: &Arc<LocalNode>) -> Option<Closure> {
-    if node.config.remote.url.is_none() || node.catalog.read(Catalog::feature_level) < FeatureLevel::V8 {
+    if node.config.remote.url.is_none() {
         return None;
     }
 
@@ -82,7 +81,7 @@ async fn staying_nodes(node: &LocalNode) -> BTreeSet<NodeId> {
     let ask = |peer: NodeId| async move {
         let callee = node.callee(peer)?;
         let state = tokio::time::timeout(STOP_STATE_TIMEOUT, node.rpc.stop_state(&callee)).await.ok()?.ok()?;
-        state.is_none_or(|state| !state.is_leaving).then_some(peer)
+        (!state.is_leaving).then_some(peer)
     };
     join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
 }

@@ -21,8 +21,6 @@ pub(super) struct Survey {
     pub(super) responders: Vec<NodeId>,
     /// Where the logs of a deleted topic have ended.
     pub(super) final_marks: BTreeMap<(GroupId, NodeId), u64>,
-    /// A node whose release ignores a [`FlushOrder`].
-    pub(super) outdated_node: Option<NodeId>,
 }
 
 impl Survey {
@@ -40,9 +38,6 @@ impl Survey {
         for (peer, response) in peers.into_iter().zip(responses) {
             let Some(response) = response else { continue };
             survey.responders.push(peer);
-            if !response.has_followed_order {
-                survey.outdated_node = Some(peer);
-            }
             for mut report in response.groups {
                 if !report.obstacle.is_empty() {
                     report.obstacle += &format!(" (on node {peer})");
@@ -66,19 +61,16 @@ impl Survey {
             node.catalog.read(|catalog| uploads::confirmed_leader(catalog.placement().set(group)?, replicas))
         });
 
-        leader.ok_or_else(|| match self.outdated_node {
-            Some(outdated) => format!("no leader reports on the upload, and node {outdated} runs an older release"),
-            None => "no leader with a quorum responds".to_owned(),
-        })
+        leader.ok_or_else(|| "no leader with a quorum responds".to_owned())
     }
 }
 
 /// Carries out a request on this node, and describes the node's replicas.
 pub(crate) fn respond(node: &LocalNode, request: &DescribeUploadsRequest) -> DescribeUploadsResponse {
-    let topic = TopicId::from_slice(&request.flushed_topic);
-    let Some(order) = &request.order else { return uploads::describe(node, topic) };
+    let Some(order) = &request.order else { return uploads::describe(node) };
     follow(node, order);
 
+    let topic = TopicId::from_slice(&request.flushed_topic);
     let mut sets = node.replicas.sets();
     sets.retain(|set| set.config().remote.is_enabled && topic.is_none_or(|topic| topic == set.topic()));
     let mut groups: Vec<_> = sets.iter().map(|set| describe_records(node, set)).collect();

@@ -106,7 +106,7 @@ impl Leaders {
         let addresses = Addresses::of(&report);
 
         let mut state = self.state.lock();
-        state.builds.insert(node, (version, report.feature_level.max(1)));
+        state.builds.insert(node, (version, report.feature_level));
         state.vouched.insert(node, report.vouched_catalog_version);
         state.unrelieved_disks.insert(node, report.unrelieved_disks.clone());
         if report.disk_stalled {
@@ -161,7 +161,7 @@ impl Leaders {
         self.state.lock().addresses.get(&node)?.grpc(listener).cloned()
     }
 
-    /// The version and the supported level that a node last reported. The first release reports no version.
+    /// The version and the supported level that a node last reported.
     pub(crate) fn build_of(&self, node: NodeId) -> Option<(String, u32)> {
         self.state.lock().builds.get(&node).cloned()
     }
@@ -185,12 +185,9 @@ impl Leaders {
         })
     }
 
-    /// Whether a replica is in sync, as its leader last reported. `None` without a leader. If the leader's release does
-    /// not report this, every replica counts as in sync.
+    /// Whether a replica is in sync, as its leader last reported. `None` without a leader.
     pub(crate) fn is_in_sync(&self, group: GroupId, replica: NodeId) -> Option<bool> {
-        let state = self.state.lock();
-        let reported = &state.table.reported(group)?.in_sync;
-        Some(reported.is_empty() || reported.contains(&replica.get()))
+        Some(self.state.lock().table.reported(group)?.in_sync.contains(&replica.get()))
     }
 
     /// The replicas that a group's leader last reported as in sync. `None` without a leader.

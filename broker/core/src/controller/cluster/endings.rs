@@ -1,6 +1,6 @@
 //! Deletes the pauses and bans of groups whose time is over. It acts on the catalog's leader.
 //!
-//! A pause ends by its deletion, and not by each member's clock, so that members of release 0.5.0 resume too.
+//! A pause ends by its deletion, and not by each member's clock, so that all members resume together.
 
 use std::{sync::Arc, time::Duration};
 

@@ -85,7 +85,6 @@ impl QuotaController {
         nodes
     }
 
-    /// A policy exists only from feature level 3 on, so every node knows this kind of frame.
     fn send(&self, nodes: &[NodeId], demands: Vec<Demand>) {
         let limit = |Demand { key, wanted, used }| Limit {
             policy: key.policy.name.to_string(),

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, FeatureLevel};
+use busbar_machine::catalog::{Catalog, Command};
 
 use crate::cluster::LocalNode;
 
@@ -25,9 +25,6 @@ impl RackReporter {
         let rack = &self.node.config.node.rack;
 
         let is_due = |catalog: &Catalog| {
-            if catalog.feature_level() < FeatureLevel::V2 {
-                return false;
-            }
             let Some(registered) = catalog.nodes().get(node) else { return false };
             if registered.rack != *rack {
                 return true;

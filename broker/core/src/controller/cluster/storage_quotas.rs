@@ -149,7 +149,6 @@ impl StorageQuotaController {
         if storage.is_empty() {
             return;
         }
-        // A quota exists only from feature level 13 on, so every node knows this kind of report.
         let report = Demands { storage, ..Demands::default() };
         for other in running.iter().filter(|other| **other != self.node.id()) {
             self.node.links.get(*other, Lane::Control).notify(GroupId::CATALOG, 0, Body::Demands(report.clone()));

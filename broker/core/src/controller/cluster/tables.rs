@@ -10,7 +10,7 @@ use std::{
 
 use busbar_machine::{
     capacity::Usage,
-    catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, SweepCommand},
+    catalog::{Catalog, Command, Entity, EntityChange, SweepCommand},
     partition::PartitionMachine,
 };
 use busbar_proto::{GroupName, PartitionId, ProducerId, limits};
@@ -44,10 +44,6 @@ pub(in crate::controller) async fn sweep(node: Arc<LocalNode>) {
         let is_review = tick.is_multiple_of(TICKS_PER_REVIEW);
         if is_review {
             warn(&node, &mut evicted);
-        }
-
-        if node.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
-            continue;
         }
 
         let mut commands = names_in_use(&node, tick);

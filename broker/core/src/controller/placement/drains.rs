@@ -3,9 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{
-    Catalog, FeatureLevel, HEALING_MOVES_PER_COMMAND_MAX, HealingPlanner, Health, PlacedSet,
-};
+use busbar_machine::catalog::{HEALING_MOVES_PER_COMMAND_MAX, HealingPlanner, Health, PlacedSet};
 use busbar_proto::{Reason, Refusal};
 
 use super::healing::{SETTLE_MAX, propose_moves};
@@ -46,11 +44,6 @@ async fn redirect_stuck_moves(local: &Arc<LocalNode>) -> Result<(), Refusal> {
     });
     if !is_stuck {
         return Ok(());
-    }
-
-    if local.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
-        let message = "below feature level 11, repeat the drain to choose another node";
-        return Err(Refusal::new(Reason::FailedPrecondition, message));
     }
 
     let (usage, unmeasured) = usage::gather(local, &unreachable).await;

@@ -82,7 +82,7 @@ impl LeaderBalancer {
     async fn is_leaving(&self, node: NodeId) -> bool {
         let Some(callee) = self.node.callee(node) else { return false };
         let state = tokio::time::timeout(STOP_STATE_TIMEOUT, self.node.rpc.stop_state(&callee)).await;
-        matches!(state, Ok(Ok(Some(state))) if state.is_leaving)
+        matches!(state, Ok(Ok(state)) if state.is_leaving)
     }
 
     /// Transfers a few leaderships back to preferred replicas that have caught up, on working nodes that are not

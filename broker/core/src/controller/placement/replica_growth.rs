@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, FeatureLevel};
+use busbar_machine::catalog::Command;
 
 use crate::cluster::{LocalNode, placement::Excluded};
 
@@ -42,8 +42,7 @@ impl ReplicaGrowth {
             let nodes = catalog.nodes().ids();
             let unreachable: Vec<_> =
                 nodes.filter(|node| excluded.contains(*node) || !self.node.leaders.is_alive(*node, now)).collect();
-            (catalog.feature_level() >= FeatureLevel::V2 && catalog.can_add_replicas(&unreachable))
-                .then_some(Command::AddReplicas { unreachable })
+            catalog.can_add_replicas(&unreachable).then_some(Command::AddReplicas { unreachable })
         })
     }
 }

@@ -3,8 +3,7 @@
 //! A leader stores one backup when its term begins, and another only if the state differs or the bucket has lost the
 //! last backup. So an idle shard only lists its directory now and then, and stays asleep.
 //!
-//! A backup also records *ends*: the partitions' high watermarks, which a restore compares with the uploaded records. A
-//! shard's backup has ends from feature level 9, and the catalog's from level 12.
+//! A backup also records *ends*: the partitions' high watermarks, which a restore compares with the uploaded records.
 //!
 //! To tell its own backups from another history's, a leader claims a generation, and announces each name through Raft
 //! before writing (see `history`).
@@ -16,10 +15,10 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel, Topic},
+    catalog::{Catalog, Topic},
     remote::Backup,
 };
-use busbar_proto::{GroupId, Reason, Refusal, Term, TopicId};
+use busbar_proto::{GroupId, Refusal, Term, TopicId};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -44,8 +43,6 @@ use crate::{
 
 /// The shortest time between two looks at the catalog's topics.
 const TICK: Duration = Duration::from_millis(50);
-/// Only `busbar cluster recover` skips this many terms.
-const RECOVERY_TERMS: u64 = 50_000;
 /// How often the partitions' ends are asked for while a partition has no leader. Enough to outlast an election.
 const NEEDS_ATTEMPTS: u32 = 5;
 
@@ -61,9 +58,9 @@ pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
 /// The shards that this node leads, and `None` for the catalog.
 fn led(node: &LocalNode) -> BTreeMap<(GroupId, Term), Option<Arc<Shard>>> {
     let mut led = BTreeMap::new();
-    // The id names the cluster's directory, and a new cluster may reach its feature level first.
+    // The id names the cluster's directory.
     let has_cluster_id = node.catalog.read(|catalog| catalog.incarnation().is_some());
-    if !has_cluster_id || node.catalog.read(Catalog::feature_level) < FeatureLevel::V8 {
+    if !has_cluster_id {
         return led;
     }
 
@@ -116,13 +113,7 @@ pub(super) struct Keeper<'a> {
 struct Stored {
     hash: Vec<u8>,
     object: Listed,
-    ends: Option<BackupEnds>,
-}
-
-impl Stored {
-    fn has_known_ends(&self) -> bool {
-        self.ends.as_ref().is_none_or(|ends| ends.high_watermarks.are_known())
-    }
+    ends: BackupEnds,
 }
 
 /// A time on both clocks: the metric needs the wall clock, and the timer needs the monotonic clock.
@@ -160,14 +151,14 @@ impl Keeper<'_> {
             }
 
             retries.succeeded();
-            if stored.as_ref().is_some_and(Stored::has_known_ends) {
+            if stored.as_ref().is_some_and(|stored| stored.ends.high_watermarks.are_known()) {
                 rounds.succeed(round);
             } else {
                 rounds.fail("a partition with remote storage has no leader".to_owned());
             }
             drop(pending);
 
-            let ends = stored.as_ref().and_then(|stored| stored.ends.clone());
+            let ends = stored.as_ref().map(|stored| stored.ends.clone());
             let state_is_due = async {
                 // If the state has changed during this round, the delay counts from the round's start.
                 let mut outdated_since = began;
@@ -306,43 +297,32 @@ impl Keeper<'_> {
     /// depend on.
     async fn store(&self, claim: &mut Option<Claim>, stored: &mut Option<Stored>) -> Result<(), RemoteError> {
         let written_ms = self.node.clock.unix_ms();
-        let has_level_12 = self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V12;
         // The catalog's ends are gathered before the copy. Otherwise a topic that is deleted in between would seem
         // empty.
-        let mut ends = None;
-        if self.shard.is_none() && has_level_12 {
-            ends = Some(BackupEnds::gather(self.node).await?);
-        }
+        let catalog_ends = if self.shard.is_none() { Some(BackupEnds::gather(self.node).await?) } else { None };
 
         let (mut name, content) = self.copy();
         let hash = digest(&SHA256, &content).as_ref().to_vec();
         // After an operator's take-over of the bucket, a new claim and a new backup are due even for the same state.
         if self.history.is_take_over_due() {
             *claim = None;
-        } else if self.is_already_stored(stored, &hash, ends.as_ref()).await {
+        } else if self.is_already_stored(stored, &hash, catalog_ends.as_ref()).await {
             return Ok(());
         }
 
         // A PUT that fails may take effect, so the last content is no longer known to be the newest.
         *stored = None;
-        if self.history.announces() {
-            let claim = self.check_and_claim(claim).await?;
-            if self.shard.is_some() {
-                ends = Some(self.gather_needed_ends().await?);
-            }
-            name.generation = claim.epoch;
-            let (_, applied_index) = name.applied;
-            self.history.announce(claim, applied_index).await?;
-        } else {
-            name.generation = self.unannounced_generation().await?;
-        }
+        let claim = self.check_and_claim(claim).await?;
+        let ends = match catalog_ends {
+            Some(ends) => ends,
+            None => self.gather_needed_ends().await?,
+        };
+        name.generation = claim.epoch;
+        let (_, applied_index) = name.applied;
+        self.history.announce(claim, applied_index).await?;
 
-        let mut backup = Backup { written_ms, content, ..Backup::default() };
-        if let Some(ends) = ends.clone() {
-            backup.needs = ends.high_watermarks;
-            backup.untracked = has_level_12.then_some(ends.untracked);
-        }
-
+        let BackupEnds { high_watermarks: needs, untracked, .. } = ends.clone();
+        let backup = Backup { written_ms, content, needs, untracked: Some(untracked) };
         let encoded = backup.encode();
         let object = Listed { name: name.to_string(), bytes: encoded.len() as u64 };
         self.history.dir.put(&object.name, vec![encoded]).await?;
@@ -371,9 +351,9 @@ impl Keeper<'_> {
     /// backup only needs the ends of all topics.
     fn has_current_ends(&self, stored: &Stored, gathered: Option<&BackupEnds>) -> bool {
         if self.shard.is_none() {
-            return stored.ends.as_ref() == gathered;
+            return Some(&stored.ends) == gathered;
         }
-        stored.ends.as_ref().is_none_or(|ends| !self.node.catalog.read(|catalog| ends.misses_a_topic(catalog)))
+        !self.node.catalog.read(|catalog| stored.ends.misses_a_topic(catalog))
     }
 
     /// Looks for another history, and claims the directory unless this leader has done that.
@@ -406,32 +386,5 @@ impl Keeper<'_> {
             );
         }
         Ok(ends)
-    }
-
-    /// The generation for a backup below feature level 9, where names are not announced. A backup that is ahead of this
-    /// replica even after a read barrier is from a lost history, and the generation rises so that new names sort after
-    /// it.
-    async fn unannounced_generation(&self) -> Result<u64, RemoteError> {
-        history::require_own_bucket(self.node).await?;
-        let newest = self.history.dir.names::<BackupName>().await?.pop().unwrap_or_default();
-        if newest.applied <= self.position().applied {
-            return Ok(newest.generation);
-        }
-
-        self.history.catch_up().await?;
-        let applied = self.position().applied;
-        if newest.applied <= applied {
-            return Err(Refusal::new(Reason::NotLeader, "another leader has stored a newer backup").into());
-        }
-
-        if newest.applied.0 >= applied.0.saturating_add(RECOVERY_TERMS) {
-            let message = format!(
-                "{} was written after a `busbar cluster recover` that this node has no part in: stop this node, or \
-                 delete that directory",
-                self.history.dir.join(newest)
-            );
-            return Err(Refusal::new(Reason::FailedPrecondition, message).into());
-        }
-        Ok(newest.generation.saturating_add(1))
     }
 }

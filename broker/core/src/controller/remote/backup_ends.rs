@@ -28,7 +28,7 @@ pub(super) struct BackupEnds {
 }
 
 impl BackupEnds {
-    /// Asks all nodes. Needs feature level 9.
+    /// Asks all nodes.
     pub(super) async fn gather(node: &LocalNode) -> Result<Self, Refusal> {
         // A topic that this node does not know yet would count as empty.
         if !node.catalog.catch_up().await {

@@ -130,7 +130,7 @@ fn has_remote_only(set: &Arc<PartitionSet>, manifest: &Manifest) -> bool {
 async fn shares_history(set: &Arc<PartitionSet>, tree: &Tree) -> Result<bool, BucketError> {
     for replica in set.replicas() {
         let (end, wanted_ms) = replica.read_state(|state| (state.upload_start(), state.last_uploaded_ms()));
-        // Below feature level 9 there is nothing to compare.
+        // An upload from below feature level 9 has left nothing to compare.
         let Some(wanted_ms) = wanted_ms else { continue };
         let Some(found_ms) = if_intact(last_append_ms(tree, replica.partition(), end).await)? else { return Ok(false) };
         if found_ms.is_some_and(|found_ms| found_ms != wanted_ms) {

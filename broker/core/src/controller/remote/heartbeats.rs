@@ -6,10 +6,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
-    remote::ObjectId,
-};
+use busbar_machine::{catalog::Catalog, remote::ObjectId};
 
 use super::{
     CHECK_INTERVAL, RemoteError, delete_delay,
@@ -51,8 +48,8 @@ pub(super) async fn run(node: &LocalNode) {
 }
 
 /// The parts of the catalog whose change calls for a heartbeat at once.
-fn standing(catalog: &Catalog) -> (FeatureLevel, bool, u64) {
-    (catalog.feature_level(), catalog.bucket().other_history.is_some(), catalog.bucket().take_overs)
+fn standing(catalog: &Catalog) -> (bool, u64) {
+    (catalog.bucket().other_history.is_some(), catalog.bucket().take_overs)
 }
 
 /// Stores one heartbeat, checks for foreign ones, and deletes the old ones. The first beat takes a `claim`, the right
@@ -63,10 +60,6 @@ async fn beat(
     claim: &mut Option<Claim>,
     number: u64,
 ) -> Result<(), RemoteError> {
-    if !history.announces() {
-        return Ok(());
-    }
-
     let claim = match *claim {
         Some(claim) => claim,
         None => *claim.insert(history.claim::<ObjectId>(0, &|_| true).await?),

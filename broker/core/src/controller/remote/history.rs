@@ -10,7 +10,7 @@
 use std::{fmt::Display, str::FromStr, time::Duration};
 
 use busbar_machine::{
-    catalog::{BucketCommand, Catalog, Command, FeatureLevel},
+    catalog::{BucketCommand, Command},
     group,
     partition::EntryHead,
     remote::{Announcement, Lineage, ObjectId, RemoteChange},
@@ -84,11 +84,6 @@ impl<'a> History<'a> {
             Owner::Shard(shard) => shard.read().lineage().clone(),
             Owner::Set(set) => first_state(set, |state| state.lineage().clone()),
         }
-    }
-
-    /// Whether names are announced. An earlier announcement counts too, because this node's catalog may lag behind.
-    pub(super) fn announces(&self) -> bool {
-        self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V9 || !self.lineage().is_empty()
     }
 
     /// Whether the operator has taken over, and no writer has carried that out here.
@@ -194,7 +189,7 @@ impl<'a> History<'a> {
     }
 
     /// Waits until this replica has applied all that was committed before the call.
-    pub(super) async fn catch_up(&self) -> Result<(), Refusal> {
+    async fn catch_up(&self) -> Result<(), Refusal> {
         let is_current = match self.owner {
             Owner::Heartbeats | Owner::Catalog => self.node.catalog.catch_up().await,
             Owner::Shard(shard) => return shard.read_barrier().await,
@@ -257,8 +252,7 @@ pub(super) async fn require_own_bucket(node: &LocalNode) -> Result<(), RemoteErr
 /// Stops all nodes' writes and deletions, because another history has written `evidence`.
 async fn stop(node: &LocalNode, evidence: Dir, take_overs: u64) -> RemoteError {
     let error = RemoteError::OtherHistory(evidence.to_string());
-    let can_record = node.catalog.read(Catalog::feature_level) >= FeatureLevel::V9;
-    if can_record && require_not_stopped(node).is_ok() {
+    if require_not_stopped(node).is_ok() {
         tracing::error!("{error}");
         let command = BucketCommand::Stop { evidence: evidence.to_string(), take_overs };
         // If this fails, the next look finds the same, and tries again.
@@ -274,6 +268,6 @@ pub(super) async fn propose(set: &PartitionSet, changes: Vec<RemoteChange>) -> R
     has_effect.then_some(()).ok_or_else(fenced)
 }
 
-pub(super) fn fenced() -> Refusal {
+fn fenced() -> Refusal {
     Refusal::new(Reason::NotLeader, "another writer has taken over the group's directory in the bucket")
 }

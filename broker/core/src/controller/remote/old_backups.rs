@@ -61,14 +61,14 @@ async fn delete(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> Result<
         return Ok(names.len());
     }
 
-    if keeper.shard.is_some() && history.announces() {
+    if keeper.shard.is_some() {
         let mut needed = keeper.node.catalog.read(|catalog| of_deleted_topics(catalog, &names));
         needed.extend(fallbacks(keeper, &names).await?);
         old.retain(|name| !needed.contains(name));
     }
 
     // Delete nothing if a copy of this cluster writes here. Such a copy shows by names that were not announced through
-    // Raft. Below feature level 9 nothing is announced, and `|_| false` takes no name as foreign.
+    // Raft. `|_| false` takes no name from before the first announcement as foreign.
     history::require_own_bucket(keeper.node).await?;
     history.require_own(&names, &|_| false).await?;
     history.dir.delete(&old).await?;

@@ -220,8 +220,8 @@ async fn write_offsets(node: &LocalNode, shard: &Shard, source: &Dir, topics: &[
     Ok(submit(node, RestoreCommand::FinishShard { shard: shard.partition(), topics: topics.to_vec() }).await?)
 }
 
-/// The backups that have the offsets of `topics`, each with the topics that it is for. Below feature level 9 a topic
-/// has no `offset_pins`, and gets the source's newest backups.
+/// The backups that have the offsets of `topics`, each with the topics that it is for. A topic without
+/// `offset_pins`, as in a restore that began below feature level 9, gets the source's newest backups.
 /// Fails if fewer backups are readable than when the restore began.
 async fn offset_backups(
     node: &LocalNode,

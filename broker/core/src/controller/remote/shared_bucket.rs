@@ -84,9 +84,7 @@ async fn ask(node: &LocalNode, witness: NodeId, set: &PartitionSet, manifest: Ob
         number: manifest.number,
     };
     match node.rpc.probe_manifest(&callee, request, CALL_TIMEOUT).await {
-        Ok(Some(response)) => response.failure.map_or(Answer::Readable, Answer::Unreadable),
-        // An older release can't be asked, and the disks must not fill during an upgrade.
-        Ok(None) => Answer::Readable,
+        Ok(response) => response.failure.map_or(Answer::Readable, Answer::Unreadable),
         Err(refusal) => {
             tracing::debug!(node = %witness, %refusal, "a node did not probe a manifest");
             Answer::NoResponse

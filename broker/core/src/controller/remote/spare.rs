@@ -6,10 +6,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
-    remote::ObjectId,
-};
+use busbar_machine::remote::ObjectId;
 
 use super::repair;
 use crate::{
@@ -19,14 +16,9 @@ use crate::{
     remote::{SPARES, Tree},
 };
 
-/// Whether spares may be stored. A node of an earlier version would never sweep them.
-pub(super) fn is_enabled(node: &LocalNode) -> bool {
-    node.catalog.read(Catalog::feature_level) >= FeatureLevel::V12
-}
-
 /// Whether the committed manifest must have a spare. Records that the replicas have can be uploaded again without one.
-pub(super) fn is_needed(node: &LocalNode, set: &Arc<PartitionSet>) -> bool {
-    is_enabled(node) && set.replicas().iter().any(|replica| !replica.remote_only().is_empty())
+pub(super) fn is_needed(set: &Arc<PartitionSet>) -> bool {
+    set.replicas().iter().any(|replica| !replica.remote_only().is_empty())
 }
 
 /// Reads a manifest's spare, and reports one that is missing or damaged.

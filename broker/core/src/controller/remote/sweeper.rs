@@ -91,7 +91,7 @@ async fn sweep(
 ) -> Result<usize, RemoteError> {
     history::require_not_stopped(node)?;
     let dir = set.remote().dir();
-    let needs_spare = spare::is_needed(node, set);
+    let needs_spare = spare::is_needed(set);
 
     // Find the lost objects. The manifest is read before the listing, so an object of the manifest that the listing
     // lacks is lost, and not just new.
@@ -155,9 +155,7 @@ async fn list_own_manifests(node: &LocalNode, set: &PartitionSet) -> Result<Vec<
     let history = History::new(node, Owner::Set(set));
     let manifests = history.dir.names::<ObjectId>().await?;
     history::require_own_bucket(node).await?;
-    if history.announces() {
-        history.require_own(&manifests, &|id| id.epoch > claimed_epoch(set)).await?;
-    }
+    history.require_own(&manifests, &|id| id.epoch > claimed_epoch(set)).await?;
     Ok(manifests)
 }
 

@@ -170,7 +170,7 @@ impl<'a> Uploader<'a> {
     /// was due. The writer and its draft survive an outage of the bucket. Any other error calls for a new writer.
     async fn step(&mut self) -> Result<bool, RemoteError> {
         history::require_not_stopped(self.node)?;
-        if self.writer.as_ref().is_some_and(Writer::is_outdated) {
+        if self.writer.as_ref().is_some_and(Writer::is_take_over_due) {
             self.drop_writer();
         }
 

@@ -25,7 +25,7 @@ use crate::{
         PartitionSet,
         remote::{UploadSource, latest_time_ms},
     },
-    remote::{DIVERGED, Draft, MANIFESTS, Roots, SPARES, Tree, see_copies},
+    remote::{Draft, MANIFESTS, Roots, SPARES, Tree, see_copies},
 };
 
 /// The most objects between two commits, and how many of them are in flight.
@@ -42,8 +42,7 @@ pub(super) struct Writer<'a> {
     node: &'a LocalNode,
     set: &'a Arc<PartitionSet>,
     history: History<'a>,
-    /// `None` below feature level 9, where nothing is announced.
-    claim: Option<Claim>,
+    claim: Claim,
     pub(super) draft: Draft,
     /// For each partition, the append time of the last batch that this writer has added.
     last_append_ms: BTreeMap<PartitionId, i64>,
@@ -57,23 +56,19 @@ impl<'a> Writer<'a> {
         let history = History::new(node, Owner::Set(set));
         let floor = claimed_epoch(set).max(history::first_epoch_of_term(set));
 
-        // Without announcements, only its content can show that a manifest is of a history that was lost.
+        // Before the first announcement, only its content can show that a manifest is of a history that was lost.
         let lost = if history.lineage().is_empty() { base::newest_if_lost(set).await? } else { None };
         let is_ahead = |id: ObjectId| id.epoch > claimed_epoch(set) || Some(id) == lost;
-        let claim = if history.announces() { Some(history.claim(floor, &is_ahead).await?) } else { None };
-        let epoch = match claim {
-            Some(claim) => claim.epoch,
-            None => claim_unannounced(node, set, &history, floor, lost).await?,
-        };
+        let claim = history.claim(floor, &is_ahead).await?;
 
         let base = Tree::new(set.remote().dir().clone(), base::choose(node, set).await?);
-        let draft = Draft::new(base, epoch, node.tasks.clone());
+        let draft = Draft::new(base, claim.epoch, node.tasks.clone());
         Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new(), next_trim_at: node.clock.now() })
     }
 
-    /// Whether the group needs a new writer, after a rise of the feature level or a take-over.
-    pub(super) fn is_outdated(&self) -> bool {
-        self.claim.is_some() != self.history.announces() || self.history.is_take_over_due()
+    /// Whether the group needs a new writer, to carry out a take-over.
+    pub(super) fn is_take_over_due(&self) -> bool {
+        self.history.is_take_over_due()
     }
 
     /// Deletes from the draft what the group has deleted.
@@ -128,22 +123,18 @@ impl<'a> Writer<'a> {
     async fn propose_commit(&self, manifest: ObjectId, local_starts: &Offsets) -> Result<(), RemoteError> {
         let tree = self.draft.tree();
         let mut changes = Vec::new();
-        let mut needs_spare = spare::is_needed(self.node, self.set);
+        let mut needs_spare = spare::is_needed(self.set);
         for replica in self.set.replicas() {
             let partition = replica.partition();
             let OffsetRange { start, end } = tree.manifest().offsets_of(partition);
             let wanted = local_starts.get(&partition).copied().unwrap_or_default();
             let (local_start, latest_time_ms) = leaving(tree, partition, replica.remote_only().end, wanted).await?;
             let has_remote_only_records = local_start > start;
-            if has_remote_only_records && spare::is_enabled(self.node) {
-                needs_spare = true;
-            }
+            needs_spare |= has_remote_only_records;
 
-            // From feature level 9, the commit also has the last batch's append time, which tells histories apart.
+            // The last batch's append time tells histories apart.
             let upload = Upload { manifest, start, end, local_start, latest_time_ms };
-            if self.claim.is_some()
-                && let Some(&last_append_ms) = self.last_append_ms.get(&partition)
-            {
+            if let Some(&last_append_ms) = self.last_append_ms.get(&partition) {
                 changes.push(RemoteChange::CommitBatches { upload, last_append_ms });
             } else {
                 changes.push(RemoteChange::Commit(upload));
@@ -165,9 +156,7 @@ impl<'a> Writer<'a> {
 
         let applied = self.set.group().machine().applied().at;
         let id = self.draft.seal((applied.term.get(), applied.index.get()), self.node.clock.unix_ms());
-        if let Some(claim) = self.claim {
-            self.history.announce(claim, id.number).await?;
-        }
+        self.history.announce(self.claim, id.number).await?;
 
         // Without this wait, a power failure could lose the records and the announcement, and leave the manifest.
         // `UploadBeforeSync` is a deliberate bug for the simulator's self-test.
@@ -176,9 +165,7 @@ impl<'a> Writer<'a> {
         }
         self.draft.store(MANIFESTS).await?;
 
-        if self.claim.is_some() {
-            self.require_only_history(id).await?;
-        }
+        self.require_only_history(id).await?;
         Ok(id)
     }
 
@@ -240,38 +227,6 @@ impl<'a> Writer<'a> {
         repair::add_losses(self.node, self.set, seen.losses);
         Ok(seen.ends)
     }
-}
-
-/// The claim below feature level 9, where no operator can be asked. A `lost` manifest is set aside at once.
-///
-/// To set the manifest aside is to copy it to `DIVERGED`, which keeps its objects from being deleted as garbage. The
-/// second listing detects a writer that has stored a manifest with this epoch or a higher one meanwhile.
-async fn claim_unannounced(
-    node: &LocalNode,
-    set: &PartitionSet,
-    history: &History<'_>,
-    floor: u64,
-    lost: Option<ObjectId>,
-) -> Result<u64, RemoteError> {
-    history::require_own_bucket(node).await?;
-
-    let listed_epoch = |names: Vec<ObjectId>| names.last().map_or(0, |id| id.epoch);
-    let epoch = listed_epoch(history.dir.names().await?).max(floor).saturating_add(1);
-    history::propose(set, vec![RemoteChange::Claim { epoch }; set.partitions().len()]).await?;
-    if listed_epoch(history.dir.names().await?) >= epoch {
-        return Err(history::fenced().into());
-    }
-
-    if let Some(id) = lost {
-        let diverged = set.remote().dir().join(DIVERGED);
-        history.dir.copy_to(&id.to_string(), &diverged).await?;
-        tracing::error!(
-            partition = node.display_name(set.group_id()),
-            manifest = %diverged.join(id),
-            "the bucket has records that this cluster has lost; they stay there until this manifest is deleted"
-        );
-    }
-    Ok(epoch)
 }
 
 /// Stores the next objects. Returns the objects before the first failure, and the failure if there is one.

@@ -47,11 +47,11 @@ async fn count_purged(local: &LocalNode, group: GroupId, entry: LogIndex) -> usi
     response.into_iter().flatten().filter(|log| last_purged(log) >= Some(entry)).count()
 }
 
-/// The indexes of the entries in a peer's log. An older node does not report the end.
+/// The indexes of the entries in a peer's log.
 async fn log_range(rpc: &RpcClient, group: GroupId, peer: &str) -> Result<Range<u64>, Refusal> {
     let request = FetchEntriesRequest { hello: rpc.hello(), group: group.get(), ..FetchEntriesRequest::default() };
     let response = rpc.fetch_entries(peer, request).await?;
-    Ok(response.first_index..response.end_index.unwrap_or(u64::MAX))
+    Ok(response.first_index..response.end_index())
 }
 
 /// The last entry that was purged from a log with these entries.

@@ -16,7 +16,6 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::LogIndex;
 use busbar_storage::{Eraser, Removal};
 use tokio::sync::Notify;
@@ -111,12 +110,10 @@ impl ErasureController {
     /// Erases the deleted records in the segments of `sets`. Goes on after a failure, and returns the first error.
     async fn erase_segments(&mut self, sets: &[Arc<PartitionSet>]) -> io::Result<()> {
         // Find what each log needs. An entry in which a partition starts is *thinned*: it loses only some records.
-        // A node of release 0.1.0 would send a thinned batch to consumers that can't read one.
-        let may_thin = self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         let mut removals = BTreeMap::new();
         let mut partly_deleted = Vec::new();
         for set in sets {
-            let entries = if may_thin { PartlyDeleted::find(set).await } else { PartlyDeleted::default() };
+            let entries = PartlyDeleted::find(set).await;
             removals.insert(set.group().log().id(), removal(set, &entries).await);
             partly_deleted.push(entries);
         }

@@ -2,12 +2,7 @@
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
-use busbar_machine::{
-    catalog::FeatureLevel,
-    transaction::{
-        Call, Change, Description, Enlist, Query, Reply, TransactionRef, TransactionSerial, TransactionalId,
-    },
-};
+use busbar_machine::transaction::{Call, Change, Description, Enlist, Query, Reply, TransactionRef, TransactionSerial};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal};
 use futures::future::BoxFuture;
 
@@ -65,20 +60,9 @@ pub(crate) async fn describe(node: &LocalNode, shard: PartitionId, query: Query)
     }
 }
 
-/// Sends a call to the coordinator: the leader of `shard`, the Raft group that stores the transaction. The leader
-/// relies on the checks here that the cluster's feature level, which says what all nodes can decode, allows the call.
+/// Sends a call to the coordinator: the leader of `shard`, the Raft group that stores the transaction.
 pub(super) fn call_shard(node: &LocalNode, shard: PartitionId, request: Call) -> BoxFuture<'_, Result<Reply, Refusal>> {
     Box::pin(async move {
-        node.catalog.require_level(FeatureLevel::V6).await?;
-        if let Some(level) = request.id().map(TransactionalId::required_level).filter(|it| *it > FeatureLevel::V6) {
-            node.catalog.require_level(level).await.map_err(|cause| {
-                Refusal::new(
-                    Reason::InvalidArgument,
-                    format!("the transactional id has over 512 bytes: {}", cause.message),
-                )
-            })?;
-        }
-
         let leader = leader_of(node, group_of(node, shard)?).ok_or_else(no_leader)?;
         call(node, leader, request).await
     })

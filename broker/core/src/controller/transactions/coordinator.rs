@@ -1,5 +1,5 @@
 //! The background work of a shard's leader for transactions. Each loop works from the applied state, so a new leader
-//! simply continues, and none proposes anything below feature level 6.
+//! simply continues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,7 +10,6 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
     group::PendingCommand,
     transaction::{Call, Change, Query, Reply, TransactionSerial},
 };
@@ -25,7 +24,7 @@ use crate::{
     groups::{Shard, shard::no_leader},
 };
 
-/// Asks a node whether it leads. No transaction has this serial, and older nodes respond too.
+/// Asks a node whether it leads. No transaction has this serial.
 pub(super) const CONFIRMATION: Query = Query::Serial(TransactionSerial::new(0));
 /// How long a lookup is retried. Short, because every client repeats a lookup, and the connection's other requests
 /// wait.
@@ -36,12 +35,8 @@ const ELECTION_WAIT: Duration = Duration::from_secs(10);
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// The coordinator of a group or a transactional id, once that node has confirmed that it leads the shard. `None` if
-/// the node is too slow, or the cluster's feature level too low.
+/// the node is too slow.
 pub(crate) async fn confirm(node: &LocalNode, name: &str) -> Result<Option<NodeId>, Refusal> {
-    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V6 {
-        return Ok(None);
-    }
-
     let (shard, group) = locate(node, name)?;
     let attempt = || async move {
         let leader = leader_of(node, group).ok_or_else(no_leader)?;
@@ -72,10 +67,6 @@ pub(crate) async fn change(node: &LocalNode, shard: &Shard, change: Change) -> R
 
 /// Has the shard's next leader stage offsets. If this returns false, the client must ask that node.
 pub(crate) async fn stage(node: &LocalNode, shard: &Shard, command: Box<PendingCommand>) -> bool {
-    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
-        return false;
-    }
-
     let request = Call::Stage { shard: shard.partition(), command };
     let attempt = || call_shard(node, shard.partition(), request.clone());
     let reply = shards::retry(node, ELECTION_WAIT, calls::is_transient, attempt).await;

@@ -1,4 +1,4 @@
-//! Serves the calls about transactions on the node that leads their shard. The caller has checked the feature level.
+//! Serves the calls about transactions on the node that leads their shard.
 //!
 //! Invariant: every decision and every refusal comes from the shard's log, never from a leader's memory.
 

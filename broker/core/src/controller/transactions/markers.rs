@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
     group::{Command, PendingCommand},
     transaction::{Call, Marker, Outcome, Participant, Reply},
 };
@@ -90,12 +89,11 @@ async fn store_in(
             Participant::Partition(key) => markers.push((key.partition, marker)),
             Participant::Group(group) => proposals.push(async move {
                 let group = group.clone();
-                let mark =
-                    if outcome == Outcome::Commit && node.catalog.read(Catalog::feature_level) >= FeatureLevel::V11 {
-                        PendingCommand::Commit { group, transaction, now_ms: node.clock.unix_ms() }
-                    } else {
-                        PendingCommand::Mark { group, transaction, outcome }
-                    };
+                let mark = if outcome == Outcome::Commit {
+                    PendingCommand::Commit { group, transaction, now_ms: node.clock.unix_ms() }
+                } else {
+                    PendingCommand::Mark { group, transaction, outcome }
+                };
                 led_shard(node, raft_group)?.propose(&Command::Pending(Box::new(mark))).await
             }),
         }

@@ -49,10 +49,11 @@ async fn ask(node: &LocalNode, source: NodeId, records: Vec<RecordTime>) -> Opti
     }
 
     let callee = node.callee(source)?;
-    node.rpc.read_record_times(&callee, records, CALL_TIMEOUT).await.unwrap_or_else(|refusal| {
+    let response = node.rpc.read_record_times(&callee, records, CALL_TIMEOUT).await;
+    if let Err(refusal) = &response {
         tracing::debug!(node = %source, %refusal, "a node did not return the timestamps of records");
-        None
-    })
+    }
+    response.ok()
 }
 
 /// Fills in the timestamps of the records that this node's replicas have.

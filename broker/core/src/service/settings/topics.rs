@@ -278,7 +278,7 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
         return Err(refusal);
     }
 
-    let raft_groups = broker.topics.choose_groups(&wanted).await.raft_groups;
+    let raft_groups = broker.topics.choose_groups(&wanted).raft_groups;
     let command = Command::CreateTopic {
         name: name.to_string(),
         id: TopicId::from_bytes(rand::random()),

@@ -2,7 +2,7 @@
 
 use busbar_machine::{
     capacity::family,
-    catalog::{Command, FeatureLevel, SweepCommand},
+    catalog::{Command, SweepCommand},
     group::{
         GroupShard, PartitionKey, ShardLimits,
         kafka::{OffsetEntry, OffsetMetadata},
@@ -99,10 +99,9 @@ fn long_ids_are_bounded_by_their_bytes() {
     }
     assert_eq!(["abandoned", "billing", &long(0), &long(1)].map(|id| world.has_id(id)), [false, true, false, true]);
     world.assert_survives_a_restart();
-    let level = |text: String| text.parse::<TransactionalId>().ok().map(|id| id.required_level());
-    assert_eq!(level("x".repeat(512)), Some(FeatureLevel::V6));
-    assert_eq!(level("€".repeat(1000)), Some(FeatureLevel::V11));
-    assert_eq!([long(0) + "x", "x".repeat(600) + "\n", format!("__atomic.a.{:600}", 1)].map(level), [None; 3]);
+    let is_valid = |text: String| text.parse::<TransactionalId>().is_ok();
+    assert!(is_valid("€".repeat(1000)));
+    assert_eq!([long(0) + "x", "x".repeat(600) + "\n", format!("__atomic.a.{:600}", 1)].map(is_valid), [false; 3]);
 }
 
 #[test]

@@ -5,10 +5,7 @@ use busbar_broker::{
     partition::{reader::Isolation, remote::RemoteJob},
 };
 use busbar_env::bucket::MemoryBucket;
-use busbar_machine::{
-    catalog::{FeatureLevel, TopicConfig},
-    remote::Backup,
-};
+use busbar_machine::{catalog::TopicConfig, remote::Backup};
 use busbar_proto::{Offset, Reason};
 use bytes::Bytes;
 
@@ -114,15 +111,9 @@ async fn a_spare_does_not_bring_deleted_records_back() {
 }
 
 #[tokio::test]
-async fn an_idle_group_gets_a_spare_at_level_12_and_replaces_a_damaged_one() {
-    let topic = TopicConfig { remote: TIERED, ..TopicConfig::default() };
-    let mut world = World::start_at(FeatureLevel::V11, 1, topic, 1 << 10).await;
-    world.publish(0..5).await;
-    world.wait_until_only_remote().await;
-    assert!(world.paths("/spares/").is_empty());
-
-    world.config.cluster.feature_level_max = None;
-    let world = world.restart(|_| {}).await;
+async fn an_idle_group_replaces_a_missing_or_damaged_spare() {
+    let remove_spares = |bucket: &MemoryBucket| bucket.objects.lock().retain(|path, _| !path.contains("/spares/"));
+    let world = offloaded().await.restart(remove_spares).await;
     until("a spare is stored", || !world.paths("/spares/").is_empty()).await;
 
     let (path, _) = damage_newest(&world.bucket, "/spares/", flip);

@@ -10,7 +10,7 @@ use busbar_broker::{
     },
 };
 use busbar_env::{StateStore as _, state::MemoryState};
-use busbar_machine::catalog::{Cleanup, FeatureLevel, TopicConfig};
+use busbar_machine::catalog::{Cleanup, TopicConfig};
 use busbar_proto::{Offset, Reason};
 
 use super::{BACKED_UP, TIERED, World, assert_has, read, send, value};
@@ -235,36 +235,5 @@ async fn a_take_over_never_serves_the_records_of_another_history() {
         world.wait_until_only_remote().await;
     }
     assert_has(&world.replicas()[0], 0..3).await;
-    world.node.shutdown().await;
-}
-
-#[tokio::test]
-async fn below_level_9_a_lost_history_is_set_aside_at_once_and_the_upgrade_needs_no_operator() {
-    let topic = TopicConfig { remote: TIERED, ..TopicConfig::default() };
-    let world = World::start_at(FeatureLevel::V8, 1, topic, 1 << 10).await;
-    world.publish(0..4).await;
-    world.wait_until_only_remote().await;
-    let (world, old) = back_up(world).await;
-    for _ in 0..9 {
-        send(&world.replicas()[0], 1, "", Some("lost record")).await.await.unwrap().unwrap();
-    }
-    world.wait_until_only_remote().await;
-    world.node.shutdown().await;
-    let mut world = World::open(old, world.config, world.buckets).await.leading().await;
-    world.publish(4..6).await;
-    world.wait_until_only_remote().await;
-    assert_eq!(world.paths("/diverged/").len(), 1);
-    let has_heartbeat = |world: &World| world.bucket.objects.lock().keys().any(|path| path.contains("/heartbeats/"));
-    assert!(!has_heartbeat(&world));
-    assert!(world.replicas()[0].read_state(|state| state.lineage().is_empty()));
-
-    world.config.cluster.feature_level_max = None;
-    let world = world.restart(|_| {}).await;
-    until("it has a heartbeat", || has_heartbeat(&world)).await;
-    world.publish(6..8).await;
-    world.wait_until_only_remote().await;
-    assert_has(&world.replicas()[0], 0..8).await;
-    assert!(!is_stopped(&world));
-    assert!(!world.replicas()[0].read_state(|state| state.lineage().is_empty()));
     world.node.shutdown().await;
 }

@@ -24,7 +24,7 @@ use busbar_env::{
     state::MemoryState,
 };
 use busbar_machine::{
-    catalog::{Cleanup, Command, FeatureLevel, Reconfiguration, RemoteConfig, TopicConfig},
+    catalog::{Cleanup, Command, Reconfiguration, RemoteConfig, TopicConfig},
     remote::ObjectId,
     transaction::Outcome,
 };
@@ -61,13 +61,8 @@ struct World {
 
 impl World {
     async fn start(partitions: u32, topic: TopicConfig, object_bytes: u64) -> Self {
-        Self::start_at(FeatureLevel::LATEST, partitions, topic, object_bytes).await
-    }
-
-    async fn start_at(level: FeatureLevel, partitions: u32, topic: TopicConfig, object_bytes: u64) -> Self {
         let mut config = Config::default();
         config.node.data_dir = PathBuf::from("/data");
-        config.cluster.feature_level_max = Some(level.into());
         config.listen.address = HostPort::new("127.0.0.1", 0);
         config.listen.peer_address = HostPort::new("127.0.0.1", 0);
         config.remote.url = Some(URL.to_owned());

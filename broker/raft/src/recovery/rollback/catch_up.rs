@@ -160,7 +160,7 @@ impl CatchUp {
         workarounds::raise_term(&self.core, term).await.then_some(last)
     }
 
-    /// A voter's term and log end. Every version of the protocol tells both when it refuses a pre-vote.
+    /// A voter's term and log end. It tells both when it refuses a pre-vote.
     async fn ask(&self, voter: NodeId, links: &Links) -> Option<LogEnd> {
         let probe = workarounds::leader_probe(&self.core.vote(), NodeId::new(self.core.id()));
         let response = links.get(voter, Lane::Control).call(self.group, Body::Vote(probe), STEP_TIMEOUT).await;

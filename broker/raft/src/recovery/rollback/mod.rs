@@ -81,7 +81,7 @@ impl Rollback {
         self.receive(peer, hello.counters);
     }
 
-    /// Handles the counters in a heartbeat. An older node sends none.
+    /// Handles the counters in a heartbeat.
     pub fn receive(&self, peer: NodeId, counters: Option<wire::Counters>) {
         let Some(counters) = counters else { return };
         match self.update(|state| state.receive(peer, counters)) {

@@ -4,8 +4,7 @@
 //!   this node   whole ─▶ changes ─▶ (lost) ─▶ changes ──────────────────────▶ whole ─▶ changes
 //!   the peer          has_list                       sees the gap: no has_list      has_list
 //! ```
-//! Invariant: only a node that has confirmed this node's list since their connection began gets changes. Releases up
-//! to 0.2.0 never confirm it.
+//! Invariant: only a node that has confirmed this node's list since their connection began gets changes.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -123,7 +122,7 @@ impl Outbox {
     fn base_for_changes(last: Option<Sent>, to: Recipient, leaders: &Leaders, now: Instant) -> Option<Sent> {
         let is_same_recipient = last.as_ref().is_some_and(|last| last.to == to);
         if !is_same_recipient {
-            // The node may have restarted, perhaps as an older version.
+            // The node may have restarted.
             leaders.forget_confirmation(to.node);
             return None;
         }

@@ -1,4 +1,4 @@
-//! Reports between two nodes, with losses, restarts and an older release.
+//! Reports between two nodes, with losses and restarts.
 
 use busbar_peer::leaders::Led;
 use busbar_proto::PartitionId;
@@ -115,15 +115,12 @@ fn a_restarted_node_replaces_its_list_even_if_its_first_report_is_lost() {
 }
 
 #[test]
-fn a_node_that_returns_as_an_older_release_gets_and_sends_whole_reports() {
-    let (mut one, two) = pair();
+fn a_new_connection_carries_whole_reports_until_the_list_is_confirmed() {
+    let (mut one, mut two) = pair();
     one.peer.connection += 1;
-    for group in [7, 8] {
-        assert_eq!([one.send(&two, true), one.send(&two, true)], [Some(3); 2]);
-        let led = vec![Led { group, term: 1, ..Led::default() }];
-        one.leaders.receive(two.id, one.now, LeaderReport { led, ..LeaderReport::default() });
-        assert_eq!(one.led_by_peer(), [group]);
-    }
+    assert_eq!([one.send(&two, true), one.send(&two, true)], [Some(3); 2]);
+    two.send(&one, true);
+    assert_eq!(one.send(&two, true), Some(0));
 }
 
 #[test]
