@@ -52,7 +52,7 @@ pub(crate) struct ReportInner {
 /// ```no_run
 /// # fn example(report: busbar_client::DeliveryReport) {
 /// for attempt in report.attempts() {
-///     println!("{} to node {}: {:?}", attempt.number, attempt.node, attempt.outcome());
+///     println!("{} to node {}: {:?}", attempt.number, attempt.node, attempt.outcome);
 /// }
 /// # }
 /// ```
@@ -68,7 +68,7 @@ pub struct Attempt {
     /// Time until the attempt's outcome was known.
     pub took: Duration,
     /// The attempt's outcome.
-    pub verdict: AttemptOutcome,
+    pub outcome: AttemptOutcome,
     /// What the producer did next.
     pub next: RetryDecision,
 }
@@ -79,7 +79,7 @@ pub struct Attempt {
 /// # fn example(report: busbar_client::DeliveryReport) {
 /// use busbar_client::{Attempt, AttemptOutcome};
 ///
-/// let is_lost = |attempt: &&Attempt| matches!(attempt.outcome(), AttemptOutcome::Unanswered { .. });
+/// let is_lost = |attempt: &&Attempt| matches!(attempt.outcome, AttemptOutcome::Unanswered { .. });
 /// println!("{} attempts got no response", report.attempts().iter().filter(is_lost).count());
 /// # }
 /// ```
@@ -127,13 +127,6 @@ pub enum RetryDecision {
     GaveUp,
 }
 
-impl Attempt {
-    /// The result of the attempt: the field [`verdict`](Self::verdict).
-    pub fn outcome(&self) -> &AttemptOutcome {
-        &self.verdict
-    }
-}
-
 impl AttemptOutcome {
     /// The exact cause of a refusal, if its reason does not tell it.
     pub fn error_code(&self) -> Option<ErrorCode> {
@@ -165,11 +158,6 @@ impl DeliveryReport {
     /// When the batch was created, by the client's clock.
     pub fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(u64::try_from(self.0.begun_ms).unwrap_or(0))
-    }
-
-    /// The same as [`Self::created_at`].
-    pub fn begun(&self) -> SystemTime {
-        self.created_at()
     }
 
     /// Time from the batch's first record until its outcome was known.
@@ -236,13 +224,13 @@ impl fmt::Display for DeliveryReport {
 
 impl fmt::Display for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { number, node, at, took, verdict, next } = self;
+        let Self { number, node, at, took, outcome, next } = self;
         write!(f, "{number}: at +{at:.1?} to node {node}, ")?;
-        match verdict {
+        match outcome {
             AttemptOutcome::Acknowledged => write!(f, "acknowledged within {took:.1?}")?,
             AttemptOutcome::Duplicate => write!(f, "acknowledged as a duplicate within {took:.1?}")?,
             AttemptOutcome::Refused { reason, message } => {
-                let coded = message.split_once(": ").filter(|_| verdict.error_code().is_some());
+                let coded = message.split_once(": ").filter(|_| outcome.error_code().is_some());
                 let (code, message) = coded.unwrap_or((reason.as_str(), message));
                 write!(f, "{code} within {took:.1?} ({message})")?;
             }

@@ -46,15 +46,3 @@ pub use crate::{
     },
     why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
 };
-
-// The first release's names for these types. Programs that use them keep compiling.
-#[doc(no_inline)]
-pub use crate::{
-    ScheduleTime as Moment,
-    group::DeadLetterPolicy as DeadLetter,
-    patterns::{
-        DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory, DeadLetterReader as Letters,
-        DeadLetterRecord as Letter, RequestStatus as RequestFate,
-    },
-    producer::{AttemptOutcome as Verdict, RetryDecision as NextStep},
-};

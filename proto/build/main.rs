@@ -6,12 +6,11 @@ use std::{env, error::Error, fmt::Write as _, fs, path::Path};
 
 use tonic_prost_build::Builder;
 
-/// The files whose generated types are exhaustive and released: a new field or call would break users' programs.
-const FROZEN: &[&str] =
-    &["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto", "busbar/peer/v1/peer.proto"];
+/// The files of `busbar.v1`.
+const V1: &[&str] = &["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto"];
 
-/// The files whose messages can gain fields, and whose services can gain calls.
-const EXTENSIBLE: &[&str] = &[
+/// The files of `busbar.ops.v1`.
+const OPS: &[&str] = &[
     "busbar/ops/v1/acls.proto",
     "busbar/ops/v1/canaries.proto",
     "busbar/ops/v1/deliveries.proto",
@@ -34,11 +33,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     write_descriptors()?;
     write_layouts()?;
 
-    let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
-    // 0.5.0 released these traits, which prost does not derive for a message with a list of messages.
-    let extensible = extensible.type_attribute(".busbar.ops.v1.StoredTopic", "#[derive(Eq, Hash)]");
-    compile(EXTENSIBLE, extensible.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
-    compile(FROZEN, tonic_prost_build::configure())?;
+    let ops = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
+    compile(OPS, ops.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
+    compile(V1, tonic_prost_build::configure())?;
 
     erase::unary_calls("busbar.ops.v1", "crate")?;
     erase::unary_calls("busbar.v1", "crate")
@@ -55,20 +52,20 @@ fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
     Ok(builder.bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?)
 }
 
-/// Writes the descriptors of the clients' services, with their comments, for gRPC reflection.
+/// Writes the descriptors of the services, with their comments, for gRPC reflection.
 fn write_descriptors() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["proto"])?;
-    compiler.include_source_info(true).open_files(client_files())?;
+    compiler.include_source_info(true).open_files(all_files())?;
     Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), compiler.encode_file_descriptor_set())?)
 }
 
-fn client_files() -> impl Iterator<Item = &'static str> {
-    FROZEN.iter().chain(EXTENSIBLE).copied().filter(|file| !file.starts_with("busbar/peer/"))
+fn all_files() -> impl Iterator<Item = &'static str> {
+    V1.iter().chain(OPS).copied()
 }
 
 /// Writes the tables of `src/elements.rs`: where each message has lists, and which messages the calls exchange.
 fn write_layouts() -> Result<(), Box<dyn Error>> {
-    let files = protox::compile(client_files(), ["proto"])?.file;
+    let files = protox::compile(all_files(), ["proto"])?.file;
     let mut scopes: Vec<_> = files.iter().map(|file| (format!(".{}", file.package()), &file.message_type)).collect();
     let mut messages = Vec::new();
     while let Some((scope, declared)) = scopes.pop() {

@@ -97,10 +97,3 @@ impl<T: Message> Encoder for PreallocEncoder<T> {
         item.encode(buffer).map_err(|error| Status::internal(error.to_string()))
     }
 }
-
-/// Another name for [`CompactingDecoder`].
-pub use CompactingDecoder as SoberDecoder;
-/// Another name for [`PreallocCodec`].
-pub use PreallocCodec as RoomyCodec;
-/// Another name for [`PreallocEncoder`].
-pub use PreallocEncoder as RoomyEncoder;

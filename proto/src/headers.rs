@@ -1,7 +1,7 @@
 //! The gRPC metadata with which a client makes sure that it has reached the cluster and the node that it meant.
 //!
 //! A broker sends its own values with every response. It refuses a request that has other values, without any effect.
-//! Both are optional in a request, and brokers of release 0.1.0 neither send nor check them.
+//! Both are optional in a request.
 
 /// The cluster id, which distinguishes clusters of the same name. A node that belongs to no cluster sends none.
 pub const CLUSTER_ID: &str = "busbar-cluster-id";

@@ -1,5 +1,5 @@
 //! The types that Busbar's broker and client share: ids, limits, errors, the record batch codec and the gRPC
-//! definitions. The crate is pure: it reads no clock, does no I/O and starts no task.
+//! definitions. The crate reads no clock and starts no task. Only the feature `tls` opens files: certificates and keys.
 //!
 //! | module | owns |
 //! |---|---|
@@ -16,7 +16,7 @@
 //! | [`compaction`] | key digests, which brokers use to find superseded records |
 //! | [`filter`] | subscription filters, and the header digests that brokers evaluate them on |
 //! | [`address`], [`backoff`], [`varint`] | `host:port` parsing, exponential backoff, variable-length integers |
-//! | [`v1`], [`ops`], [`peer`] | generated gRPC code |
+//! | [`v1`], [`ops`] | generated gRPC code |
 
 pub mod address;
 pub mod backoff;
@@ -55,23 +55,17 @@ pub mod topic_selection;
 pub mod unary;
 pub mod varint;
 
-/// The public protocol, `busbar.v1`.
+/// The public protocol, `busbar.v1`. Its messages may gain fields in any release, so end a literal with
+/// `..Default::default()` and a pattern with `..`.
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("busbar.v1");
 }
 
-/// The operator's protocol, `busbar.ops.v1`. Its messages are not exhaustive: start from `Default` and set fields.
+/// The operator's protocol, `busbar.ops.v1`. Its messages may gain fields too: start from `Default` and set fields.
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]
 pub mod ops {
     tonic::include_proto!("busbar.ops.v1");
-}
-
-/// The protocol between brokers, `busbar.peer.v1`, as release 0.1.0 had it. It stays for programs that use it, and
-/// does not follow the additions that the brokers make.
-#[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]
-pub mod peer {
-    tonic::include_proto!("busbar.peer.v1");
 }
 
 pub use error::{Reason, Refusal};

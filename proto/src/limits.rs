@@ -15,10 +15,10 @@ pub const TOPICS_MAX: usize = 10_000;
 pub const REPLICAS_MAX: u32 = 7;
 /// Default for a topic's maximum batch size on the wire, header included.
 pub const BATCH_BYTES_DEFAULT: u32 = 1 << 20;
-/// Upper bound on a topic's maximum batch size, from feature level 5.
+/// Upper bound on a topic's maximum batch size.
 pub const LARGE_BATCH_BYTES_MAX: u32 = 64 << 20;
-/// Upper bound on a topic's maximum batch size below feature level 5. Budgets are sized for such batches, and let a
-/// larger batch pass alone.
+/// The batch size that budgets are sized for; a larger batch passes alone. It also bounds a topic's maximum batch size
+/// when log entries from below feature level 5 are applied.
 pub const BATCH_BYTES_MAX: u32 = 8 << 20;
 /// Target size of a Raft entry that the sequencer builds. A single batch may exceed it.
 pub const ENTRY_BYTES_TARGET: usize = 1 << 20;
@@ -38,7 +38,7 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 pub const BATCH_MESSAGE_BYTES_MAX: usize = 80 << 20;
 /// Bytes of a batch's header digest.
 pub const DIGEST_BYTES_MAX: usize = 2 << 10;
-/// Records in one batch that has a key digest. Brokers of release 0.1.0 require the digest in a compacted topic.
+/// Records in one batch that has a key digest.
 pub const COMPACTED_BATCH_RECORDS_MAX: u32 = 16;
 /// Bytes of the digest of a batch's keys.
 pub const KEY_DIGEST_BYTES_MAX: usize = 3 + 2 + 16 * COMPACTED_BATCH_RECORDS_MAX as usize;
@@ -74,9 +74,9 @@ pub const GROUP_SHARDS_MAX: u32 = 256;
 pub const GROUPS_PER_SHARD_MAX: usize = 10_000;
 /// Bytes of a group name that a Kafka client chooses.
 pub const GROUP_NAME_BYTES_MAX: usize = 512;
-/// Members of one consumer group, from feature level 5.
+/// Members of one consumer group.
 pub const LARGE_GROUP_MEMBERS_MAX: usize = 5_000;
-/// Members of one consumer group, below feature level 5.
+/// Members of one consumer group, when log entries from below feature level 5 are applied.
 pub const GROUP_MEMBERS_MAX: usize = 512;
 /// Partitions that one consumer group reads.
 pub const GROUP_PARTITIONS_MAX: usize = 10_000;
@@ -90,13 +90,13 @@ pub const SESSION_TIMEOUT_MS_MIN: u64 = 500;
 pub const SESSION_TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// Bytes of client state stored beside a committed offset.
 pub const COMMIT_STATE_BYTES_MAX: usize = 64 << 10;
-/// Bytes of state stored for one partition of a queue, from feature level 10.
+/// Bytes of state stored for one partition of a queue.
 pub const QUEUE_STATE_BYTES_MAX: usize = 8 << 20;
 /// Bytes of one commit of a consumer group, all partitions together.
 pub const COMMIT_BYTES_MAX: usize = 8 << 20;
-/// Bytes of a consumer group shard's whole state, from feature level 5.
+/// Bytes of a consumer group shard's whole state.
 pub const LARGE_SHARD_BYTES_MAX: usize = 120 << 20;
-/// Bytes of a consumer group shard's whole state below feature level 5, where a checkpoint must fit into one message.
+/// Bytes of a consumer group shard's whole state, when log entries from below feature level 5 are applied.
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
 
 const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);

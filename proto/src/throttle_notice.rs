@@ -1,7 +1,7 @@
 //! Tells a producer how long a rate limit has delayed a batch.
 //!
-//! `PublishResponse` can gain no field. So a notice is an extra response before the real one, with the same
-//! correlation. It is sent only on a stream with [`THROTTLE_NOTICES`](crate::headers::THROTTLE_NOTICES).
+//! A notice is an extra response before the real one, with the same correlation. It is sent only on a stream with
+//! [`THROTTLE_NOTICES`](crate::headers::THROTTLE_NOTICES).
 
 use std::time::Duration;
 

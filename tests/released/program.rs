@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use busbar_client::{
-    CircuitBreaker, Cleanup, Client, Compression, Dedup, Durability, LetterSelection, Record, RetryBudget, StartAt,
+    CircuitBreaker, Cleanup, Client, Compression, DeadLetterFilter, Dedup, Durability, Record, RetryBudget, StartAt,
     TopicChanges, TopicOptions,
 };
 
@@ -61,7 +61,7 @@ async fn main() -> anyhow::Result<()> {
         "another dead letter"
     );
     group.close().await?;
-    client.dead_letters("r.orders.dlq").read(LetterSelection::default()).await?;
+    client.dead_letters("r.orders.dlq").read(DeadLetterFilter::default()).await?;
 
     let mut responder = client.responder("r.prices").build().await?;
     let requester = client.requester("r.prices").build().await?;

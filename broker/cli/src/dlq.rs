@@ -295,7 +295,7 @@ impl<'a> DeadLetterView<'a> {
     fn of(letter: &'a DeadLetterRecord) -> Self {
         let mut record = RecordView::of(letter);
         record.headers.filter = Some(DeadLetterRecord::is_original_header);
-        let view = Self::new(record, Metadata::of(letter.story()));
+        let view = Self::new(record, Metadata::of(letter.metadata()));
         Self { replayed: letter.was_replayed(), discarded: letter.was_discarded(), ..view }
     }
 
@@ -313,7 +313,7 @@ impl<'a> DeadLetterView<'a> {
         } else {
             ""
         };
-        let mut text = format!("{}{state}\n  {}", letter.place(), line_of(letter.story().to_string().as_bytes()));
+        let mut text = format!("{}{state}\n  {}", letter.location(), line_of(letter.metadata().to_string().as_bytes()));
 
         let mut add_field = |what: &str, value: String| text.push_str(&format!("\n  {what}: {value}"));
         for (what, time) in [("first delivered", first), ("last failed", last)] {
@@ -336,7 +336,7 @@ impl<'a> DeadLetterView<'a> {
 }
 
 async fn show(args: ShowArgs) -> anyhow::Result<()> {
-    let selection = if args.waiting { DeadLetterFilter::waiting() } else { DeadLetterFilter::all() };
+    let selection = if args.waiting { DeadLetterFilter::pending() } else { DeadLetterFilter::all() };
     let client = args.common.server.connect().await?;
     args.selection.check_position(&client).await?;
     let dead = client.dead_letters(args.selection.topic.as_str());
@@ -349,7 +349,7 @@ async fn show(args: ShowArgs) -> anyhow::Result<()> {
         match args.common.output.format {
             Format::Text if args.raw => {
                 let has_value = view.metadata.left_out_bytes.is_none();
-                ensure!(has_value, "{} was stored without its value, which was too large", letter.place());
+                ensure!(has_value, "{} was stored without its value, which was too large", letter.location());
                 output::bytes(view.record.value.unwrap_or_default())?;
             }
             Format::Text => output::line(view.text(&letter))?,
@@ -368,7 +368,7 @@ async fn show(args: ShowArgs) -> anyhow::Result<()> {
 }
 
 async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
-    let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::waiting() };
+    let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::pending() };
     let selection = args.selection.narrow(selection);
     let recipient = args.recipient()?;
     let client = args.common.server.connect().await?;

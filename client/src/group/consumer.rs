@@ -208,18 +208,6 @@ impl GroupConsumer {
         GroupHandle { member: self.member.clone(), worker: self.worker.clone() }
     }
 
-    /// The released name of [`GroupHandle::set_push_status`].
-    #[doc(hidden)]
-    pub fn set_push_status(&self, status: crate::ops::PushStatus) {
-        self.handle().set_push_status(status);
-    }
-
-    /// The released name of [`GroupHandle::has_pending_records`].
-    #[doc(hidden)]
-    pub fn has_pending_records(&self) -> bool {
-        self.handle().has_pending_records()
-    }
-
     /// Releases the records that a queue's worker has prefetched, so that other workers get them.
     pub(super) fn begin_closing(&self) {
         self.worker.iter().for_each(|worker| worker.begin_closing());
@@ -514,7 +502,3 @@ fn poll_or_probe<'a>(
     }
     (probed_partition, probe_result)
 }
-
-// Released, but hidden, so `cargo semver-checks` would not notice their removal.
-const _: fn(&GroupConsumer, crate::ops::PushStatus) = GroupConsumer::set_push_status;
-const _: fn(&GroupConsumer) -> bool = GroupConsumer::has_pending_records;

@@ -129,7 +129,7 @@ impl AttemptLog {
             self.close(report_context.now, || outcome);
         } else if let Some(late) = self.attempts.last_mut() {
             late.took = report_context.now.saturating_duration_since(self.begun + late.at);
-            late.verdict = outcome;
+            late.outcome = outcome;
         }
         self.end(Some(offset), report_context)
     }
@@ -165,7 +165,7 @@ impl AttemptLog {
             node: node.get(),
             at: sent.saturating_duration_since(self.begun),
             took: now.saturating_duration_since(sent),
-            verdict: outcome(),
+            outcome: outcome(),
             next: RetryDecision::GaveUp,
         });
     }
@@ -210,7 +210,7 @@ mod tests {
              3: at +30.0ms to node 2, acknowledged as a duplicate within 4.0ms"
         );
         assert_eq!(
-            (report.base_offset(), report.begun()),
+            (report.base_offset(), report.created_at()),
             (Some(70), std::time::UNIX_EPOCH + Duration::from_millis(999_966))
         );
     }
@@ -229,7 +229,7 @@ mod tests {
         attempt_log.sent(stream_id(1), NodeId::new(1), begun);
         attempt_log.no_response("another node leads", begun + Duration::from_secs(1));
         let report = attempt_log.stored(0, false, report_context(begun + Duration::from_secs(2)));
-        assert_eq!(report.attempts()[0].verdict, AttemptOutcome::Acknowledged);
+        assert_eq!(report.attempts()[0].outcome, AttemptOutcome::Acknowledged);
         assert_eq!(report.attempts()[0].took, Duration::from_secs(2));
     }
 
@@ -251,7 +251,7 @@ mod tests {
             let want: Vec<_> = (1..=count).filter(|&number| number <= 4 || number + 12 > count).collect();
             prop_assert_eq!(numbers, want);
             for attempt in report.attempts() {
-                let AttemptOutcome::Refused { message, .. } = &attempt.verdict else { panic!("{attempt:?}") };
+                let AttemptOutcome::Refused { message, .. } = &attempt.outcome else { panic!("{attempt:?}") };
                 prop_assert!(message.len() <= 256);
             }
         }

@@ -255,11 +255,6 @@ impl ProducerBuilder {
         self
     }
 
-    /// The same as [`Self::response_timeout`].
-    pub fn answer_timeout(self, timeout: Duration) -> Self {
-        self.response_timeout(timeout)
-    }
-
     /// Limits the retries to one broker; `None` means no limit. Retries over the budget wait. A batch that goes to a
     /// node for the first time, for example after an election, is not a retry.
     ///

@@ -36,8 +36,8 @@ pub struct ProducerStats {
     pub retries: u64,
     /// How often an open circuit breaker blocked a partition's batches.
     pub parked: u64,
-    /// How often a spent retry budget blocked a partition's retries. Also [`Self::retries_throttled`].
-    pub retries_held: u64,
+    /// How often a spent retry budget blocked a partition's retries.
+    pub retries_throttled: u64,
     /// How often a failure of this producer opened a broker's circuit breaker.
     pub breakers_opened: u64,
     /// Bytes of buffer that unfinished records hold now.
@@ -57,14 +57,6 @@ pub struct ProducerStats {
     pub delayed_beyond_retention: u64,
 }
 
-impl ProducerStats {
-    /// How often an exhausted retry budget delayed a partition's retries: the field
-    /// [`retries_held`](Self::retries_held).
-    pub fn retries_throttled(&self) -> u64 {
-        self.retries_held
-    }
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     records: AtomicU64,
@@ -74,7 +66,7 @@ pub(crate) struct Counters {
     batches: AtomicU64,
     retries: AtomicU64,
     parked: AtomicU64,
-    retries_held: AtomicU64,
+    retries_throttled: AtomicU64,
     breakers_opened: AtomicU64,
     waited_us: AtomicU64,
     pub(super) long_delays: LongDelays,
@@ -96,7 +88,7 @@ impl Counters {
     pub(crate) fn held(&self, by: BlockReason) {
         let counter = match by {
             BlockReason::PartitionBreaker | BlockReason::BrokerBreaker(_) => &self.parked,
-            BlockReason::RetryBudget(_) => &self.retries_held,
+            BlockReason::RetryBudget(_) => &self.retries_throttled,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -138,7 +130,7 @@ impl Counters {
             batches: read(&self.batches),
             retries: read(&self.retries),
             parked: read(&self.parked),
-            retries_held: read(&self.retries_held),
+            retries_throttled: read(&self.retries_throttled),
             breakers_opened: read(&self.breakers_opened),
             buffered_bytes,
             parked_bytes,

@@ -50,7 +50,7 @@ pub struct CircuitBreaker {
     /// The failure rate, in percent, that opens the breaker. Default 50.
     pub failure_percent: u32,
     /// The fewest responses for which the failure rate counts. Default 20.
-    pub min_answers: u32,
+    pub min_responses: u32,
     /// The time window for the failure rate. Default 10 s.
     pub span: Duration,
     /// How long the breaker stays open at first. Each failed probe doubles it. Default 250 ms.
@@ -64,7 +64,7 @@ impl Default for CircuitBreaker {
         Self {
             consecutive_failures: 5,
             failure_percent: 50,
-            min_answers: 20,
+            min_responses: 20,
             span: Duration::from_secs(10),
             open_min: Duration::from_millis(250),
             open_max: Duration::from_secs(2),
@@ -76,17 +76,6 @@ impl CircuitBreaker {
     /// A breaker that opens after this many consecutive failures, with defaults for the rest.
     pub fn after(consecutive_failures: u32) -> Self {
         Self { consecutive_failures, ..Self::default() }
-    }
-
-    /// The field [`min_answers`](Self::min_answers).
-    pub fn min_responses(&self) -> u32 {
-        self.min_answers
-    }
-
-    /// Sets the field [`min_answers`](Self::min_answers).
-    #[must_use]
-    pub fn with_min_responses(self, responses: u32) -> Self {
-        Self { min_answers: responses, ..self }
     }
 }
 
@@ -218,7 +207,7 @@ impl Breaker {
         let good = sum(|slot| slot.good);
         let bad = sum(|slot| slot.bad);
         let all = good + bad;
-        all >= u64::from(self.policy.min_answers.max(1)) && bad * 100 >= all * u64::from(self.policy.failure_percent)
+        all >= u64::from(self.policy.min_responses.max(1)) && bad * 100 >= all * u64::from(self.policy.failure_percent)
     }
 
     /// Between three quarters and all of the backoff, so that many clients do not probe at the same time.

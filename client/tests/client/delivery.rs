@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{DeliveryError, Producer, Reason, RetryDecision, SendError, Verdict};
+use busbar_client::{AttemptOutcome, DeliveryError, Producer, Reason, RetryDecision, SendError};
 
 use crate::{
     fake::{Cluster, PublishFault, numbers, record},
@@ -77,10 +77,13 @@ async fn a_delivery_reports_every_attempt_and_retry_decision() {
     assert_eq!((report.topic(), report.partition(), report.base_offset()), ("t", 0, Some(0)));
     let [refused, unanswered, stored] = report.attempts() else { panic!("{report}") };
     assert!(
-        matches!(&refused.verdict, Verdict::Refused { reason: Reason::Overloaded, message } if message == "scripted")
+        matches!(&refused.outcome, AttemptOutcome::Refused { reason: Reason::Overloaded, message } if message == "scripted")
     );
-    assert!(matches!(&unanswered.verdict, Verdict::Unanswered { why } if why.contains("broke")), "{report}");
-    assert!(matches!((&stored.verdict, stored.next), (Verdict::Duplicate, RetryDecision::Delivered)), "{report}");
+    assert!(matches!(&unanswered.outcome, AttemptOutcome::Unanswered { why } if why.contains("broke")), "{report}");
+    assert!(
+        matches!((&stored.outcome, stored.next), (AttemptOutcome::Duplicate, RetryDecision::Delivered)),
+        "{report}"
+    );
     for again in [refused, unanswered] {
         assert!(matches!(again.next, RetryDecision::SentAgain { .. }), "{report}");
         assert!(again.node == 1, "{report}");
@@ -93,7 +96,7 @@ async fn a_delivery_reports_every_attempt_and_retry_decision() {
     let failed =
         soon("refusal", producer.send(record(2)).await.expect("accepted")).await.expect_err("refused permanently");
     let [only] = failed.report().attempts() else { panic!("{}", failed.report()) };
-    assert!(matches!(&only.verdict, Verdict::Refused { reason: Reason::CorruptBatch, .. }));
+    assert!(matches!(&only.outcome, AttemptOutcome::Refused { reason: Reason::CorruptBatch, .. }));
     assert_eq!(only.next, RetryDecision::GaveUp);
 }
 

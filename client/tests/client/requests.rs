@@ -279,7 +279,7 @@ async fn an_unusable_reply_address_is_refused() {
     for _ in 0..3 {
         refused.push(next(&mut responder).await.reply("y").await.expect_err("an unusable address"));
     }
-    assert_eq!(responder.not_asked(), 1);
+    assert_eq!(responder.non_requests(), 1);
     assert!(matches!(&refused[0], ReplyError::Address(_)), "{refused:?}");
     assert!(matches!(&refused[1], ReplyError::Topic { topic, .. } if topic == "nowhere"), "{refused:?}");
     assert!(matches!(&refused[2], ReplyError::Send(_)), "{refused:?}");

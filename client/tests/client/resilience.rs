@@ -31,7 +31,7 @@ async fn a_failing_broker_gets_few_attempts_and_parked_records_stay_in_order() {
         cluster.edit_all(|state| (state.refuse_with, state.publishes) = (Some(reason), 0));
         let deliveries = send(&producer, 10, 1000).await;
         if retried {
-            until("something is held back", || producer.stats().parked + producer.stats().retries_held > 0).await;
+            until("something is held back", || producer.stats().parked + producer.stats().retries_throttled > 0).await;
             tokio::time::sleep(Duration::from_millis(1500)).await;
             let publishes = cluster.edit_all(|state| state.publishes);
             assert!(publishes <= 60, "{reason:?}: {publishes} publishes in 1.5 s");
@@ -100,7 +100,7 @@ async fn retries_stay_within_the_budget() {
     let error = soon("expiry", delivery).await.expect_err("no attempt succeeds");
     assert!(error.to_string().contains("the retry budget of node 1 is spent"), "{error}");
     assert_eq!(cluster.edit_all(|state| state.publishes), 4, "{}", error.report());
-    assert!(producer.stats().retries_held > 0);
+    assert!(producer.stats().retries_throttled > 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -231,7 +231,7 @@ async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
     assert!(matches!(request.reply("y").await, Err(ReplyError::Address(_))));
     until("it is given up", || group_stats(&responder).dropped == 1).await;
     let stats = group_stats(&responder);
-    assert_eq!((responder.not_asked(), stats.acked, stats.rejected), (1, 1, 1), "{stats:?}");
+    assert_eq!((responder.non_requests(), stats.acked, stats.rejected), (1, 1, 1), "{stats:?}");
     let partitions = client.responder("t").group("responders").partitions([0]).build().await;
     assert!(matches!(partitions, Err(ClientError::InvalidOption { option: "partitions", .. })), "{partitions:?}");
 }

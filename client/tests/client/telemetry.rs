@@ -422,10 +422,10 @@ async fn workers_are_traced_and_measured() {
     a_worker_within_a_span(&telemetry, &client).await;
     failures_and_lag(&telemetry, &client).await;
 
-    // `process` keeps the label that was released.
+    // The label of `process` is the error's type.
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     record.process(async { Err::<(), _>(HandlerError::reject("never")) }).await.expect_err("it fails");
-    let released = ("error.type", "busbar_client::group::handler::HandlerError");
-    assert_eq!(telemetry.total("messaging.process.duration", released), 1);
+    let label = ("error.type", std::any::type_name::<HandlerError>());
+    assert_eq!(telemetry.total("messaging.process.duration", label), 1);
 }

@@ -28,8 +28,6 @@ mod record_headers;
 mod snappy;
 
 pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState, marker};
-/// Another name for [`ChunkedBatch`].
-pub use chunked::ChunkedBatch as Pieces;
 pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};

@@ -26,6 +26,7 @@ const LISTED_HEADERS_MAX: usize = 64;
 
 /// One record, sharing memory with its batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecordView {
     /// The record's offset, as the leader stamped it.
     pub offset: Offset,
@@ -40,6 +41,11 @@ pub struct RecordView {
 }
 
 impl RecordView {
+    /// A record without headers.
+    pub fn new(offset: Offset, timestamp_ms: i64, key: Option<Bytes>, value: Option<Bytes>) -> Self {
+        Self { offset, timestamp_ms, key, value, headers: Vec::new() }
+    }
+
     /// The value of the last header with this name; `None` if there is none or its value is null.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         record_headers::last(&self.headers, name)

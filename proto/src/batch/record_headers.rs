@@ -23,8 +23,7 @@ pub struct RecordHeader {
     key: Bytes,
     /// The value.
     pub value: Option<Bytes>,
-    /// Set if this one `RecordHeader` stands for all of the record's headers. `RecordView` is public and exhaustive,
-    /// and so can't gain a field for packed headers.
+    /// Set if this one `RecordHeader` stands for all of the record's headers.
     packed: Option<Arc<Packed>>,
 }
 

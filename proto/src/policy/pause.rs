@@ -47,9 +47,8 @@ impl PolicySet {
 mod tests {
     use super::*;
 
-    /// Released clients ignore the key `paused`, and can read the rest.
     #[test]
-    fn only_a_pause_has_the_new_key() {
+    fn only_a_pause_has_the_key_paused() {
         let pause = Policy::group_pause("billing").expect("a policy");
         assert_eq!(pause.to_json(), r#"{"name":"pause.billing","groups":["billing"],"paused":true}"#);
         assert_eq!(Policy { paused: false, ..pause }.to_json(), r#"{"name":"pause.billing","groups":["billing"]}"#);

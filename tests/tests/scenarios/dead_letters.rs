@@ -186,7 +186,7 @@ async fn an_interrupted_replay_resumes_without_duplicates() -> anyhow::Result<()
 
     let dead = client.dead_letters("orders.dlq");
     let dead_once = dead.clone();
-    let replay = || dead.replay(DeadLetterFilter::waiting(), None);
+    let replay = || dead.replay(DeadLetterFilter::pending(), None);
     let mut replayed = 0;
     let mut taken_up = 0;
     let mut crashes = 0;
@@ -219,7 +219,7 @@ async fn an_interrupted_replay_resumes_without_duplicates() -> anyhow::Result<()
 
     // A replay may run on any thread.
     assert_eq!(
-        tokio::spawn(async move { dead_once.replay(DeadLetterFilter::waiting(), None).await }).await??.replayed(),
+        tokio::spawn(async move { dead_once.replay(DeadLetterFilter::pending(), None).await }).await??.replayed(),
         0
     );
 

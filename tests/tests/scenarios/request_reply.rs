@@ -137,7 +137,7 @@ async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> 
     let (asked, killed) = tokio::join!(asking, cluster.kill(leader));
     killed?;
     asked?;
-    let (topic, partition) = requester.replies_come_to();
+    let (topic, partition) = requester.reply_address();
     let leader = cluster.leader_of(&client, topic, partition).await?;
     let (asked, killed) = tokio::join!(futures::future::try_join_all((200..400).map(ask)), async {
         // Two of three nodes are needed.

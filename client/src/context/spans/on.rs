@@ -340,16 +340,6 @@ pub(crate) async fn handling<F: Future>(
     ending
 }
 
-/// The `error.type` of `process`: the error's Rust path. Dashboards select by the paths that were released, so a type
-/// of this crate keeps its label when it moves.
-fn error_type<E>() -> &'static str {
-    match type_name::<E>() {
-        "busbar_client::group::worker::handler::HandlerError" => "busbar_client::group::handler::HandlerError",
-        "busbar_client::group::worker::renewal::LeaseEnd" => "busbar_client::group::renewal::LeaseEnd",
-        path => path,
-    }
-}
-
 pub(crate) async fn process<T, E: Display>(
     record: &ConsumedRecord,
     group: Option<&str>,
@@ -361,8 +351,8 @@ pub(crate) async fn process<T, E: Display>(
     let processed = processing.instrument(span.clone()).await;
 
     let kind = processed.as_ref().err().map(|error| {
-        fail(&span, error_type::<E>(), error);
-        error_type::<E>()
+        fail(&span, type_name::<E>(), error);
+        type_name::<E>()
     });
     crate::context::metrics::processed(record.topic(), group, begun.elapsed(), kind);
     processed

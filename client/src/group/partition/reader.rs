@@ -690,8 +690,7 @@ impl PartitionReader {
         let BatchCursor { batch, records, .. } = self.cursor.as_ref()?;
         let header = *records.header();
         let timestamp_ms = header.max_timestamp_ms;
-        let value = Some(batch.clone());
-        let view = RecordView { offset, timestamp_ms, key: None, value, headers: Vec::new() };
+        let view = RecordView::new(offset, timestamp_ms, None, Some(batch.clone()));
         if self.options.stops_before(owned, &view) {
             self.window.stop_before(offset);
             return None;

@@ -56,11 +56,6 @@ impl DeadLetterFilter {
         Self { only_pending: true, ..Self::default() }
     }
 
-    /// An alias of [`Self::pending`].
-    pub fn waiting() -> Self {
-        Self::pending()
-    }
-
     /// Keeps only the dead letters of this group.
     #[must_use]
     pub fn of_group(mut self, group: impl Into<String>) -> Self {
@@ -210,11 +205,6 @@ impl DeadLetterReader {
     /// The number of records read so far that are not dead letters.
     pub fn non_dead_letters(&self) -> u64 {
         self.others
-    }
-
-    /// An alias of [`Self::non_dead_letters`].
-    pub fn others(&self) -> u64 {
-        self.non_dead_letters()
     }
 
     /// The number of older records that [`DeadLetterFilter::newest`] excludes.

@@ -123,11 +123,6 @@ impl DeadLetterRecord {
         &self.metadata
     }
 
-    /// An alias of [`Self::metadata`].
-    pub fn story(&self) -> &DeadLetterMetadata {
-        self.metadata()
-    }
-
     /// Whether the dead letter was replayed, or its replay has started.
     pub fn was_replayed(&self) -> bool {
         self.state == LetterState::Replayed
@@ -152,11 +147,6 @@ impl DeadLetterRecord {
         is_original(name)
     }
 
-    /// An alias of [`Self::original_headers`].
-    pub fn own_headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        self.original_headers()
-    }
-
     /// The key of the original record. In a compacted dead-letter topic, a keyless record is stored under a generated
     /// key.
     pub(super) fn original_key(&self) -> Option<&Bytes> {
@@ -166,11 +156,6 @@ impl DeadLetterRecord {
     /// The dead letter's own location, as `TOPIC/PARTITION/OFFSET`.
     pub fn location(&self) -> String {
         format!("{}/{}/{}", self.topic(), self.partition(), self.offset())
-    }
-
-    /// An alias of [`Self::location`].
-    pub fn place(&self) -> String {
-        self.location()
     }
 
     /// Builds the record that a replay publishes to the topic `to`.

@@ -68,11 +68,6 @@ impl MemoryOutbox {
         Self { rows: Arc::new(Mutex::new(Rows { waiting: VecDeque::new(), rows_max, last: 0 })) }
     }
 
-    /// An alias of [`Self::with_capacity`].
-    pub fn with_room_for(rows_max: usize) -> Self {
-        Self::with_capacity(rows_max)
-    }
-
     /// Adds a row and returns its sequence. Call [`RelayHandle::notify`](super::RelayHandle::notify) afterwards.
     ///
     /// # Errors

@@ -197,11 +197,6 @@ impl Replier {
         ReplyAddress::of(record) != Err(NoAddress::NotAsked)
     }
 
-    /// An alias of [`Self::expects_reply`].
-    pub fn is_asked(record: &ConsumedRecord) -> bool {
-        Self::expects_reply(record)
-    }
-
     /// Sends a reply to the topic and partition that the request names. The returned [`Delivery`] resolves when the
     /// reply is stored or has failed.
     ///

@@ -84,11 +84,6 @@ impl RequestReport {
         &self.status
     }
 
-    /// An alias of [`Self::status`].
-    pub fn fate(&self) -> &RequestStatus {
-        self.status()
-    }
-
     /// Whether it is certain that the request is not stored and never will be.
     pub fn has_no_side_effects(&self) -> bool {
         match &self.status {

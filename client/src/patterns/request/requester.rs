@@ -336,11 +336,6 @@ impl Requester {
         (&self.handle.core.reply_topic, self.handle.core.reply_partition)
     }
 
-    /// An alias of [`Self::reply_address`].
-    pub fn replies_come_to(&self) -> (&str, u32) {
-        self.reply_address()
-    }
-
     /// Closes the requester and all its clones. Waiting calls fail with [`RequestError::Closed`]. Accepted requests are
     /// still delivered, but their replies are not read. A producer that was passed to the builder stays open.
     ///

@@ -283,11 +283,6 @@ impl Responder {
         self.non_requests
     }
 
-    /// An alias of [`Self::non_requests`].
-    pub fn not_asked(&self) -> u64 {
-        self.non_requests()
-    }
-
     /// The consumer that reads the requests; `None` with a group.
     pub fn consumer(&self) -> Option<&Consumer> {
         match &self.source {

@@ -167,7 +167,7 @@ fn breaker_under(section: &policy::Breaker, code: Option<CircuitBreaker>) -> Opt
     if let Some(failures) = section.failures {
         breaker.consecutive_failures = failures;
         // Otherwise the failure rate would open it after fewer failures.
-        breaker.min_answers = breaker.min_answers.max(failures.saturating_mul(2));
+        breaker.min_responses = breaker.min_responses.max(failures.saturating_mul(2));
     }
 
     if let Some(open_for) = section.open_for.map(Period::get) {

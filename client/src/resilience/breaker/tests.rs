@@ -7,7 +7,7 @@ use super::*;
 const POLICY: CircuitBreaker = CircuitBreaker {
     consecutive_failures: 3,
     failure_percent: 50,
-    min_answers: 10,
+    min_responses: 10,
     span: Duration::from_secs(10),
     open_min: Duration::from_millis(100),
     open_max: Duration::from_millis(500),

@@ -57,7 +57,7 @@ async fn aborts_open_only_their_topics_breaker_and_send_nothing() {
     assert!(error.has_no_side_effects(), "{error}");
     assert!(error.error_code() == Some(ErrorCode::FaultInjected), "{error}");
     let report = error.report();
-    assert!(report.attempts().iter().all(|attempt| attempt.outcome().error_code() == Some(ErrorCode::FaultInjected)));
+    assert!(report.attempts().iter().all(|attempt| attempt.outcome.error_code() == Some(ErrorCode::FaultInjected)));
     assert!(report.to_string().contains("node 1, FAULT_INJECTED within"), "{report}");
 
     cluster.set_policies([]).await;

@@ -162,8 +162,7 @@ fn record_of(given_up: &GivenUp, batch: Bytes) -> (RecordView, Option<u32>) {
     }
     let header = batch::BatchHeader::parse(&batch).ok();
     let (timestamp_ms, records) = header.map_or((0, 0), |header| (header.max_timestamp_ms, header.record_count));
-    let whole =
-        RecordView { offset: given_up.offset, timestamp_ms, key: None, value: Some(batch), headers: Vec::new() };
+    let whole = RecordView::new(given_up.offset, timestamp_ms, None, Some(batch));
     (whole, Some(records))
 }
 
