@@ -110,7 +110,7 @@ impl Client {
     /// The principal that the cluster knows this client as, and how it was authenticated.
     ///
     /// # Errors
-    /// The credentials are refused, no broker responds, or the broker is too old.
+    /// The credentials are refused, or no broker responds.
     pub async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
         Users::new(self.cluster.clone()).whoami().await
     }
@@ -158,7 +158,7 @@ impl Client {
     /// The topics that the patterns among `topics` match now, in alphabetical order. Named topics are not returned.
     ///
     /// # Errors
-    /// A pattern is invalid, the cluster is below feature level 13, or no broker responds.
+    /// A pattern is invalid, or no broker responds.
     pub async fn matching_topics(
         &self,
         topics: impl IntoIterator<Item = impl Into<String>>,

@@ -4,13 +4,11 @@
 use std::sync::Arc;
 
 use busbar_proto::{TopicSelection, ops};
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::future::BoxFuture;
 
 use crate::{
-    TopicConfigs,
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc as _},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     error::ClientError,
-    missing_topic::metadata,
 };
 
 /// Records that a restore of `topic` needs `companion`. A failure is only logged, because a gap in a later restore is
@@ -36,9 +34,8 @@ pub(crate) fn exclude_from_patterns<'a>(cluster: &'a Arc<Cluster>, topic: &'a st
         request.topic = topic.to_owned();
         let call =
             Call { what: "exclude a topic from patterns", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-        let cause = match cluster.call(call, |channel| request.send(channel).map(if_implemented)).await {
-            Ok(Some(response)) if response.has_records => "it had records before it was chosen".to_owned(),
-            // An older broker has no patterns.
+        let cause = match cluster.call(call, |channel| request.send(channel)).await {
+            Ok(response) if response.has_records => "it had records before it was chosen".to_owned(),
             Ok(_) => return,
             Err(error) => error.to_string(),
         };
@@ -56,26 +53,9 @@ async fn try_register(cluster: &Arc<Cluster>, topic: &str, companion: &str) -> R
     request.companion = companion.to_owned();
 
     let call = Call { what: "record a companion topic", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let response = cluster.call(call, |channel| request.send(channel).map(if_implemented)).await?;
-    let Some(response) = response else { return back_up_on_older_broker(cluster, topic, companion).await };
-
+    let response = cluster.call(call, |channel| request.send(channel)).await?;
     for name in response.without_backup {
         tracing::warn!("a restore of {topic} would lack the topic {name}: run `busbar topic set {name} --remote`");
     }
     Ok(())
-}
-
-/// Brokers before release 0.5.0 record no companions, so the client turns on remote storage itself.
-async fn back_up_on_older_broker(cluster: &Arc<Cluster>, topic: &str, companion: &str) -> Result<(), ClientError> {
-    let configs = TopicConfigs::new(cluster.clone());
-    let is_remote = async |name: &str| {
-        let found = metadata(cluster, name).await.ok()?.topics.into_iter().find(|found| found.name == name)?;
-        Some(configs.remote_settings(&found.id).await.ok()?.enabled)
-    };
-    if is_remote(topic).await != Some(true) || is_remote(companion).await == Some(true) {
-        return Ok(());
-    }
-
-    let change = ("remote.storage.enable".to_owned(), Some("true".to_owned()));
-    configs.alter(companion, [change].into()).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! A program written against the client of commit 31ea918. It must compile and pass, unchanged, with every later one.
+//! A program that compiles and passes, unchanged, with the latest release's client and with today's.
 
 use std::time::Duration;
 

@@ -36,8 +36,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     for node in &listed.unreachable_nodes {
         output::diagnose(format_args!(
-            "warning: the clients of node {node} are missing, because it is unreachable or too old: see `busbar \
-             cluster status`"
+            "warning: the clients of node {node} are missing, because it is unreachable: see `busbar cluster status`"
         ));
     }
     for node in &listed.incomplete_nodes {

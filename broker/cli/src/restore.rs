@@ -141,15 +141,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn start(admin: &Admin, args: &Args) -> Result<ops::StartRestoreResponse, ClientError> {
-    let url = args.url.as_deref().unwrap_or_default();
-    // Older brokers have only the call without options.
-    if !(args.deleted || args.verify || args.accept_data_loss || args.newest_offsets) {
-        let topics: Vec<&str> = args.topics.iter().map(String::as_str).collect();
-        return admin.restores().start(url, args.cluster.as_deref(), &topics).await;
-    }
-
     let mut request = ops::RestoreRequest::default();
-    request.url = url.to_owned();
+    request.url = args.url.clone().unwrap_or_default();
     request.cluster_id = args.cluster.clone().unwrap_or_default();
     request.topics = args.topics.clone();
     request.deleted = args.deleted;

@@ -13,7 +13,7 @@ use crate::some_unless_empty;
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ConnectedClients {
     pub clients: Vec<ConnectedClient>,
-    /// The nodes that did not respond, or are too old to list their clients.
+    /// The nodes that did not respond.
     pub unreachable_nodes: Vec<u64>,
     /// The nodes that have more clients than they list.
     pub incomplete_nodes: Vec<u64>,

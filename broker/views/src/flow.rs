@@ -38,9 +38,8 @@ pub struct TopicFlow {
     pub held_back_partitions: u32,
     /// The longest of those waits.
     pub held_back_ms: u64,
-    /// Batches that were stored; null if a node is older than 0.5.0.
-    #[schema(required)]
-    pub batches_per_second: Option<f64>,
+    /// Batches that were stored.
+    pub batches_per_second: f64,
 }
 
 /// The length of a topic's logs, which includes deleted records until their segment is removed.
@@ -214,7 +213,7 @@ impl TopicFlow {
         self.size.remote_bytes += other.size.remote_bytes;
         self.held_back_partitions += other.held_back_partitions;
         self.held_back_ms = self.held_back_ms.max(other.held_back_ms);
-        self.batches_per_second = self.batches_per_second.zip(other.batches_per_second).map(|(sum, rate)| sum + rate);
+        self.batches_per_second += other.batches_per_second;
     }
 }
 
@@ -248,7 +247,7 @@ impl From<&ops::TopicTraffic> for TopicFlow {
             },
             held_back_partitions: usage.held_back_partitions,
             held_back_ms: usage.held_back_ms,
-            batches_per_second: wire.batches_per_second,
+            batches_per_second: wire.batches_per_second.unwrap_or_default(),
         }
     }
 }

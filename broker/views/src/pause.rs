@@ -48,9 +48,9 @@ impl GroupPause {
         let warning = match (pause.is_kafka_group, list_text(&names)) {
             (true, None) => Some("the pause does not reach Kafka consumers, so keep them stopped".to_owned()),
             (true, Some(names)) => Some(format!("the pause does not reach Kafka consumers, so stop them: {names}")),
-            (false, Some(names)) => Some(format!(
-                "the pause may not reach members that are older than 0.5 or do not respond, so stop them: {names}"
-            )),
+            (false, Some(names)) => {
+                Some(format!("the pause may not reach members that do not respond, so stop them: {names}"))
+            }
             (false, None) => None,
         };
         Self {

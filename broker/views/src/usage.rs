@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_client::{Client, ClientError};
-use busbar_proto::{Reason, Refusal, ops, v1};
+use busbar_proto::{ops, v1};
 use bytes::Bytes;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -41,16 +41,12 @@ impl UsageReports {
     /// Asks all nodes at once about one topic, or about all topics. A node that is down does not hold up the result.
     ///
     /// # Errors
-    /// No node responds, or all that respond are too old.
+    /// No node responds.
     pub async fn gather(client: &Client, topic: Option<&str>) -> Result<Self, ClientError> {
         let mut request = ops::GetTrafficRequest::default();
         request.stored = true;
         request.topic = topic.unwrap_or_default().to_owned();
         let responses = client.monitoring().traffic(request).await?.nodes;
-        if responses.iter().all(|response| response.stored.is_none()) {
-            let message = "the nodes are too old to report the usage of topics: upgrade them";
-            return Err(Refusal::new(Reason::FailedPrecondition, message).into());
-        }
 
         let mut reports = Self(BTreeMap::new());
         for response in responses {

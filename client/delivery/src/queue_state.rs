@@ -1,4 +1,4 @@
-//! What a queue stores for a partition beside its committed offset: version 5 of [`State`], from feature level 10.
+//! What a queue stores for a partition beside its committed offset: version 5 of [`State`].
 //!
 //! A queue's partition leader leases records to workers. The state lets the next leader continue each job's lease,
 //! backoff and count of attempts.
@@ -257,8 +257,7 @@ impl SavedQueue {
     /// Converts the state to a version below 5. If the result would exceed [`STATE_BYTES_MAX`], the histories of the
     /// waiting records are left out, so these records are delivered earlier and more often.
     ///
-    /// A leader saves the older form while the cluster is below feature level 10. `State::decode` converts too, so that
-    /// code for consumer groups can read a queue's progress.
+    /// `State::decode` converts, so that code for consumer groups can read a queue's progress.
     pub fn to_state(&self, offset: Offset) -> State {
         let mut state = State { done: self.done.clone(), delayed: self.delayed.clone(), ..State::fresh(offset) };
         let last = self.jobs.keys().next_back();

@@ -13,8 +13,8 @@
 //!  given_up:   count, (gap, reason length, reason)*
 //!  seen:       count, (u64, little-endian)*, oldest first
 //! ```
-//! The lowest sufficient version is written. A member that does not know the version resumes from the committed offset
-//! alone, so it skips nothing. Only queues write [version 5](crate::queue_state).
+//! The lowest sufficient version is written, which is the shortest. A member that does not know the version resumes
+//! from the committed offset alone, so it skips nothing. Only queues write [version 5](crate::queue_state).
 //!
 //! Numbers are LEB128. `delivered_up_to` and the gaps are relative to the committed offset or to the end of the
 //! previous entry. Any unfinished record below `delivered_up_to` may have been delivered when the state was written.
@@ -24,13 +24,11 @@
 //!
 //! An offset that is in `history` twice starts a run of postponed records. The first entry has the run's length in
 //! place of `first_ms`, and the second is the history of all unfinished records in the run. None of them is in flight.
-//! A member that does not know runs keeps only the second entry, so it delivers the other records early.
 //!
-//! An empty run after all other entries is the *bounds marker*, which adds two bounds without a new version: release
-//! 0.4.0 discards a state of an unknown version, but ignores an empty run. The marker's first entry has the distances
-//! from the marker back to `delivered_up_to`, in place of `deliveries`, and to `retried_up_to`, in place of `wait_ms`;
-//! `in_flight` is set. After a crash, 0.4.0 delivers the records below the leading `delivered_up_to` one at a time,
-//! which is slow. So that field is capped, and the marker has the true bound.
+//! An empty run after all other entries is the *bounds marker*, which a state with `retried_up_to` has. The marker's
+//! first entry has the distances from the marker back to `delivered_up_to`, in place of `deliveries`, and to
+//! `retried_up_to`, in place of `wait_ms`; `in_flight` is set. The marker overrides the leading `delivered_up_to`,
+//! which is too low in some stored commits of 0.5.0 and 0.6.0.
 //!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
 //! oldest of `seen` are dropped, and reasons truncated, to fit into [`STATE_BYTES_MAX`].
@@ -66,8 +64,6 @@ const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
 const RUN_BYTES: usize = 3 + 2 + 7 + 5;
 /// Maximum size of the bounds marker, which [`State::bytes_max`] does not include.
 pub(crate) const MARKER_BYTES_MAX: usize = 2 * NUMBER_BYTES_MAX + 5 + 5;
-/// The furthest that members up to 0.4.0 commit `delivered_up_to` ahead of their deliveries.
-const LEGACY_LOOKAHEAD_MAX: u64 = 4096;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The most delayed records that a decoded state reports. A member may commit any count, and the sum over all
@@ -174,17 +170,10 @@ impl State {
         self.runs.values().copied().chain(last).max().unwrap_or_default()
     }
 
-    /// The `delivered_up_to` that members up to 0.4.0 read: at most `LEGACY_LOOKAHEAD_MAX` beyond the known deliveries.
-    fn legacy_up_to(&self, offset: Offset) -> Offset {
-        let leased_end = self.leases.last().map_or(offset, |lease| lease.end);
-        let known_end = leased_end.max(self.done.end()).max(self.history_end());
-        self.delivered_up_to.min(Offset::new(known_end.get().saturating_add(LEGACY_LOOKAHEAD_MAX)))
-    }
-
     /// Appends the bounds marker to the history, whose last entry is at `last`.
     fn put_marker(&self, out: &mut Vec<u8>, offset: Offset, last: Offset) {
         let marker = self.delivered_up_to.max(self.history_end());
-        // Version 0.4.0 refuses more than 32 bits here. A bound that is too high only adds suspects.
+        // The field is read as `deliveries`, which has 32 bits. A bound that is too high only adds suspects.
         let to_delivered = marker.distance_from(self.delivered_up_to).min(u32::MAX.into());
         let to_retried = marker.distance_from(self.retried_up_to.min(self.delivered_up_to).max(offset));
 
@@ -230,7 +219,7 @@ impl State {
         self.history.remove(&marker);
         self.runs.remove(&marker);
 
-        // A broker of 0.4.0 that encodes the state again keeps the empty run, but clears its first entry.
+        // A stored commit that a broker of 0.4.0 has encoded again has the empty run, with its first entry cleared.
         let has_bounds = prefix.in_flight;
         if !has_bounds {
             return;
@@ -268,7 +257,7 @@ impl State {
         }
     }
 
-    /// The oldest version that can hold this state, so that as many members as possible can read it.
+    /// The version with the fewest sections that can hold this state.
     fn lowest_version(&self) -> u8 {
         if !self.leases.is_empty() || !self.given_up.is_empty() {
             VERSION_WITH_LEASES
@@ -284,12 +273,11 @@ impl State {
     /// Encodes the state for a commit of `offset`.
     pub fn encode(&self, offset: Offset) -> Bytes {
         let Self { done, delivered_up_to, retried_up_to, history: _, runs: _, seen, delayed, leases, given_up } = self;
-        let legacy_up_to = self.legacy_up_to(offset);
-        let has_marker = legacy_up_to < *delivered_up_to || *retried_up_to > offset;
+        let has_marker = *retried_up_to > offset;
         let version = self.lowest_version();
 
         let mut out = vec![version];
-        put_unsigned(&mut out, legacy_up_to.distance_from(offset));
+        put_unsigned(&mut out, delivered_up_to.distance_from(offset));
         put_ranges(&mut out, offset, done);
         self.put_history(&mut out, offset, has_marker);
 
@@ -466,4 +454,4 @@ pub(crate) fn get(from: &mut &[u8]) -> Result<u64, StateError> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -2,12 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{
-    Reason, Refusal,
-    ops::{self, AclEffect, AclRight},
-};
-use futures::TryFutureExt as _;
-use tonic::{Code, Status};
+use busbar_proto::ops::{self, AclEffect, AclRight};
 
 use crate::{
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
@@ -61,8 +56,8 @@ impl Permission {
 
 /// Changes and inspects access control rules; see [`Admin::acls`](crate::Admin::acls). Cheap to clone.
 ///
-/// Nothing is allowed without a rule, and a rule that denies wins. Only a cluster in the mode `enforced` acts on the
-/// rules. Until all nodes run a version that has these calls, changes fail with [`Reason::FailedPrecondition`].
+/// In the mode `enforced`, nothing is allowed without a rule, and a rule that denies wins. The other modes act on the
+/// rules only with `kafka.enforce_acls`, and then allow some requests by default, such as to a resource without ACLs.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -130,7 +125,7 @@ impl Acls {
     /// the caller's principal and other roles.
     ///
     /// # Errors
-    /// As [`Self::allow`]; the cluster is below feature level 13.
+    /// As [`Self::allow`].
     pub async fn add_for_role(
         &self,
         effect: AclEffect,
@@ -184,13 +179,9 @@ impl Acls {
     /// The rules of a principal, of roles or on a topic, with notes on administrators.
     ///
     /// # Errors
-    /// No broker responds, or the broker is too old to select by roles or a topic.
+    /// No broker responds.
     pub async fn select(&self, request: &ops::ListAclRulesRequest) -> Result<ops::ListAclRulesResponse, ClientError> {
-        let response = self.call(self.read("list the ACL rules"), request).await?;
-        if response.is_selected || (request.roles.is_empty() && request.topic.is_empty()) {
-            return Ok(response);
-        }
-        Err(too_old("select rules by roles or a topic"))
+        self.call(self.read("list the ACL rules"), request).await
     }
 
     /// What an enforcing cluster decides for `principal`, and by which rule. `None` means the caller, which needs no
@@ -209,7 +200,7 @@ impl Acls {
     /// Like [`Self::check`], for a caller whose JWT has `roles`. Without `principal`, that is anyone who has them.
     ///
     /// # Errors
-    /// As [`Self::check`]; the broker is too old to know roles.
+    /// As [`Self::check`].
     pub async fn check_with_roles(
         &self,
         principal: Option<&str>,
@@ -220,12 +211,7 @@ impl Acls {
         request.roles = roles.to_vec();
         request.principal = principal.unwrap_or_default().to_owned();
         request.permission = Some(permission.into_wire());
-
-        let response = self.call(self.read("check a permission"), &request).await?;
-        if response.roles.is_empty() && !roles.is_empty() {
-            return Err(too_old("check roles"));
-        }
-        Ok(response)
+        self.call(self.read("check a permission"), &request).await
     }
 
     async fn add(
@@ -250,7 +236,7 @@ impl Acls {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster.call(call, |channel| request.send(channel).map_err(explain_old_broker)).await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 
@@ -260,16 +246,4 @@ fn to_wire(permissions: impl IntoIterator<Item = Permission>) -> Vec<ops::AclPer
 
 fn change(what: &'static str) -> Call {
     Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
-}
-
-/// An older broker ignores the fields that it does not know, and so answers another question.
-fn too_old(what: &str) -> ClientError {
-    Refusal::new(Reason::FailedPrecondition, format!("the broker's version can't {what}: upgrade all nodes")).into()
-}
-
-fn explain_old_broker(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    Refusal::new(Reason::FailedPrecondition, "the broker's version has no ACLs: upgrade all nodes").to_status()
 }

@@ -3,8 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{NodeId, Reason, Refusal, ops};
-use futures::{TryFutureExt as _, future::join_all};
-use tonic::{Code, Status};
+use futures::future::join_all;
 
 use super::{ClusterTraffic, Monitoring};
 use crate::{
@@ -12,7 +11,7 @@ use crate::{
     error::ClientError,
 };
 
-/// Inspects running nodes. Cheap to clone. A node older than 0.5.0 fails each call with [`Reason::FailedPrecondition`].
+/// Inspects running nodes. Cheap to clone.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -33,7 +32,7 @@ pub struct Diagnostics {
 pub struct ClusterClients {
     /// The responses, by node id.
     pub nodes: Vec<ops::ListClientsResponse>,
-    /// The ids of the nodes that did not respond, or are too old to list their clients.
+    /// The ids of the nodes that did not respond.
     pub missing: Vec<u64>,
 }
 
@@ -85,7 +84,7 @@ impl Diagnostics {
     /// A node's metrics and its recent log lines.
     ///
     /// # Errors
-    /// The node is older than 0.6.0, or one of the errors of [`Self::config`].
+    /// The same errors as [`Self::config`].
     pub async fn report(&self, node: u64) -> Result<ops::GetNodeReportResponse, ClientError> {
         let survey = self.survey().await?;
         self.call_node(&survey, node, "get the metrics and the log", &ops::GetNodeReportRequest::default()).await
@@ -147,7 +146,7 @@ impl Diagnostics {
     ) -> Result<R::Response, ClientError> {
         let address = address_of(survey, node)?;
         let call = Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
-        let send = |channel: Channel| request.send(channel.only(NodeId::new(node))).map_err(explain_old_node);
+        let send = |channel: Channel| request.send(channel.only(NodeId::new(node)));
         self.cluster.call_at(call, &address, send).await
     }
 }
@@ -158,12 +157,4 @@ fn address_of(survey: &ClusterTraffic, node: u64) -> Result<Address, ClientError
         return Err(Refusal::new(Reason::UnknownNode, format!("the cluster has no node {node}")).into());
     };
     peer.address.parse().map_err(|_| ClientError::Protocol(format!("node {node} has no address for this client")))
-}
-
-fn explain_old_node(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    let message = "the node is too old for this request about its clients, configuration or log: upgrade it";
-    Refusal::new(Reason::FailedPrecondition, message).into()
 }

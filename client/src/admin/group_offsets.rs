@@ -1,18 +1,14 @@
 //! An operator's edits of a consumer group, which only its coordinator serves.
 
-use busbar_proto::{
-    Reason, Refusal,
-    ops::{
-        CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest,
-        SkipRecordRequest, SkipRecordResponse,
-    },
+use busbar_proto::ops::{
+    CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest,
+    SkipRecordRequest, SkipRecordResponse,
 };
 use futures::future::BoxFuture;
-use tonic::{Code, Response, Status};
 
 use super::coordinator::{Lookup, call_coordinator};
 use crate::{
-    cluster::{Call, Cluster, Repeat, channel::Channel, rpc::Rpc},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     error::ClientError,
 };
 
@@ -23,7 +19,7 @@ pub(super) fn skip(
 ) -> BoxFuture<'_, Result<SkipRecordResponse, ClientError>> {
     Box::pin(async move {
         let lookup = Lookup::Existing(&request.group);
-        call_coordinator(cluster, "skip the record", lookup, |channel| send(&request, channel, "0.5.0")).await
+        call_coordinator(cluster, "skip the record", lookup, |channel| request.send(channel)).await
     })
 }
 
@@ -34,8 +30,7 @@ pub(super) fn create(cluster: &Cluster, group: String) -> BoxFuture<'_, Result<(
         request.group = group;
 
         let lookup = Lookup::New(&request.group);
-        call_coordinator(cluster, "create the consumer group", lookup, |channel| send(&request, channel, "0.5.0"))
-            .await?;
+        call_coordinator(cluster, "create the consumer group", lookup, |channel| request.send(channel)).await?;
         Ok(())
     })
 }
@@ -44,7 +39,7 @@ pub(super) fn create(cluster: &Cluster, group: String) -> BoxFuture<'_, Result<(
 pub(super) fn forget_topic(cluster: &Cluster, request: ForgetTopicRequest) -> BoxFuture<'_, Result<(), ClientError>> {
     Box::pin(async move {
         let lookup = Lookup::Existing(&request.group);
-        call_coordinator(cluster, "delete the offsets", lookup, |channel| send(&request, channel, "0.6.0")).await?;
+        call_coordinator(cluster, "delete the offsets", lookup, |channel| request.send(channel)).await?;
         Ok(())
     })
 }
@@ -56,7 +51,7 @@ pub(super) fn evict(
 ) -> BoxFuture<'_, Result<EvictMemberResponse, ClientError>> {
     Box::pin(async move {
         let lookup = Lookup::Existing(&request.group);
-        call_coordinator(cluster, "evict the member", lookup, |channel| send(&request, channel, "0.6.0")).await
+        call_coordinator(cluster, "evict the member", lookup, |channel| request.send(channel)).await
     })
 }
 
@@ -68,17 +63,6 @@ pub(super) fn lift_evictions(cluster: &Cluster, group: String) -> BoxFuture<'_, 
 
         // Any node serves this call, because a ban outlasts its group.
         let call = Call { what: "lift the evictions", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-        Ok(cluster.call(call, |channel| send(&request, channel, "0.6.0")).await?.lifted)
+        Ok(cluster.call(call, |channel| request.send(channel)).await?.lifted)
     })
-}
-
-/// `release` is the first one that has the call.
-async fn send<R: Rpc>(request: &R, channel: Channel, release: &str) -> Result<Response<R::Response>, Status> {
-    match request.send(channel).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            let message = format!("this change of a group needs Busbar {release} on all nodes");
-            Err(Refusal::new(Reason::FailedPrecondition, message).to_status())
-        }
-        response => response,
-    }
 }

@@ -3,20 +3,16 @@
 
 use std::time::Duration;
 
-use busbar_proto::ops::{
-    DescribeKafkaGroupsRequest, DescribeKafkaGroupsResponse, kafka_groups_client::KafkaGroupsClient,
-};
+use busbar_proto::ops::{DescribeKafkaGroupsRequest, DescribeKafkaGroupsResponse};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tonic::{Code, Response};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, address::Address},
+    cluster::{Call, Cluster, Repeat, address::Address, rpc::Rpc as _},
     error::ClientError,
 };
 
 /// A node that hangs delays a listing by this much.
 const TIMEOUT: Duration = Duration::from_secs(3);
-const RESPONSE_BYTES_MAX: usize = busbar_proto::limits::BATCH_MESSAGE_BYTES_MAX;
 
 /// Asks all nodes at once. Without `group`, merges the groups that each node coordinates. With `group`, returns the
 /// first success, which comes from the coordinator. Fails only if no node succeeds.
@@ -31,15 +27,7 @@ pub(crate) fn describe(
         request.group = group.clone().unwrap_or_default();
         let request = &request;
 
-        let send = move |channel| async move {
-            let mut client = KafkaGroupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            match client.describe_kafka_groups(request.clone()).await {
-                // A broker of the first release has no Kafka groups.
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
-                response => response,
-            }
-        };
-
+        let send = move |channel| request.send(channel);
         let ask = |address: Address| async move { cluster.call_at(call, &address, send).await };
         let mut calls: FuturesUnordered<_> = cluster.members().into_iter().map(ask).collect();
         let mut groups = None::<DescribeKafkaGroupsResponse>;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use busbar_proto::{TopicId, ops};
 use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::future::BoxFuture;
 
 use crate::{
     TopicConfigs,
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc as _},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     error::ClientError,
 };
 
@@ -41,11 +41,11 @@ impl TopicLineage {
 
             let call =
                 Call { what: "read the topic's earlier ids", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-            let response = cluster.call(call, |channel| request.send(channel).map(if_implemented)).await?;
+            let response = cluster.call(call, |channel| request.send(channel)).await?;
 
             let invalid = || ClientError::Protocol(format!("an ancestor of topic {id} has no valid id"));
             let mut ancestors = Vec::new();
-            for ancestor in response.unwrap_or_default().ancestors {
+            for ancestor in response.ancestors {
                 let ancestor_id = TopicId::from_slice(&ancestor.topic_id).ok_or_else(invalid)?;
                 ancestors.push((ancestor_id, ancestor.shared_ends));
             }
@@ -87,8 +87,8 @@ impl TopicLineage {
 }
 
 impl TopicConfigs {
-    /// The lineage of the topic with this id. A lineage never changes, so callers may cache the result. Restores below
-    /// feature level 12 record no earlier ids.
+    /// The lineage of the topic with this id. A lineage never changes, so callers may cache the result. A topic that
+    /// was restored below feature level 12 has no earlier ids.
     ///
     /// # Errors
     /// The topic does not exist, or is still being restored when the request times out.

@@ -309,7 +309,7 @@ impl Admin {
     /// many keys: see [`Producer`](crate::Producer). Repeating the call is harmless.
     ///
     /// # Errors
-    /// The topic does not exist or has more partitions; a limit is reached; a node is not upgraded.
+    /// The topic does not exist or has more partitions; a limit is reached.
     pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
         let call = Call { what: "grow the topic", repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
         growth::grow_topic(&self.cluster, call, &name.into(), partitions, 0).await
@@ -512,12 +512,12 @@ impl Admin {
     }
 
     /// Marks one record as finished in a consumer group or a queue, without a dead letter. The committed state of all
-    /// other records stays. Their handlers go on, unless the member that holds the partition does not respond or is older
-    /// than 0.6.0: that member restarts from its last commit.
+    /// other records stays. Their handlers go on, unless the member that holds the partition does not respond: that
+    /// member restarts from its last commit.
     ///
     /// # Errors
-    /// The group does not read the record, or the cluster is below feature level 12. A Kafka group can skip only the
-    /// record at its committed offset, and needs `force` while it has members.
+    /// The group does not read the record. A Kafka group can skip only the record at its committed offset, and
+    /// needs `force` while it has members.
     pub async fn skip_record(
         &self,
         request: busbar_proto::ops::SkipRecordRequest,
@@ -528,7 +528,7 @@ impl Admin {
     /// Creates a consumer group unless it exists, so that [`Self::reset_group`] can set offsets before a member joins.
     ///
     /// # Errors
-    /// The name is invalid, there is no room for another group, or the cluster is below feature level 12.
+    /// The name is invalid, or there is no room for another group.
     pub async fn create_group(&self, group: impl Into<String>) -> Result<(), ClientError> {
         group_offsets::create(&self.cluster, group.into()).await
     }
@@ -545,7 +545,7 @@ impl Admin {
     /// holds use up no delivery.
     ///
     /// # Errors
-    /// The group has no such member or is a Kafka consumer group, or the cluster is below feature level 13.
+    /// The group has no such member or is a Kafka consumer group.
     pub async fn evict_member(
         &self,
         request: busbar_proto::ops::EvictMemberRequest,

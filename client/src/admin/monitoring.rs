@@ -1,10 +1,9 @@
-//! Readiness, versions and traffic of nodes. Brokers of the first release serve none of them; the error then says so.
+//! Readiness, versions and traffic of nodes.
 
 use std::sync::Arc;
 
-use busbar_proto::{Reason, Refusal, ops};
-use futures::{TryFutureExt as _, future::BoxFuture};
-use tonic::{Code, Status};
+use busbar_proto::ops;
+use futures::future::BoxFuture;
 
 use crate::{
     admin::{
@@ -44,41 +43,28 @@ impl Monitoring {
     /// asked in its place.
     ///
     /// # Errors
-    /// The node does not respond or has no such check. [`Reason::FailedPrecondition`] if it is too old.
+    /// The node does not respond or has no such check.
     pub async fn readiness(&self, node: &Address, exclude: &[&str]) -> Result<ops::GetReadinessResponse, ClientError> {
         let mut request = ops::GetReadinessRequest::default();
         request.exclude = exclude.iter().map(|name| (*name).to_owned()).collect();
-        let send = |channel| request.send(channel).map_err(explain_old_broker);
+        let send = |channel| request.send(channel);
         self.cluster.call_at(self.call("check readiness"), node, send).await
     }
 
     /// The cluster's id and feature level, and each node's version and supported level.
     ///
     /// # Errors
-    /// No broker responds. [`Reason::FailedPrecondition`] if the responding brokers are too old.
+    /// No broker responds.
     pub async fn versions(&self) -> Result<ops::GetVersionsResponse, ClientError> {
-        let call = self.call("get the versions");
         let request = ops::GetVersionsRequest::default();
-        let send = |channel| request.send(channel).map_err(explain_old_broker);
-        let too_old = match self.cluster.call(call, send).await {
-            Err(error) if error.reason() == Some(Reason::FailedPrecondition) => error,
-            outcome => return outcome,
-        };
-
-        // During an upgrade, another node may be new enough.
-        for node in self.cluster.members() {
-            if let Ok(versions) = self.cluster.call_at(call, &node, send).await {
-                return Ok(versions);
-            }
-        }
-        Err(too_old)
+        self.cluster.call(self.call("get the versions"), |channel| request.send(channel)).await
     }
 
     /// Asks all nodes at once for the rates of producers, topics, groups and nodes. A node that is down or cut off does
     /// not hold the others up.
     ///
     /// # Errors
-    /// No broker responds, or the request is denied. [`Reason::FailedPrecondition`] if all nodes are too old.
+    /// No broker responds, or the request is denied.
     pub async fn traffic(&self, request: ops::GetTrafficRequest) -> Result<ClusterTraffic, ClientError> {
         self.gather_traffic(request).await
     }
@@ -90,12 +76,4 @@ impl Monitoring {
     fn call(&self, what: &'static str) -> Call {
         Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
     }
-}
-
-fn explain_old_broker(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    Refusal::new(Reason::FailedPrecondition, "the node is too old to report its readiness or versions: upgrade it")
-        .into()
 }

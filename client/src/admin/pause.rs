@@ -39,7 +39,7 @@ pub(super) fn pause(
         }
 
         let change = policies.clone().expect_version(version);
-        change.apply(document).await.map_err(explain_old_broker)?;
+        change.apply(document).await?;
         Ok(true)
     })
 }
@@ -64,14 +64,6 @@ pub(super) fn resume(policies: &Policies, group: String) -> BoxFuture<'_, Result
         deletion.delete(pause.name).await?;
         Ok(true)
     })
-}
-
-/// A broker before version 0.5 refuses `paused` as an unknown key, and one before 0.6 `paused_until_ms`.
-fn explain_old_broker(error: ClientError) -> ClientError {
-    if error.reason() == Some(Reason::InvalidArgument) && error.to_string().contains("paused") {
-        return precondition("the broker's version is too old for this pause: upgrade all nodes".to_owned());
-    }
-    error
 }
 
 fn precondition(message: String) -> ClientError {

@@ -2,9 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{Reason, Refusal, ops, v1};
-use futures::{FutureExt as _, TryFutureExt as _};
-use tonic::{Code, Status};
+use busbar_proto::{ops, v1};
 
 use crate::{
     TopicOptions,
@@ -17,8 +15,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes where replicas are placed; see [`Admin::placement`](crate::Admin::placement). Cheap to clone.
 ///
-/// A change returns once it is recorded, and the cluster carries it out in the background. Until all nodes run a
-/// version that has these calls, changes fail with [`Reason::FailedPrecondition`].
+/// A change returns once it is recorded, and the cluster carries it out in the background.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -84,7 +81,7 @@ impl Placement {
     }
 
     /// The partitions of each Raft group of a topic. The partitions of one group have the same replicas and move
-    /// together. Empty if the broker's version is too old to share groups.
+    /// together.
     ///
     /// # Errors
     /// The topic does not exist.
@@ -92,8 +89,7 @@ impl Placement {
         let mut request = ops::ListPartitionSetsRequest::default();
         request.name = topic.into();
         let call = Call { what: "list partition sets", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
-        let send = |channel| request.send(channel).map(growth::if_implemented);
-        Ok(self.cluster.call(call, send).await?.map(|listed| listed.sets).unwrap_or_default())
+        Ok(self.call(call, &request).await?.sets)
     }
 
     /// The moves that [`Self::rebalance`] would make now. Changes nothing.
@@ -156,7 +152,7 @@ impl Placement {
     /// topics.
     ///
     /// # Errors
-    /// The topic does not exist, or the cluster is below feature level 11.
+    /// The topic does not exist.
     pub async fn unpin(&self, topic: Option<&str>) -> Result<ops::UnpinResponse, ClientError> {
         let mut request = ops::UnpinRequest::default();
         request.topic = topic.map(str::to_owned);
@@ -164,20 +160,10 @@ impl Placement {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 
 pub(crate) fn change(what: &'static str) -> Call {
     Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
-}
-
-pub(crate) fn explain_old_broker(call: Call, status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    let message = format!("the broker's version is too old to {}: upgrade all nodes", call.what);
-    Refusal::new(Reason::FailedPrecondition, message).to_status()
 }

@@ -8,14 +8,10 @@ use busbar_proto::{
     v1,
 };
 use bytes::Bytes;
-use futures::{
-    TryFutureExt as _,
-    future::{BoxFuture, join_all},
-};
+use futures::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 
 use crate::{
-    admin::placement::explain_old_broker,
     cluster::{
         Call, Cluster, Repeat,
         address::Address,
@@ -128,12 +124,11 @@ impl Policies {
     /// Stops all deliveries to a consumer group or a queue, which need not exist yet. The pause is a policy of its own.
     /// Returns false if an earlier call has paused the group already.
     ///
-    /// Kafka consumers outside of share groups ignore a pause, and so do group members before version 0.5.
+    /// Kafka consumers outside of share groups ignore a pause.
     /// [`Admin::describe_canary`](crate::Admin::describe_canary) lists the members that have not confirmed it.
     ///
     /// # Errors
-    /// [`Reason::FailedPrecondition`](crate::Reason::FailedPrecondition): a node is too old, or another policy has the
-    /// name of the pause.
+    /// [`Reason::FailedPrecondition`](crate::Reason::FailedPrecondition): another policy has the name of the pause.
     pub async fn pause_group(&self, group: impl Into<String>) -> Result<bool, ClientError> {
         super::pause::pause(self, group.into(), None).await
     }
@@ -142,7 +137,7 @@ impl Policies {
     /// epoch. Each of the two calls replaces the end of a pause that is in force.
     ///
     /// # Errors
-    /// As for [`Self::pause_group`]. An end needs feature level 13.
+    /// As for [`Self::pause_group`].
     pub async fn pause_group_until(&self, group: impl Into<String>, until_ms: u64) -> Result<bool, ClientError> {
         super::pause::pause(self, group.into(), Some(until_ms)).await
     }
@@ -213,10 +208,7 @@ impl Policies {
 
             let ask = |node: v1::Node| async move {
                 let request = ops::ListPolicyClientsRequest::default();
-                let send = |channel: Channel| {
-                    let response = request.send(channel.only(busbar_proto::NodeId::new(node.id)));
-                    response.map_err(|status| explain_old_broker(call, status))
-                };
+                let send = |channel: Channel| request.send(channel.only(busbar_proto::NodeId::new(node.id)));
                 let clients = async { self.cluster.call_at(call, &node.address.parse::<Address>()?, send).await }.await;
                 NodePolicyStatus { node: node.id, clients }
             };
@@ -258,9 +250,7 @@ impl Policies {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 

@@ -2,29 +2,26 @@
 
 use busbar_proto::{NodeId, ops, v1};
 use bytes::Bytes;
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, join_all},
-};
+use futures::future::{BoxFuture, join_all};
 
 use crate::{
     TopicConfigs,
     admin::transactions::Transactions,
-    cluster::{Call, Repeat, channel::Channel, growth::if_implemented, rpc::Rpc as _},
+    cluster::{Call, Repeat, channel::Channel, rpc::Rpc as _},
     error::ClientError,
 };
 
 impl TopicConfigs {
-    /// The settings for remote storage of the topic with this id. The response has no groups. An older broker has no
-    /// remote storage. To change them, set `remote.storage.enable`, `local.retention.ms`, `local.retention.bytes` or
-    /// `busbar.upload.within.ms` with [`Self::alter`].
+    /// The settings for remote storage of the topic with this id. The response has no groups. To change them, set
+    /// `remote.storage.enable`, `local.retention.ms`, `local.retention.bytes` or `busbar.upload.within.ms` with
+    /// [`Self::alter`].
     ///
     /// # Errors
     /// The topic does not exist.
     pub async fn remote_settings(&self, topic_id: &[u8]) -> Result<ops::GetRemoteStatusResponse, ClientError> {
         let request = request(topic_id);
-        let send = |channel| request.send(channel).map(if_implemented);
-        let mut settings = self.cluster.call(self.status_call(), send).await?.unwrap_or_default();
+        let send = |channel| request.send(channel);
+        let mut settings = self.cluster.call(self.status_call(), send).await?;
         settings.groups.clear();
         Ok(settings)
     }

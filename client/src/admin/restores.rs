@@ -4,10 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{Reason, Refusal, ops};
-use futures::TryFutureExt as _;
 
 use crate::{
-    admin::placement::explain_old_broker,
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
@@ -49,7 +47,7 @@ impl Restores {
     ///
     /// # Errors
     /// The nodes can't read the source; a named topic is unknown there, or a different topic has that name in this
-    /// cluster; the cluster has no room, or is below feature level 8.
+    /// cluster; the cluster has no room.
     pub async fn start(
         &self,
         url: &str,
@@ -65,10 +63,10 @@ impl Restores {
         self.call(Call { what: "start the restore", repeat: Repeat::Unsent, timeout: START_TIMEOUT }, &request).await
     }
 
-    /// Like [`Self::start`], with the options in `request`. The call needs brokers of release 0.4.0.
+    /// Like [`Self::start`], with the options in `request`.
     ///
     /// # Errors
-    /// As [`Self::start`]; an option needs feature level 9.
+    /// As [`Self::start`].
     pub async fn start_with(&self, request: &ops::RestoreRequest) -> Result<ops::StartRestoreResponse, ClientError> {
         let timeout = if request.verify { VERIFY_TIMEOUT } else { START_TIMEOUT };
         self.call(Call { what: "start the restore", repeat: Repeat::Unsent, timeout }, request).await
@@ -97,7 +95,7 @@ impl Restores {
     }
 
     /// Like [`Self::take_over`], and waits up to `timeout` until all of the other history is set aside. A repeated call
-    /// returns `None`, and waits again. With brokers before release 0.6.0, it does not wait.
+    /// returns `None`, and waits again.
     ///
     /// # Errors
     /// As [`Self::take_over`] and [`Self::upload_all`]; [`Reason::OutcomeUnknown`] if the bucket is not current yet. An
@@ -127,7 +125,7 @@ impl Restores {
     }
 
     /// Uploads the records of all topics with remote storage, the groups' offsets and the catalog, and waits up to
-    /// `timeout`. Check `is_current` in the result: an unfinished upload is not an error. Brokers need release 0.5.0.
+    /// `timeout`. Check `is_current` in the result: an unfinished upload is not an error.
     ///
     /// # Errors
     /// The cluster has no bucket, or has met another history there; the catalog has no quorum; `timeout` is not between
@@ -151,7 +149,7 @@ impl Restores {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster.call(call, |channel| request.send(channel).map_err(|it| explain_old_broker(call, it))).await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use busbar_proto::ops;
-use futures::TryFutureExt as _;
 
 use crate::{
     Admin,
-    admin::placement::explain_old_broker,
     cluster::{Call, Repeat, rpc::Rpc},
     error::ClientError,
 };
@@ -40,7 +38,6 @@ impl Admin {
     async fn call_settings<R: Rpc>(&self, what: &'static str, request: &R) -> Result<R::Response, ClientError> {
         // These calls take a while, and should not run on several nodes at once.
         let call = Call { what, repeat: Repeat::Unsent, timeout: TIMEOUT };
-        let send = |channel| request.send(channel).map_err(|status| explain_old_broker(call, status));
-        self.cluster.call(call, send).await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }

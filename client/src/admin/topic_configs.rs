@@ -3,17 +3,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::{ops, v1};
-use futures::{FutureExt as _, TryFutureExt as _};
 
 use crate::{
-    Admin, TopicOptions,
-    admin::placement::{change, explain_old_broker},
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc},
+    TopicOptions,
+    admin::placement::change,
+    cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
 
 /// Reads and changes a topic's settings under the names of Kafka's topic configs; see
-/// [`Admin::topic_configs`](crate::Admin::topic_configs). The calls need brokers of release 0.3.0. Cheap to clone.
+/// [`Admin::topic_configs`](crate::Admin::topic_configs). Cheap to clone.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -62,8 +61,6 @@ impl TopicConfigs {
         raft_groups: u32,
         configs: BTreeMap<String, String>,
     ) -> Result<v1::Topic, ClientError> {
-        let name: String = name.into();
-
         // The cluster's defaults apply only to the options that the caller has not stated.
         let stated = [
             ("replicas", options.replicas > 0),
@@ -77,22 +74,12 @@ impl TopicConfigs {
 
         let mut request = ops::CreateTopicWithDefaultsRequest::default();
         let create = request.create.get_or_insert_default();
-        create.topic = Some(options.to_request(name.clone()));
+        create.topic = Some(options.to_request(name.into()));
         create.raft_groups = raft_groups;
-        request.configs = configs.iter().map(|(name, value)| to_wire((name.clone(), Some(value.clone())))).collect();
+        request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
         request.stated =
             stated.iter().filter(|(_, is_stated)| *is_stated).map(|&(option, _)| option.to_owned()).collect();
-
-        let send = |channel| request.send(channel).map(if_implemented);
-        let admin = Admin::new(self.cluster.clone());
-        match self.cluster.call(change("create the topic"), send).await? {
-            Some(created) => created.topic.ok_or_else(lacking),
-            // The node is too old for this RPC, so the cluster has no defaults. Use the oldest RPC that can carry all
-            // the arguments.
-            None if !configs.is_empty() => self.create_topic(name, options, raft_groups, configs).await,
-            None if raft_groups > 0 => admin.placement().create_topic(name, options, raft_groups).await,
-            None => admin.create_topic(name, options).await,
-        }
+        self.call(change("create the topic"), &request).await?.topic.ok_or_else(lacking)
     }
 
     /// The configs of a topic, including the defaults, by name.
@@ -123,9 +110,7 @@ impl TopicConfigs {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 

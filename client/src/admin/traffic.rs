@@ -3,12 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use busbar_proto::{
-    Reason, Refusal,
+    Refusal,
     limits::MESSAGE_BYTES_MAX,
     ops::{GetTrafficRequest, GetTrafficResponse, traffic_client::TrafficClient},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tonic::Code;
 
 use crate::{
     cluster::{Cluster, address::Address},
@@ -38,7 +37,7 @@ const UNREACHABLE_WAIT: Duration = Duration::from_millis(50);
 pub struct ClusterTraffic {
     /// The responses, by node id. There is at least one.
     pub nodes: Vec<GetTrafficResponse>,
-    /// The ids of the nodes that did not respond, or are too old to report their traffic.
+    /// The ids of the nodes that did not respond.
     pub missing: Vec<u64>,
 }
 
@@ -126,10 +125,6 @@ async fn ask(
         Ok(response) => return Ok(response.into_inner()),
         Err(status) => status,
     };
-    if status.code() == Code::Unimplemented {
-        let message = "the nodes are too old to report their traffic: upgrade them";
-        return Err(Refusal::new(Reason::FailedPrecondition, message).into());
-    }
 
     Err(match Refusal::from_status(&status) {
         Some(refusal) => refusal.into(),

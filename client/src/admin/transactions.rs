@@ -4,17 +4,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{NodeId, TopicId, ops, v1};
 use bytes::Bytes;
-use futures::{
-    TryFutureExt as _,
-    future::{BoxFuture, join_all},
-};
-use tonic::{Code, Response};
+use futures::future::{BoxFuture, join_all};
 
 use crate::{
-    admin::{
-        Admin,
-        placement::{change, explain_old_broker},
-    },
+    admin::{Admin, placement::change},
     cluster::{Call, Cluster, Repeat, channel::Channel, rpc::Rpc},
     error::ClientError,
 };
@@ -94,29 +87,11 @@ impl Transactions {
         offset: Option<u64>,
     ) -> BoxFuture<'_, Result<ops::GetStableOffsetsResponse, ClientError>> {
         Box::pin(async move {
-            let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
             let mut request = ops::GetStableOffsetsRequest::default();
-            request.topic_id = topic_id.clone();
+            request.topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
             request.partition = partition;
             request.offset = offset;
-            let fallback = v1::OffsetsRequest { topic_id, partition, at_time_ms: None };
-            let request = &request;
-            let fallback = &fallback;
-
-            let send = |channel: Channel| async move {
-                match request.send(channel.clone()).await {
-                    Err(status) if status.code() == Code::Unimplemented => {}
-                    response => return response,
-                }
-                // A cluster with an older broker has no transactions.
-                let v1::OffsetsResponse { log_start, high_watermark, .. } = fallback.send(channel).await?.into_inner();
-                let mut response = ops::GetStableOffsetsResponse::default();
-                response.log_start = log_start;
-                response.high_watermark = high_watermark;
-                response.last_stable_offset = high_watermark;
-                Ok(Response::new(response))
-            };
-            self.cluster.call(Call { timeout, ..self.read("read the bounds of a partition") }, send).await
+            self.call(Call { timeout, ..self.read("read the bounds of a partition") }, &request).await
         })
     }
 
@@ -141,7 +116,7 @@ impl Transactions {
 
             for state in &mut topic.partitions {
                 match stable.get_mut(&state.partition) {
-                    // The offset is newer than the description, or is `u64::MAX` from a broker without transactions.
+                    // The offset is newer than the description.
                     Some(offset) => *offset = state.high_watermark.min(*offset),
                     // Node 0 means that there is no leader.
                     None => state.leader = 0,
@@ -166,24 +141,16 @@ impl Transactions {
         by_leader
     }
 
-    /// The last stable offsets that a node confirms. An older broker has no transactions, so it sets no limit.
+    /// The last stable offsets that a node confirms.
     async fn ask_leader(&self, leader: NodeId, topic_id: Bytes, partitions: Vec<u32>) -> Vec<(u32, u64)> {
         let Some(address) = self.cluster.address_of(leader) else { return Vec::new() };
         let mut request = ops::ListStableOffsetsRequest::default();
         request.topic_id = topic_id;
         request.partitions = partitions;
-        let request = &request;
 
-        let send = |channel: Channel| async move {
-            match request.send(channel.only(leader)).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                response => response.map(|response| response.map(Some)),
-            }
-        };
-
+        let send = |channel: Channel| request.send(channel.only(leader));
         match self.cluster.call_at(self.read("list stable offsets"), &address, send).await {
-            Ok(Some(listed)) => listed.offsets.iter().map(|led| (led.partition, led.last_stable_offset)).collect(),
-            Ok(None) => request.partitions.iter().map(|&partition| (partition, u64::MAX)).collect(),
+            Ok(listed) => listed.offsets.iter().map(|led| (led.partition, led.last_stable_offset)).collect(),
             Err(error) => {
                 tracing::debug!(%leader, %error, "a leader did not report its stable offsets");
                 Vec::new()
@@ -196,8 +163,6 @@ impl Transactions {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }

@@ -6,14 +6,11 @@ use std::{
 };
 
 use busbar_proto::{NodeId, Reason, Refusal, limits::TRIM_PARTITIONS_MAX, ops, v1};
-use futures::{
-    TryFutureExt as _,
-    future::{BoxFuture, join_all},
-};
+use futures::future::{BoxFuture, join_all};
 
 use crate::{
     Admin, StartAt,
-    admin::placement::{change, explain_old_broker},
+    admin::placement::change,
     cluster::{channel::Channel, rpc::Rpc as _},
     data_loss::LossWarning,
     error::ClientError,
@@ -85,8 +82,8 @@ impl TopicTrim {
     /// Trims the partitions, and waits up to the request timeout for missing leaders. Check the report's `failures`.
     ///
     /// # Errors
-    /// No partition could be trimmed, as when the topic is only compacted or the brokers are older than 0.5.0. The
-    /// position is an offset, and none of several partitions is chosen.
+    /// No partition could be trimmed, as when the topic is only compacted. The position is an offset, and
+    /// none of several partitions is chosen.
     pub async fn run(self) -> Result<TrimReport, ClientError> {
         self.run_rounds().await
     }
@@ -214,8 +211,7 @@ impl TopicTrim {
         let cluster = &self.admin.cluster;
         let address = cluster.address_of(node).ok_or_else(no_leader)?;
         let call = change("trim a topic");
-        let send =
-            |channel: Channel| request.send(channel.only(node)).map_err(move |status| explain_old_broker(call, status));
+        let send = |channel: Channel| request.send(channel.only(node));
         cluster.call_at(call, &address, send).await
     }
 }

@@ -3,10 +3,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use busbar_proto::ops;
-use futures::TryFutureExt as _;
 
 use crate::{
-    admin::placement::explain_old_broker,
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
@@ -16,8 +14,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates, lists and deletes users; see [`Admin::users`](crate::Admin::users). Cheap to clone.
 ///
-/// Every call needs the right to administer the cluster. Until all nodes run a version that has users, changes fail
-/// with [`Reason::FailedPrecondition`](crate::Reason::FailedPrecondition).
+/// Every call needs the right to administer the cluster.
 ///
 /// ```no_run
 /// # async fn example(admin: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -89,8 +86,7 @@ impl Users {
     /// without an interruption. With no overlap, this is [`Self::rotate`], which ends all earlier tokens.
     ///
     /// # Errors
-    /// `NOT_FOUND`; the overlap exceeds 30 days; three earlier tokens are still valid; the cluster is below feature
-    /// level 12.
+    /// `NOT_FOUND`; the overlap exceeds 30 days; three earlier tokens are still valid.
     pub async fn rotate_with_overlap(
         &self,
         name: impl Into<String>,
@@ -127,9 +123,7 @@ impl Users {
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }
 

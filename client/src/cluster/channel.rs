@@ -42,8 +42,8 @@ pub(crate) struct ClusterPin {
 }
 
 impl ClusterPin {
-    /// Ends the choice of the cluster. If the cluster has no id yet, because it is still forming or runs an older
-    /// version, the first id in a response counts.
+    /// Ends the choice of the cluster. If the cluster has no id yet, because it is still forming, the first id
+    /// in a response counts.
     pub(crate) fn choose(&self, id: Option<&str>) {
         if let Some(id) = id.and_then(|id| HeaderValue::try_from(id).ok()) {
             self.id.get_or_init(|| id);
@@ -167,13 +167,11 @@ impl Service<Request<Body>> for Channel {
         let tokens = self.tokens.clone();
         let reachability = self.reachability.clone();
         let liveness = self.liveness.clone();
+        let uri = request.uri().clone();
 
         Box::pin(async move {
             let token = match tokens {
-                Some(Ok(tokens)) => {
-                    let uri = request.uri().clone();
-                    Some(tokens.for_call(uri.path()).await.map_err(|refusal| refusal.to_status())?)
-                }
+                Some(Ok(tokens)) => Some(tokens.for_call(uri.path()).await.map_err(|refusal| refusal.to_status())?),
                 Some(Err(refusal)) => return Err(refusal.to_status().into()),
                 None => None,
             };
@@ -215,6 +213,10 @@ impl Service<Request<Body>> for Channel {
             };
             pin.observe(response.headers());
             staleness::observe(response.headers());
+            if let Some(refusal) = missing_call(response.headers(), uri.path()) {
+                return Ok(refusal.to_status().into_http());
+            }
+
             // If the broker refuses the token, `watch` may replace the token and make the refusal retryable.
             Ok(match token {
                 Some(token) => token.watch(response),
@@ -237,6 +239,17 @@ fn explain_refused_stream(error: transport::Error) -> StdError {
     }
 }
 
+/// Explains a node's `UNIMPLEMENTED`. The client has no fallback for a call that a node lacks, because brokers are
+/// upgraded before clients. Without a node id, the status is from a proxy or from a server that is no broker.
+fn missing_call(response: &HeaderMap, path: &str) -> Option<Refusal> {
+    let code = Code::from_bytes(response.get(Status::GRPC_STATUS)?.as_bytes());
+    let node = response.get(headers::NODE_ID)?.to_str().ok()?;
+    (code == Code::Unimplemented).then(|| {
+        let message = format!("node {node:.64} lacks the call {path}: upgrade the brokers before the clients");
+        Refusal::new(Reason::FailedPrecondition, message)
+    })
+}
+
 /// Describes a response with which a proxy says that the node has not responded. Such a response is like a broken
 /// connection: no sign of life, and the node may have received the request.
 fn proxy_failure(response: &Response<Body>) -> Option<String> {
@@ -249,7 +262,7 @@ fn proxy_failure(response: &Response<Body>) -> Option<String> {
 
     let status = Status::from_header_map(response.headers())?;
     let is_failure = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
-    // A node that is overloaded, old, or expects TLS responds without its id.
+    // A node that is overloaded or expects TLS responds without its id.
     let is_from_node = Refusal::from_status(&status).is_some() || TransportError::of(&status).tls_kind().is_some();
     (is_failure && !is_from_node)
         .then(|| format!("a proxy responded with {:?}: {:.200}", status.code(), status.message()))
@@ -268,7 +281,7 @@ fn is_loopback(address: &Address) -> bool {
 
 /// Describes the sender of a response, if it is not the one that the request named.
 fn mismatch(response: &HeaderMap, cluster_id: Option<&HeaderValue>, node: Option<NodeId>) -> Option<String> {
-    // Older brokers and proxies send neither value.
+    // A proxy's own response has neither value.
     let found_node = response.get(headers::NODE_ID)?;
     let text = |value: &HeaderValue| format!("{:.64}", String::from_utf8_lossy(value.as_bytes()));
     match (cluster_id, response.get(headers::CLUSTER_ID)) {

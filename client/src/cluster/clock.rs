@@ -113,11 +113,24 @@ mod tests {
         #![proptest_config(crate::test_support::cases(256))]
 
         #[test]
-        fn any_reported_time_is_handled(broker: i64, own: i64, trip_ms: u64, later_ms in 0..u64::from(u32::MAX)) {
+        fn the_time_stays_within_what_the_response_allows(
+            broker_ms in prop_oneof![any::<i64>(), -2000..2000_i64],
+            own_ms in prop_oneof![any::<i64>(), -2000..2000_i64],
+            trip_ms in prop_oneof![0..=i64::MAX, 0..2000_i64],
+            later_ms: u32,
+        ) {
             let mut clock = ClusterClock::default();
             let now = Instant::now();
-            clock.observe(broker, now, own, Duration::from_millis(trip_ms));
-            clock.unix_ms(now + Duration::from_millis(later_ms), own);
+            let is_wrong = clock.observe(broker_ms, now, own_ms, Duration::from_millis(trip_ms.cast_unsigned()));
+            let found_ms = clock.unix_ms(now, own_ms);
+
+            let possible = i128::from(broker_ms)..=i128::from(broker_ms) + i128::from(trip_ms);
+            let nearest = i128::from(own_ms).clamp(*possible.start(), *possible.end());
+            prop_assert_eq!(is_wrong, nearest.abs_diff(own_ms.into()) > TOLERANCE_MS as u128);
+            prop_assert_eq!(i128::from(found_ms), if is_wrong { nearest } else { own_ms.into() });
+
+            let later = now + Duration::from_millis(later_ms.into());
+            prop_assert_eq!(clock.unix_ms(later, own_ms), found_ms.saturating_add(later_ms.into()));
         }
     }
 }

@@ -135,13 +135,7 @@ fn unconfirmed(views: &[View], expected: &str) -> Refusal {
             let message = format!("the servers have cluster id {found:.64}, not {expected:?}: check the addresses");
             Refusal::new(Reason::WrongCluster, message)
         }
-        None if views.iter().all(|view| view.metadata.nodes.is_empty()) => {
-            Refusal::new(Reason::NoLeader, "the servers belong to no cluster yet")
-        }
-        None => {
-            let message = "the cluster id can't be checked, because the servers do not report it: upgrade them";
-            Refusal::new(Reason::FailedPrecondition, message)
-        }
+        None => Refusal::new(Reason::NoLeader, "the servers report no cluster id yet"),
     }
 }
 
@@ -151,7 +145,7 @@ struct Rank {
     has_topics: bool,
     has_members: bool,
     responding_nodes: usize,
-    /// Nodes without a cluster id run an older version or are still starting.
+    /// Nodes without a cluster id are still starting.
     has_id: bool,
 }
 
@@ -214,8 +208,6 @@ mod tests {
             ("two wiped", vec![view("new", 1, 2, 0), view("new", 2, 2, 0), view("old", 3, 3, 1)], Ok(Some("old"))),
             ("and used", vec![view("new", 1, 1, 5), view("old", 2, 3, 1), view("old", 3, 3, 1)], Ok(Some("old"))),
             ("not formed", vec![view("", 1, 0, 0), view("", 2, 0, 0), view("old", 3, 3, 0)], Ok(Some("old"))),
-            ("old brokers", vec![view("new", 1, 1, 0), view("", 2, 3, 1)], Ok(None)),
-            ("an upgrade", vec![view("old", 1, 3, 1), view("", 2, 3, 1)], Ok(Some("old"))),
             ("a tie", vec![view("new", 1, 1, 1), view("new", 1, 1, 1), view("old", 2, 3, 1)], Err(true)),
         ] {
             let chosen = choose(&views).map(|view| view.cluster_id.as_deref());
@@ -236,7 +228,6 @@ mod tests {
     fn the_error_says_why_an_expected_id_is_not_confirmed() {
         let reason = |views: &[View]| unconfirmed(views, "a").reason;
         assert_eq!(reason(&[view("", 1, 3, 1), view("b", 2, 3, 1)]), Reason::WrongCluster);
-        assert_eq!(reason(&[view("", 1, 3, 1)]), Reason::FailedPrecondition);
         assert_eq!(reason(&[view("", 1, 0, 0)]), Reason::NoLeader);
     }
 }

@@ -1,12 +1,10 @@
-//! The calls that change and report a topic's partition count. Brokers of the first release have neither.
+//! The calls that change and report a topic's partition count.
 
 use busbar_proto::{
-    Reason, Refusal, TopicId, limits,
-    ops::{GetPartitionCountsRequest, GrowTopicRequest, topics_client::TopicsClient},
+    TopicId, limits,
+    ops::{GetPartitionCountsRequest, GrowTopicRequest},
 };
 use bytes::Bytes;
-use futures::FutureExt as _;
-use tonic::{Code, Response, Status};
 
 use super::{Call, Cluster, Repeat, error::ClientError, rpc::Rpc as _};
 
@@ -24,41 +22,25 @@ pub(crate) async fn grow_topic(
     request.partitions = partitions;
     request.raft_groups = raft_groups;
 
-    let send = |channel| request.send(channel).map(if_implemented);
-    let too_old = || Refusal::new(Reason::FailedPrecondition, "this broker can't grow topics: upgrade all nodes first");
-    Ok(cluster.call(call, send).await?.map(drop).ok_or_else(too_old)?)
+    cluster.call(call, |channel| request.send(channel)).await.map(drop)
 }
 
-/// Every partition count that a topic has had, ascending, with each growth that was committed before this call. Returns
-/// `None` if the cluster has a broker that can't grow topics, and so no topic has grown.
+/// Every partition count that a topic has had, ascending, with each growth that was committed before this call.
 ///
 /// A record's partition depends on the count. So an outbox relay or a replay that continues after a crash needs the
 /// earlier counts to find the records that are stored already.
-pub(crate) async fn partition_counts(cluster: &Cluster, topic: TopicId) -> Result<Option<Vec<u32>>, ClientError> {
+pub(crate) async fn partition_counts(cluster: &Cluster, topic: TopicId) -> Result<Vec<u32>, ClientError> {
     let mut request = GetPartitionCountsRequest::default();
     request.topic_id = Bytes::copy_from_slice(topic.as_bytes());
 
-    let send = |channel| {
-        let request = request.clone();
-        async move { if_implemented(TopicsClient::new(channel).get_partition_counts(request).await) }
-    };
     let call =
         Call { what: "read the topic's partition counts", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let Some(response) = cluster.call(call, send).await? else { return Ok(None) };
+    let counts = cluster.call(call, |channel| request.send(channel)).await?.counts;
 
-    let counts = response.counts;
     let are_in_range = counts.iter().all(|count| (1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(count));
     if !counts.is_empty() && are_in_range && counts.is_sorted() {
-        Ok(Some(counts))
+        Ok(counts)
     } else {
         Err(ClientError::Protocol(format!("a broker returned invalid partition counts for topic {topic}")))
-    }
-}
-
-/// The response to a call, or `None` if the broker is too old to have the call.
-pub(crate) fn if_implemented<T>(result: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
-    match result {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        result => result.map(|response| response.map(Some)),
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn probe(channel: Channel, timeout: Duration) -> Result<(), Tra
     }
 }
 
-/// Waits for the node's own response. Any status but a proxy's failure counts, because older brokers lack the service.
+/// Waits for the node's own response. Any status but a proxy's failure counts, because a proxy may deny the check.
 /// A refused stream does not count: HAProxy refuses the stream when it can't connect to the node.
 ///
 /// The check has no token, so that a bad token is a single failed login, which the broker audits under the name of the

@@ -128,7 +128,7 @@ impl Rack {
     }
 }
 
-/// Reads which nodes are in the client's rack. After a failure, as with brokers that lack the call, the last list stays.
+/// Reads which nodes are in the client's rack. After a failure, the last list stays.
 pub(crate) async fn load(cluster: &Cluster) {
     let Some(rack) = &cluster.rack else { return };
     let timeout = cluster.request_timeout.min(RESPONSE_TIMEOUT);

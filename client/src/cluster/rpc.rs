@@ -70,6 +70,17 @@ rpcs! {
         check_access(ops::CheckAccessRequest) -> ops::CheckAccessResponse;
         get_access_profile(ops::GetAccessProfileRequest) -> ops::GetAccessProfileResponse;
     }
+    ops::canaries_client::CanariesClient::new {
+        report_progress(ops::ReportOutcomesRequest) -> ops::ReportProgressResponse;
+        describe_canary(ops::DescribeCanaryRequest) -> ops::DescribeCanaryResponse;
+        lift_rollback(ops::LiftRollbackRequest) -> ops::LiftRollbackResponse;
+    }
+    ops::deliveries_client::DeliveriesClient::new {
+        inspect_record(ops::InspectRecordRequest) -> ops::InspectRecordResponse;
+    }
+    ops::kafka_groups_client::KafkaGroupsClient::new {
+        describe_kafka_groups(ops::DescribeKafkaGroupsRequest) -> ops::DescribeKafkaGroupsResponse;
+    }
     ops::group_offsets_client::GroupOffsetsClient::new {
         skip_record(ops::SkipRecordRequest) -> ops::SkipRecordResponse;
         create_group(ops::CreateGroupRequest) -> ops::CreateGroupResponse;
@@ -132,6 +143,7 @@ rpcs! {
         alter_topic_configs(ops::AlterTopicConfigsRequest) -> ops::TopicConfigList;
         get_remote_status(ops::GetRemoteStatusRequest) -> ops::GetRemoteStatusResponse;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
+        get_partition_counts(ops::GetPartitionCountsRequest) -> ops::GetPartitionCountsResponse;
         trim_topic(ops::TrimTopicRequest) -> ops::TrimTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
         add_companion_topic(ops::AddCompanionTopicRequest) -> ops::AddCompanionTopicResponse;

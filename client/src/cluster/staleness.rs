@@ -23,7 +23,7 @@ enum Scope {
 /// A description or a list shows every change that was complete before the call, whichever node serves it. A node that
 /// can't confirm that with a quorum responds with what it has, and marks the result as *possibly stale*. A node also
 /// marks the description of a topic that has a partition without a leader, because that partition's offsets come from a
-/// follower. Brokers up to release 0.2.0 confirm and mark nothing.
+/// follower.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {

@@ -95,7 +95,7 @@ impl MultiConsumerBuilder {
     /// Looks up the topics and starts reading. Every record that is published afterwards will be read.
     ///
     /// # Errors
-    /// As [`ConsumerBuilder::build`]; a pattern is invalid, or the cluster is below feature level 13. It is no error if
+    /// As [`ConsumerBuilder::build`]; a pattern is invalid. It is no error if
     /// a pattern matches nothing.
     pub async fn build(self) -> Result<MultiConsumer, ClientError> {
         connect::while_waiting(&self.cluster, || self.clone().start()).await

@@ -155,7 +155,7 @@ impl GroupBuilder {
     ///
     /// A pattern, such as `orders.*`, stands for the matching topics that the user may read, now or later, and
     /// `!orders.test` leaves one out. Dead-letter topics, journals and reply topics never match. A topic that starts to
-    /// match is read from its first record, and one that is deleted is no error. Patterns need feature level 13.
+    /// match is read from its first record, and one that is deleted is no error.
     pub fn topics(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.topics = topics.into_iter().map(Into::into).collect();
         self.options.topics.sort();

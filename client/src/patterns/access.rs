@@ -12,7 +12,6 @@ use busbar_proto::{
     ops::{GetAccessProfileRequest, GetAccessProfileResponse, ReadProducerBatchesRequest, acls_client::AclsClient},
 };
 use bytes::Bytes;
-use tonic::{Code, Response};
 
 use crate::{
     cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
@@ -21,16 +20,10 @@ use crate::{
     record::BatchRecords,
 };
 
-/// Whether the cluster enforces rules, and the suffix of the caller's reply topics. An older broker counts as open.
+/// Whether the cluster enforces rules, and the suffix of the caller's reply topics.
 pub(super) async fn profile(cluster: &Cluster) -> Result<GetAccessProfileResponse, ClientError> {
     let call = Call { what: "read the access profile", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let send = |channel| async move {
-        match GetAccessProfileRequest::default().send(channel).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
-            response => response,
-        }
-    };
-    cluster.call(call, send).await
+    cluster.call(call, |channel| GetAccessProfileRequest::default().send(channel)).await
 }
 
 /// The records of a named producer in one partition. Reading them takes only the right to publish, and waits

@@ -153,9 +153,7 @@ impl ResumableProducer {
     /// # Errors
     /// No broker responds, or the catalog has no quorum.
     pub(crate) async fn partition_counts(&self) -> Result<Vec<u32>, ClientError> {
-        let known = self.partitions();
         let counts = growth::partition_counts(&self.cluster, self.producer.topic_id()).await?;
-        let counts = counts.unwrap_or_else(|| vec![known]);
         let highest = counts.last().map_or(0, |count| count - 1);
         if self.has_partition(highest).await {
             return Ok(counts);

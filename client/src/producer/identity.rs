@@ -269,8 +269,8 @@ async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identi
                 core.fence(Refusal::new(Reason::ProducerFenced, text));
                 return Fencing::Abandoned;
             }
-            // An older broker fences only named producers, so continue without fencing.
-            Some(Reason::FailedPrecondition | Reason::ProducerFenced) => return Fencing::Done { last_stored: None },
+            // The partition knows a later epoch, so it refuses the older ones already.
+            Some(Reason::ProducerFenced) => return Fencing::Done { last_stored: None },
             _ => tracing::debug!(%partition, %error, "could not fence older epochs yet"),
         }
 

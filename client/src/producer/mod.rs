@@ -246,8 +246,7 @@ impl Producer {
     /// **The broker remembers a bounded number of ids**: in each partition, those of the last 7 days, and at most
     /// 50,000 if other producers need the space. **Growing the topic can repeat a record** that names no partition.
     ///
-    /// An id belongs to the client's principal, so no other principal can use it up. The right to publish is enough. A
-    /// client with credentials needs a cluster at feature level 13.
+    /// An id belongs to the client's principal, so no other principal can use it up. The right to publish is enough.
     ///
     /// Headers and timestamps may differ between the calls. A repetition returns the offset of the first copy, with
     /// [`StoredOnce::duplicate`]. So after any error, or a cancelled call, it is safe to call again.

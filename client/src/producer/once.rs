@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_proto::{
-    ErrorCode, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
+    PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
     batch::{BatchBuilder, BatchOptions, ProducerState},
     compaction::KeyDigestBuilder,
     filter::DigestBuilder,
@@ -55,7 +55,6 @@ type Outcome = Result<StoredOnce, Refusal>;
 /// One partition's records.
 struct Batch {
     request: v1::PublishRequest,
-    id: ProducerId,
     records: u32,
     deadline: Instant,
 }
@@ -121,7 +120,7 @@ async fn store(core: &Core, key: &[u8], records: &[Record]) -> Result<Vec<Outcom
         let own_deadline_ms = batch.iter().filter_map(|record| record.send_before_ms).min();
         let deadline = own_deadline_ms.map_or(timeout_ends, |ms| timeout_ends.min(core.cluster.env.at_unix_ms(ms)));
         let request = request(core, id, partition, &batch)?;
-        batches.push(Batch { request, id, records: batch.len() as u32, deadline });
+        batches.push(Batch { request, records: batch.len() as u32, deadline });
     }
 
     records.iter().for_each(|record| check_delay(core, record));
@@ -222,21 +221,12 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
 
 async fn deliver_and_count(core: &Core, batch: Batch) -> Outcome {
     let begun = core.cluster.env.now();
-    let outcome = deliver(core, &batch.request, batch.deadline).await.map_err(|refusal| explain(refusal, batch.id));
+    let outcome = deliver(core, &batch.request, batch.deadline).await;
 
     core.counters.finished_once(batch.records, outcome.as_ref().ok().map(|stored| stored.duplicate));
     let took = core.cluster.env.now().saturating_duration_since(begun);
     metrics::sent(&core.topic.name, batch.records, took, outcome.as_ref().err().map(Refusal::label));
     outcome
-}
-
-/// A secure node before 0.6.0 denies the producer id, which the application has never seen.
-fn explain(refusal: Refusal, id: ProducerId) -> Refusal {
-    if refusal.denies_access() && refusal.message.contains(&id.to_string()) {
-        return ErrorCode::PermissionDenied
-            .refusal("publishing once with credentials needs feature level 13: upgrade the nodes to 0.6.0");
-    }
-    refusal
 }
 
 /// Retries until the deadline. The error is `OUTCOME_UNKNOWN` if any attempt may have stored the batch.
@@ -307,17 +297,6 @@ async fn attempt(core: &Core, request: &v1::PublishRequest) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_an_older_nodes_denial_of_the_id_asks_for_an_upgrade() {
-        let id = producer_id(b"a", &[]);
-        let explained = |message: String| explain(ErrorCode::PermissionDenied.refusal(message), id).message;
-        let of_the_id = explained(format!("producer id {id} is reserved for HTTP's idempotency keys: allocate an id"));
-        assert!(of_the_id.contains("upgrade the nodes"), "{of_the_id}");
-
-        let of_the_topic = explained("'shop' is not allowed to publish to t".to_owned());
-        assert!(of_the_topic.contains("not allowed to publish"), "{of_the_topic}");
-    }
 
     #[test]
     fn the_id_follows_the_key_and_the_content_but_not_the_headers() {

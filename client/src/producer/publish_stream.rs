@@ -206,16 +206,15 @@ async fn run(
         request.metadata_mut().insert_bin(headers::TRANSACTIONAL_ID, MetadataValue::from_bytes(id.as_bytes()));
     }
 
-    let opening_at = core.cluster.env.now();
-    let (has_notices, mut responses) = match pool::broker(channel.only(node)).publish(request).await {
-        Ok(response) => (response.metadata().contains_key(headers::THROTTLE_NOTICES), response.into_inner()),
+    let mut responses = match pool::broker(channel.only(node)).publish(request).await {
+        Ok(response) => response.into_inner(),
         Err(status) => {
             let was_open = false;
             return failure(&address, &status, was_open);
         }
     };
 
-    let mut throttle_times = ThrottleTimes::new(has_notices, core.cluster.env.now() - opening_at);
+    let mut throttle_times = ThrottleTimes::default();
     loop {
         match responses.message().await {
             Ok(Some(response)) => {

@@ -9,9 +9,8 @@ use busbar_proto::{
     replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
-use tonic::Code;
 
-use super::{LeasedRecord, PullOptions, Queue, Receipt, Settle, too_old};
+use super::{LeasedRecord, PullOptions, Queue, Receipt, Settle};
 use crate::{
     cluster::{
         address::Address,
@@ -106,7 +105,7 @@ impl Queue {
         Ok(response)
     }
 
-    /// Asks a leader once for the log starts of its partitions. A node up to 0.5.0 reports none.
+    /// Asks a leader once for the log starts of its partitions.
     pub(crate) async fn log_starts(
         &self,
         node: NodeId,
@@ -134,7 +133,6 @@ impl Queue {
 
         let source = match crate::time::timeout(timeout, stub.lease(request)).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => return Err(too_old()),
             Ok(Err(status)) => match Refusal::from_status(&status) {
                 Some(refusal) => return Err(refusal.into()),
                 None => TransportError::of(&status),

@@ -27,10 +27,7 @@ use std::{
 };
 
 use busbar_proto::{Reason, Refusal, TopicId, TopicSelection, limits, ops};
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, join_all},
-};
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
 use self::replays::ReplayTopics;
@@ -41,7 +38,6 @@ pub use self::{
 use crate::{
     cluster::{
         Call, Cluster, Repeat,
-        growth::if_implemented,
         rpc::Rpc,
         staleness::Staleness,
         watch::{TopicSet, TopicWatch},
@@ -243,9 +239,8 @@ impl Queue {
         settle::settle(self, settlements).await
     }
 
-    /// Creates `T.dlq` for each topic `T` if it is missing. Below feature level 10, it also sends the queue's dead letters
-    /// there, which is the default from that level on. Does nothing if the queue has another setting for dead letters,
-    /// and skips patterns: a leader creates the dead-letter topic of a matched topic when that is needed.
+    /// Creates `T.dlq` for each topic `T` if it is missing. Does nothing if the queue has another setting for dead
+    /// letters, and skips patterns: a leader creates the dead-letter topic of a matched topic when that is needed.
     ///
     /// # Errors
     /// A topic does not exist, the caller lacks a right, or no broker responds.
@@ -267,7 +262,7 @@ impl Queue {
                 Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
                 setting => setting?,
             };
-            if setting.as_ref().is_some_and(|setting| setting != DEFAULT_DEAD_LETTERS) {
+            if setting.is_some_and(|setting| setting != DEFAULT_DEAD_LETTERS) {
                 return Ok(());
             }
 
@@ -276,15 +271,7 @@ impl Queue {
                 dead_letter_topic::check_unread(&topics, &name)?;
                 dead_letter_topic::create_if_missing(&self.cluster, topic, &name).await?;
             }
-
-            if setting.is_some() {
-                return Ok(());
-            }
-
-            let mut request = ops::SetQueueSettingsRequest::default();
-            request.group = self.name().to_owned();
-            request.default_dead_letters_for = topics.iter().map(|&topic| topic.to_owned()).collect();
-            self.call("set the queue's dead-letter topic", request).await.map(drop)
+            Ok(())
         })
     }
 
@@ -295,8 +282,7 @@ impl Queue {
     pub async fn describe(&self) -> Result<ops::DescribeQueueResponse, ClientError> {
         let mut request = ops::DescribeQueueRequest::default();
         request.group = self.name().to_owned();
-        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no queue '{}'", self.name()));
-        Ok(self.call_if_implemented("describe the queue", request).await?.ok_or_else(unknown)?)
+        self.call("describe the queue", request).await
     }
 
     /// Every setting by name, with its value unless that is the default. The queue need not exist.
@@ -331,17 +317,13 @@ impl Queue {
     }
 
     /// Makes a call that any node serves, and that may be repeated.
-    pub(crate) async fn call<R: Rpc + Send>(&self, what: &'static str, request: R) -> Result<R::Response, ClientError> {
-        self.call_if_implemented(what, request).await?.ok_or_else(too_old)
-    }
-
-    fn call_if_implemented<'a, R: Rpc + Send + 'a>(
+    pub(crate) fn call<'a, R: Rpc + Send + 'a>(
         &'a self,
         what: &'static str,
         request: R,
-    ) -> BoxFuture<'a, Result<Option<R::Response>, ClientError>> {
+    ) -> BoxFuture<'a, Result<R::Response, ClientError>> {
         let call = Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
-        Box::pin(async move { self.cluster.call(call, |channel| request.send(channel).map(if_implemented)).await })
+        Box::pin(async move { self.cluster.call(call, |channel| request.send(channel)).await })
     }
 
     /// The metadata of a topic. A name whose topic was deleted is looked up again.
@@ -397,10 +379,6 @@ fn check_topics(topics: &[&str]) -> Result<(), ClientError> {
     } else {
         Err(ClientError::InvalidOption { option: "topics", found: topics.len().to_string(), rule: "1 to 100 topics" })
     }
-}
-
-fn too_old() -> ClientError {
-    Refusal::new(Reason::FailedPrecondition, "this broker has no queues: upgrade all nodes first").into()
 }
 
 /// Whether a queue's start position moves with time. The queue's setting overrides the caller's option.

@@ -1,5 +1,5 @@
 //! The queue's replay topics. A leader names those that a request for records lacks, so a queue without replays pays
-//! nothing for them, and an older broker names none.
+//! nothing for them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

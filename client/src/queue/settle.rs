@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use busbar_delivery::dependency::PROBE_INTERVAL;
 use busbar_proto::{
     NodeId, Reason,
     ops::{self, SettlementKind, SettlementResult},
@@ -30,8 +29,7 @@ pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settle
         Settle::Ack => (SettlementKind::Ack, None, ""),
         Settle::Nack { after, reason } => (SettlementKind::Nack, *after, &**reason),
         Settle::NackUncounted { after, reason } => (SettlementKind::NackUncounted, *after, &**reason),
-        // The delay is for a node up to 0.5.0, which would otherwise retry without a growing backoff.
-        Settle::Unavailable { reason } => (SettlementKind::NackUncounted, Some(PROBE_INTERVAL), &**reason),
+        Settle::Unavailable { reason } => (SettlementKind::NackUncounted, None, &**reason),
         Settle::Release { after } => (SettlementKind::Release, Some(*after), ""),
         Settle::Throttled { after } => (SettlementKind::Release, Some(*after), "the worker's service is throttling"),
         Settle::Reject { reason } => (SettlementKind::Reject, None, &**reason),

@@ -55,7 +55,7 @@ impl TransactionalProducerBuilder {
     /// Takes over the id.
     ///
     /// # Errors
-    /// The id or the timeout is refused, the cluster is below feature level 6, or no broker responds.
+    /// The id or the timeout is refused, or no broker responds.
     pub async fn build(self) -> Result<TransactionalProducer, ClientError> {
         connect::while_waiting(&self.cluster, || self.clone().start()).await
     }

@@ -8,12 +8,10 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{ErrorCode, NodeId, ops};
-use futures::TryFutureExt as _;
 use tokio::time::Instant;
 
 use super::outcome::{TransactionOutcome, TransactionToken};
 use crate::{
-    admin::placement::explain_old_broker,
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
@@ -162,8 +160,6 @@ impl Session {
             self.cluster.prefer(&coordinator);
         }
         let call = Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
-        self.cluster
-            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
-            .await
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }

@@ -7,13 +7,12 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use busbar_delivery::{state::State, times::Times, window::inspect_commit};
 use busbar_proto::{
     NodeId, Offset, Reason, Refusal, TopicId, limits,
-    ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility, deliveries_client::DeliveriesClient},
+    ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility},
     policy::PolicyRef,
     replay_topic::ReplayTopic,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt, future::BoxFuture, stream};
-use tonic::Code;
 
 use super::{
     dead_letters::Search,
@@ -22,7 +21,7 @@ use super::{
 };
 use crate::{
     admin::Admin,
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
     patterns::dead_letters::find_replay,
@@ -41,9 +40,8 @@ const DESCRIBED_STATE_BYTES_SAFE: usize = (1 << 20) - limits::COMMIT_STATE_BYTES
 /// A question about one record; see [`Admin::why`].
 ///
 /// The member that owns the record's partition gives the live state, or in a queue the partition's leader.
-/// For a group without members, and for members or
-/// brokers that are too old to be asked, the state is that of the last commit. The caller needs the right to the
-/// groups, and for reasons and dead letters the right to read the topic.
+/// For a group without members, or an owner that does not answer, the state is that of the last commit. The caller
+/// needs the right to the groups, and for reasons and dead letters the right to read the topic.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -222,7 +220,7 @@ impl RecordQuery {
         let described = crate::time::timeout(STEP_TIMEOUT, admin.describe_canary(delivery.group.clone())).await;
         let described = match described {
             Ok(Ok(described)) => described,
-            // A broker that does not support the call, such as the in-memory one, has no pauses.
+            // The in-memory broker does not support the call, and has no pauses.
             Ok(Err(error)) if error.reason() == Some(Reason::FailedPrecondition) => return,
             Ok(Err(_)) | Err(_) => {
                 delivery.unknown.push("the group may be paused: its coordinator did not answer".to_owned());
@@ -324,17 +322,7 @@ impl RecordQuery {
         request.partition = self.partition;
         request.offset = self.offset;
 
-        let send = |channel| {
-            let request = request.clone();
-            async move {
-                let too_old =
-                    || Refusal::new(Reason::FailedPrecondition, "the broker's version is too old to ask members");
-                let response = DeliveriesClient::new(channel).inspect_record(request).await;
-                response
-                    .map_err(|status| if status.code() == Code::Unimplemented { too_old().to_status() } else { status })
-            }
-        };
-
+        let send = |channel| request.send(channel);
         let call = Call { what: "ask the partition's owner", repeat: Repeat::Safe, timeout: STEP_TIMEOUT };
         self.cluster.call_at(call, &address, send).await.map_err(|error| error.to_string())
     }
@@ -435,7 +423,7 @@ fn describe_silence(delivery: &GroupDelivery) -> &'static str {
     if delivery.is_queue {
         "no worker has asked for records lately, or the partition's leader did not answer"
     } else {
-        "the partition's owner did not answer; it may be starting, stopped, or too old to be asked"
+        "the partition's owner did not answer; it may be starting or stopped"
     }
 }
 

@@ -102,6 +102,27 @@ async fn a_server_that_is_not_a_broker_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_that_a_node_lacks_asks_for_an_upgrade_of_the_brokers() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let lack = |rpc| cluster.edit_all(|state| state.access.too_new = Some(rpc));
+    let check = |rpc: &str, error: busbar_client::ClientError| {
+        assert_eq!(error.reason(), Some(Reason::FailedPrecondition), "{error}");
+        let advice = format!("/{rpc}: upgrade the brokers before the clients");
+        assert!(error.to_string().contains(&advice), "{error}");
+    };
+
+    // A change, a read, a stream, and a call that bypasses the failover.
+    lack("GrowTopic");
+    check("GrowTopic", client.admin().grow_topic("t", 2).await.unwrap_err());
+    lack("ListPartitionSets");
+    check("ListPartitionSets", client.admin().placement().partition_sets("t").await.unwrap_err());
+    lack("WatchTopics");
+    check("WatchTopics", client.multi_consumer(["t*"]).build().await.unwrap_err());
+    lack("GetTraffic");
+    check("GetTraffic", client.monitoring().traffic(Default::default()).await.unwrap_err());
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     for error in [

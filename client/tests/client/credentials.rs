@@ -20,7 +20,7 @@ use crate::{
     fake::{Cluster, PublishFault, numbers, record},
     groups::{joined, member, next},
     logged::Logged,
-    soon,
+    soon, until,
 };
 
 const EXPIRED: Option<ErrorCode> = Some(ErrorCode::ExpiredCredentials);
@@ -281,7 +281,6 @@ async fn a_denied_call_ends_what_waits_for_it() {
     }
 }
 
-/// A denial has the reason with which an older broker says that it can't fence.
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_not_resent_under_a_new_epoch_if_the_fence_is_denied() {
     let (cluster, client) = Cluster::with_topic(1).await;
@@ -298,5 +297,29 @@ async fn a_batch_is_not_resent_under_a_new_epoch_if_the_fence_is_denied() {
     assert!(outcomes.iter().any(|outcome| {
         matches!(outcome, Err(error @ DeliveryError::Unknown { .. }) if error.error_code() == DENIED)
     }));
+    assert_eq!(cluster.values(0).len(), 1 + outcomes.iter().flatten().count());
+}
+
+/// A leader whose catalog lags refuses a fence with the reason of a denial, but without its code.
+#[tokio::test(start_paused = true)]
+async fn a_batch_waits_for_a_fence_that_is_refused_for_a_while() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let producer = patient(&client).await;
+    publish(&producer, 0).await.expect("stored");
+    let faults = [PublishFault::Refuse(Reason::CorruptBatch), PublishFault::Drop { stored: false }];
+    cluster.edit(0, |partition| partition.publish_faults.extend(faults));
+    cluster.edit_all(|state| state.access.too_new = Some("ProducerState"));
+    let mut deliveries = Vec::new();
+    for number in 1..500 {
+        deliveries.push(producer.send(record(number)).await.expect("accepted"));
+    }
+
+    let fences = || cluster.edit_all(|state| state.access.calls.get("ProducerState").copied());
+    until("the fence is requested again", || fences() >= Some(3)).await;
+    assert_eq!(cluster.values(0).len(), 1, "nothing is resent without the fence");
+
+    cluster.edit_all(|state| state.access.too_new = None);
+    let outcomes = soon("the outcomes", futures::future::join_all(deliveries)).await;
+    assert!(outcomes.last().is_some_and(Result::is_ok));
     assert_eq!(cluster.values(0).len(), 1 + outcomes.iter().flatten().count());
 }

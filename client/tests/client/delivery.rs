@@ -76,9 +76,7 @@ async fn a_delivery_reports_every_attempt_and_retry_decision() {
     let report = &delivered.report;
     assert_eq!((report.topic(), report.partition(), report.base_offset()), ("t", 0, Some(0)));
     let [refused, unanswered, stored] = report.attempts() else { panic!("{report}") };
-    assert!(
-        matches!(&refused.outcome, AttemptOutcome::Refused { reason: Reason::Overloaded, message } if message == "scripted")
-    );
+    assert_eq!(refused.outcome, AttemptOutcome::Refused { reason: Reason::Overloaded, message: "scripted".into() });
     assert!(matches!(&unanswered.outcome, AttemptOutcome::Unanswered { why } if why.contains("broke")), "{report}");
     assert!(
         matches!((&stored.outcome, stored.next), (AttemptOutcome::Duplicate, RetryDecision::Delivered)),

@@ -88,15 +88,6 @@ async fn a_busy_named_producer_and_a_consumer_from_latest_take_up_new_partitions
     assert_eq!(first_only.positions().into_keys().collect::<Vec<_>>(), [0]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_broker_that_cannot_grow_topics_says_so() {
-    let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.edit_all(|state| state.access.too_new = Some("GrowTopic"));
-    let error = client.admin().grow_topic("t", 2).await.expect_err("it lacks the call");
-    assert!(error.reason() == Some(Reason::FailedPrecondition), "{error}");
-    assert!(error.to_string().contains("upgrade"), "{error}");
-}
-
 fn outbox_of(rows: usize) -> MemoryOutbox {
     let outbox = MemoryOutbox::new();
     (0..rows).for_each(|number| assert!(outbox.push("t", keyed(number)).is_ok()));

@@ -2,12 +2,8 @@
 
 use busbar_client::{Client, ErrorCode, RunningPolicies};
 use serde_json::{Value, json};
-use tonic::Status;
 
-use crate::{
-    fake::{Cluster, record},
-    soon,
-};
+use crate::{fake::Cluster, soon};
 
 fn policy(name: &str, delivery: &str) -> Value {
     json!({"name": name, "timeouts": {"delivery": delivery}})
@@ -106,20 +102,6 @@ async fn policies_outlast_an_outage_and_a_node_with_older_ones() {
     cluster.edit_all(|state| state.policies.revision = 1);
     cluster.set_policies([policy("b", "1m")]).await;
     wait_for(&mut running, &["b@1"]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_broker_means_no_policies_until_it_is_upgraded() {
-    let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.edit_all(|state| state.policies.refuse_with = Some(Status::unimplemented("")));
-    let producer = soon("the producer", client.producer("t").build()).await.unwrap();
-    producer.send(record(0)).await.unwrap().await.unwrap();
-    let mut running = open(&client).await;
-    assert!(ids(&running).is_empty());
-
-    cluster.edit_all(|state| state.policies.refuse_with = None);
-    cluster.set_policies([policy("a", "1m")]).await;
-    wait_for(&mut running, &["a@1"]).await;
 }
 
 #[tokio::test(start_paused = true)]

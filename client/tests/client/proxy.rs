@@ -146,15 +146,15 @@ async fn watches_leave_a_frozen_node_that_a_load_balancer_chose() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_node_a_full_connection_an_old_node_and_a_denied_check_end_no_stream() {
+async fn a_slow_node_a_full_connection_an_unrouted_and_a_denied_check_end_no_stream() {
     let slow = Behaviour { check_delay: Duration::from_millis(4500), ..Behaviour::default() };
     // The two watches fill the metadata connection.
     let full = Behaviour { streams_max: Some(2), ..Behaviour::default() };
-    let old: LocalReply = || Status::unimplemented("").into_http();
+    let unrouted: LocalReply = || Status::unimplemented("").into_http();
     let denied: LocalReply = || http_status(403);
 
     let usual = Behaviour::default;
-    for (behaviour, reply) in [(slow, None), (full, None), (usual(), Some(old)), (usual(), Some(denied))] {
+    for (behaviour, reply) in [(slow, None), (full, None), (usual(), Some(unrouted)), (usual(), Some(denied))] {
         let (logged, _guard) = Logged::capture();
         let (cluster, client) = start(NODE_1, &behaviour).await;
         let mut reader = client.consumer("t").build().await.expect("a reader");

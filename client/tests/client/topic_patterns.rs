@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use busbar_client::{PullOptions, Reason, Record, StartAt};
+use busbar_client::{Record, StartAt};
 
 use crate::{fake::Cluster, groups::next, soon, until};
 
@@ -161,22 +161,6 @@ fn incompressible(bytes: usize) -> Vec<u8> {
     let numbers =
         std::iter::successors(Some(1_u64), |it| Some(it.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
     numbers.map(|number| (number >> 56) as u8).take(bytes).collect()
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_broker_refuses_patterns_clearly_and_serves_names() {
-    let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.edit_all(|state| state.access.too_new = Some("WatchTopics"));
-    for error in [
-        client.group("g").topics(["t*"]).build().await.unwrap_err(),
-        client.group("q").topics(["t*"]).queue().build().await.unwrap_err(),
-        client.queue("q").pull(&["t*"], PullOptions::default()).await.unwrap_err(),
-        client.multi_consumer(["t*"]).build().await.unwrap_err(),
-    ] {
-        assert_eq!(error.reason(), Some(Reason::FailedPrecondition), "{error}");
-        assert!(error.to_string().contains("feature level 13"), "{error}");
-    }
-    client.multi_consumer(["t"]).build().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

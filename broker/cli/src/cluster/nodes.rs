@@ -1,6 +1,6 @@
 //! `busbar cluster drain | undrain | remove`.
 
-use busbar_client::{Admin, ClientError, Reason};
+use busbar_client::{Admin, ClientError};
 use serde::Serialize;
 
 use super::{
@@ -85,28 +85,18 @@ async fn fewer_copies(admin: &Admin, node: u64) -> Option<String> {
 
 /// The state of a drain. `total` grows to the most replicas that were seen on the node.
 async fn drain_state(admin: &Admin, node: u64, total: &mut u64) -> Result<State, ClientError> {
-    let left = match admin.placement().describe().await {
-        Ok(placement) => {
-            // A node that is no longer listed has nothing left to move.
-            let listed = placement.nodes.into_iter().find(|listed| listed.node == node);
-            let Some(listed) = listed else { return Ok(State::Done) };
-            if !listed.draining {
-                return Ok(State::Missing("the node was undrained".into()));
-            }
+    // A node that is no longer listed has nothing left to move.
+    let listed = admin.placement().describe().await?.nodes.into_iter().find(|listed| listed.node == node);
+    let Some(listed) = listed else { return Ok(State::Done) };
+    if !listed.draining {
+        return Ok(State::Missing("the node was undrained".into()));
+    }
 
-            // `replicas` counts the replicas that stay on the node, and `leaving` those that are moving off it.
-            if listed.replicas > 0 {
-                return Ok(State::Missing("a move off the node was cancelled: drain it again".into()));
-            }
-            u64::from(listed.leaving)
-        }
-        // An older broker does not say which moves involve the node, so wait for all moves.
-        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => {
-            let states = admin.describe_cluster().await?.partitions.into_iter().filter_map(|found| found.state);
-            states.filter(|state| state.replicas.contains(&node) || !state.moving_to.is_empty()).count() as u64
-        }
-        Err(error) => return Err(error),
-    };
+    // `replicas` counts the replicas that stay on the node, and `leaving` those that are moving off it.
+    if listed.replicas > 0 {
+        return Ok(State::Missing("a move off the node was cancelled: drain it again".into()));
+    }
+    let left = u64::from(listed.leaving);
 
     *total = left.max(*total);
     Ok(if left == 0 { State::Done } else { State::Running { done: *total - left, total: *total, unit: "moves" } })

@@ -12,7 +12,7 @@ use crate::{progress::Progress, units};
 pub(super) const PROGRESS_HINT: &str = "; `busbar cluster status` shows the progress";
 /// How often `--wait` polls.
 const WAIT_POLL: Duration = Duration::from_millis(250);
-/// How long the catalog of an older node, or of one without a quorum, may lag behind the change that is waited for.
+/// How long the catalog of a node without a quorum may lag behind the change that is waited for.
 const CATALOG_LAG_MAX: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]

@@ -56,7 +56,6 @@ pub(super) async fn write_admin_env(layout: &Layout, cluster: &ClusterFile) -> a
         Some(token) => token,
         None => {
             let client = connection::connect(&servers, &credentials(layout, cluster)).await?;
-            // Users need a feature level that the cluster reaches shortly after it has formed.
             ready::retry("can't create the user admin", || new_token(&client)).await?
         }
     };

@@ -159,7 +159,7 @@ fn topics(flow: &Flow) -> Table {
             number(topic.read_records_per_second),
             bytes(topic.read_bytes_per_second),
             number(topic.failures_per_second),
-            topic.batches_per_second.map_or_else(|| "-".to_owned(), number),
+            number(topic.batches_per_second),
             mean_batch(topic),
         ]);
     }
@@ -168,7 +168,10 @@ fn topics(flow: &Flow) -> Table {
 
 /// `1.5 KiB, 12 records`.
 fn mean_batch(topic: &TopicFlow) -> String {
-    let Some(batches) = topic.batches_per_second.filter(|rate| *rate > 0.0) else { return "-".to_owned() };
+    let batches = topic.batches_per_second;
+    if batches <= 0.0 {
+        return "-".to_owned();
+    }
     format!("{}, {} records", bytes(topic.bytes_per_second / batches), number(topic.records_per_second / batches))
 }
 

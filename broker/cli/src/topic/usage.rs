@@ -107,7 +107,7 @@ pub(super) fn summary(usage: &Usage, partitions: usize) -> String {
     format!("size {size} ({on_all_nodes} on all nodes), records {records}, last write {last_write}")
 }
 
-/// A failure is only a warning, because the commands must work against older nodes.
+/// A failure is only a warning, because the rest of the output is useful without the usage.
 async fn gather(client: &Client, topic: Option<&str>) -> Option<UsageReports> {
     let reports = UsageReports::gather(client, topic).await;
     if let Err(error) = &reports {

@@ -27,10 +27,9 @@ export interface FlowTopic {
   failures_per_second: number;
   read_records_per_second: number;
   read_bytes_per_second: number;
-  // Behind a load balancer, an older node may respond during an upgrade.
-  size?: { partitions: number; local_bytes: Int; replica_bytes: Int; remote_bytes: Int };
-  held_back_partitions?: number;
-  held_back_ms?: number;
+  size: { partitions: number; local_bytes: Int; replica_bytes: Int; remote_bytes: Int };
+  held_back_partitions: number;
+  held_back_ms: number;
 }
 
 export interface FlowProducer {

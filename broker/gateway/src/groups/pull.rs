@@ -53,13 +53,10 @@ pub(super) struct Pull {
     filter: Option<String>,
     format: Option<Format>,
     /// Use the group as a queue, which its native and Kafka workers share.
-    // Older nodes refuse a forwarded pull with this key.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     #[schema(default = false)]
     queue: bool,
     /// The version of the worker's application, such as `v2`, for a policy's canary.
-    // Older nodes refuse a forwarded pull with this key too.
-    #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
 }
 

@@ -26,8 +26,7 @@ const NAMED_MAX: usize = 20;
 const OWN_SETTINGS: &str = "Kafka producers use their own settings";
 const NO_OUTCOMES: &str = "Kafka consumers report no failures; use `busbar push`";
 const NO_DUPLICATES: &str = "a broker can't duplicate a Kafka client's records";
-const LOW_LEVEL: &str = "it acts on Kafka clients from feature level 5 on";
-const OLD_MEMBERS: &str = "members older than 0.6 do not name their group when they read; upgrade them";
+const NO_GROUP: &str = "their subscriptions lack the metadata `busbar-group`";
 
 /// A section or one of its keys, and why it does not act.
 type Gap = (&'static str, &'static str);
@@ -178,13 +177,13 @@ fn gaps(
             let mut gaps = Vec::new();
             let selected_topics = only.topics(policy, &client, &kafka.topics);
             if !selected_topics.is_empty() {
-                gaps.extend(kafka_gaps(policy, kafka, &selected_topics, node.acts_on_kafka_clients));
+                gaps.extend(kafka_gaps(policy, kafka, &selected_topics));
             }
 
             // A canary acts on its whole group, whatever the selectors say. The default policy selects every client, so
             // only the filter decides here.
             if !only.topics(&Policy::default(), &client, &kafka.topics).is_empty() {
-                gaps.extend(canary_gaps(policy, kafka, node.acts_on_kafka_clients));
+                gaps.extend(canary_gaps(policy, kafka));
             }
             for gap in gaps {
                 found.entry(gap).or_default().insert(client.clone());
@@ -205,7 +204,7 @@ fn gaps(
                 topics.extend(policy.topics.iter().filter(|topic| pattern.covers(topic)).map(ToString::to_string));
             }
             if !only.topics(policy, &client, &topics).is_empty() {
-                found.entry(("rate_limit", OLD_MEMBERS)).or_default().insert(client);
+                found.entry(("rate_limit", NO_GROUP)).or_default().insert(client);
             }
         }
 
@@ -229,9 +228,8 @@ fn limits_groups(policy: &Policy) -> bool {
     policy.rate_limit.is_some() && !policy.groups.is_empty()
 }
 
-/// The sections that would act on Busbar's own client in these topics, but not on this Kafka client. `has_level` says
-/// whether the cluster's feature level lets brokers apply policies to Kafka clients.
-fn kafka_gaps(policy: &Policy, client: &ConnectedKafkaClient, topics: &[&str], has_level: bool) -> Vec<Gap> {
+/// The sections that would act on Busbar's own client in these topics, but not on this Kafka client.
+fn kafka_gaps(policy: &Policy, client: &ConnectedKafkaClient, topics: &[&str]) -> Vec<Gap> {
     let is_producer = client.group.is_empty();
     let mut gaps = Vec::new();
     if is_producer && policy.timeouts.is_some() {
@@ -263,12 +261,12 @@ fn kafka_gaps(policy: &Policy, client: &ConnectedKafkaClient, topics: &[&str], h
     }
 
     let target = if is_producer { FaultTarget::Publish } else { FaultTarget::Delivery };
-    gaps.extend(fault_gap(policy, client, target, has_level));
+    gaps.extend(fault_gap(policy, client, target));
     gaps
 }
 
 /// The first reason why a broker can't inject the policy's fault on `target` for this Kafka client, if there is one.
-fn fault_gap(policy: &Policy, client: &ConnectedKafkaClient, target: FaultTarget, has_level: bool) -> Option<Gap> {
+fn fault_gap(policy: &Policy, client: &ConnectedKafkaClient, target: FaultTarget) -> Option<Gap> {
     let fault = policy.fault.as_ref()?;
     if !fault.acts_on(policy, target) {
         return None;
@@ -278,8 +276,6 @@ fn fault_gap(policy: &Policy, client: &ConnectedKafkaClient, target: FaultTarget
         Some(("fault", "a Fetch names no group; select by `principals`"))
     } else if client.unacknowledged {
         Some(("fault", "a producer with acks=0 gets no response"))
-    } else if !has_level {
-        Some(("fault", LOW_LEVEL))
     } else if fault.duplicate_percent.is_some() {
         Some(("fault.duplicate_percent", NO_DUPLICATES))
     } else {
@@ -287,11 +283,10 @@ fn fault_gap(policy: &Policy, client: &ConnectedKafkaClient, target: FaultTarget
     }
 }
 
-fn canary_gaps(policy: &Policy, client: &ConnectedKafkaClient, has_level: bool) -> Vec<Gap> {
+fn canary_gaps(policy: &Policy, client: &ConnectedKafkaClient) -> Vec<Gap> {
     match policy.canary.as_ref().filter(|canary| canary.group == client.group) {
         None => Vec::new(),
         Some(_) if client.classic => vec![("canary", "it needs group.protocol=consumer")],
-        Some(_) if !has_level => vec![("canary", LOW_LEVEL)],
         Some(canary) => {
             let reason = "Kafka consumers report no failures; set `percent: 0` to roll back";
             let mut gaps = Vec::new();
@@ -312,7 +307,6 @@ mod tests {
 
     fn node() -> ops::ListPolicyClientsResponse {
         let mut node = ops::ListPolicyClientsResponse::default();
-        node.acts_on_kafka_clients = true;
         for (id, group) in [("writer", ""), ("writer", ""), ("hasty", ""), ("classic", "old"), ("member", "new")] {
             let mut client = ConnectedKafkaClient::default();
             client.client_id = id.into();
@@ -363,10 +357,9 @@ mod tests {
         ] {
             assert_eq!(unreached(fields, &node(), ClientFilter::default()), want, "{fields}");
         }
-        let mut old = node();
+
         let only = ClientFilter { group: Some("new"), ..ClientFilter::default() };
-        old.acts_on_kafka_clients = false;
         let fields = "'breaker': {}, 'canary': {'group': 'new', 'version': 'v', 'percent': 1}";
-        assert_eq!(unreached(fields, &old, only), "breaker member, canary member");
+        assert_eq!(unreached(fields, &node(), only), "breaker member");
     }
 }

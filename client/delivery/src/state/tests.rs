@@ -47,49 +47,24 @@ fn states() -> impl Strategy<Value = (Offset, State)> {
     })
 }
 
-/// Decodes a member's state by the rules of 0.4.0, and panics where that version would discard it.
-pub(crate) fn decode_as_0_4(offset: Offset, bytes: &[u8]) -> State {
-    let (&version, mut rest) = bytes.split_first().unwrap();
-    assert!((1..=3).contains(&version));
-    let from = &mut rest;
-    let mut state = State::fresh(offset.advance(get(from).unwrap()));
-    state.done = get_ranges(from, offset).unwrap();
-
-    let mut at = offset;
-    for _ in 0..get(from).unwrap() {
-        at = at.advance(get(from).unwrap());
-        let raw = get(from).unwrap();
-        let history = DeliveryHistory {
-            deliveries: u32::try_from(raw >> 1).unwrap(),
-            in_flight: raw & 1 == 1,
-            first_ms: i64::try_from(get(from).unwrap()).unwrap(),
-            wait: Duration::from_millis(get(from).unwrap()).min(WAIT_MAX),
-        };
-        if let Some(first) = state.history.insert(at, history) {
-            state.runs.insert(at, at.advance(first.first_ms.cast_unsigned()));
-        }
-    }
-
-    if version >= 3 {
-        state.delayed = get_delayed(from, offset).unwrap();
-    }
-    if version >= 2 {
-        state.seen = (0..get(from).unwrap()).map(|_| get_id(from).unwrap()).collect();
-    }
-    assert!(rest.is_empty());
-    state
-}
-
 #[test]
 fn the_bounds_marker_is_an_empty_run() {
     let offset = Offset::new(10);
     let state = State { retried_up_to: offset.advance(128), ..State::fresh(offset.advance(8192)) };
-    let bytes = [1, 0x80, 32, 0, 2, 0x80, 64, 1, 0, 0x80, 63, 0, 0, 0, 0];
+    let bytes = [1, 0x80, 64, 0, 2, 0x80, 64, 1, 0, 0x80, 63, 0, 0, 0, 0];
     assert_eq!(state.encode(offset)[..], bytes);
     assert_eq!(State::decode(offset, &bytes), Ok(state));
+}
 
-    let encoded_again = decode_as_0_4(offset, &bytes).encode(offset);
-    assert_eq!(State::decode(offset, &encoded_again), Ok(State::fresh(offset.advance(4096))));
+#[test]
+fn the_stored_markers_of_earlier_releases_are_read() {
+    let offset = Offset::new(10);
+    let with_capped_bound = [1, 0x80, 32, 0, 2, 0x80, 64, 1, 0, 0x80, 63, 0, 0, 0, 0];
+    let state = State { retried_up_to: offset.advance(128), ..State::fresh(offset.advance(8192)) };
+    assert_eq!(State::decode(offset, &with_capped_bound), Ok(state));
+
+    let with_cleared_marker = [1, 0x80, 32, 0, 2, 0x80, 64, 0, 0, 0, 0, 0, 0, 0];
+    assert_eq!(State::decode(offset, &with_cleared_marker), Ok(State::fresh(offset.advance(4096))));
 }
 
 #[test]
@@ -173,19 +148,6 @@ proptest! {
         prop_assert_eq!(State::decode(offset, &bytes), Ok(state));
     }
 
-    #[test]
-    fn version_0_4_decodes_everything_but_the_bounds((offset, state) in states()) {
-        let mut old = decode_as_0_4(offset, &state.encode(offset));
-        for (start, end) in std::mem::take(&mut old.runs) {
-            prop_assert_eq!(start, end);
-            old.history.remove(&start);
-        }
-        prop_assert!(old.delivered_up_to <= state.delivered_up_to);
-
-        old.delivered_up_to = state.delivered_up_to;
-        old.retried_up_to = state.retried_up_to;
-        prop_assert_eq!(old, state);
-    }
 
     #[test]
     fn any_bytes_are_decoded_or_refused(offset: u64, bytes in prop::collection::vec(any::<u8>(), 0..200)) {

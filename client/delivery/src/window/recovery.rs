@@ -83,7 +83,7 @@ impl Recovery {
         let suspects = state.done.missing_within(offset, suspects_end.max(offset));
         let batch_records = suspects.clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX).div_ceil(BATCHES) as usize;
 
-        // Members up to 0.4.0 commit their solo delivery, but no `retried_up_to`.
+        // The stored commits of releases up to 0.4.0 have the solo delivery, but no `retried_up_to`.
         let solo_end = state.solo_offset().map_or(Offset::ZERO, |solo| solo.advance(1));
         let candidates_end = if planted::isolates_after_one_crash() {
             // A deliberate bug for the simulator's self-test.

@@ -36,7 +36,7 @@ enum Phase {
     Stopped,
     /// No node has responded since the stream started, so the policies may be old.
     Loading,
-    /// A node has sent its policies, or is too old to have any.
+    /// A node has sent its policies.
     Loaded,
     /// A node has refused the client's credentials.
     Denied(Refusal),

@@ -25,8 +25,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 const FIRST_UPDATE_TIMEOUT: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 /// A stream that lasted this long was healthy. A node that is cut off ends its streams sooner.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
-/// How often a broker without policies is asked again. The broker may have been upgraded.
-const OLD_BROKER_DELAY: Duration = Duration::from_secs(1);
 /// How long refused credentials are not tried again, unless another producer or consumer starts.
 const DENIED_DELAY: Duration = Duration::from_secs(10);
 /// The topics that a report names.
@@ -56,11 +54,6 @@ pub(super) async fn run(cluster: &Cluster) {
                 }
             }
             match (status.code(), Refusal::from_status(&status)) {
-                // A cluster with an old node has no policies.
-                (Code::Unimplemented, _) => {
-                    store.phase.send_replace(Phase::Loaded);
-                    crate::time::sleep(OLD_BROKER_DELAY).await;
-                }
                 // A stream that ended when its token expired is opened again at once, with the next token.
                 (Code::Unauthenticated | Code::PermissionDenied, Some(refusal)) if first_update.is_none() => {
                     store.phase.send_replace(Phase::Denied(refusal));

@@ -84,7 +84,7 @@ fn server_name(address: &str) -> Result<ServerName<'static>, TlsError> {
     name.map_err(|_| TlsError::invalid_options(format!("{host:?} is not a host name that a certificate can have")))
 }
 
-/// A broker of release 0.1.0 closes a TLS connection without a response, but so does one that is stopping or full.
+/// A port without TLS may close the connection without a response, but so does a broker that is stopping or full.
 fn explain_closed(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {

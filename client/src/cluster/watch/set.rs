@@ -15,7 +15,7 @@ use busbar_proto::{
     ops::{WatchTopicsRequest, WatchTopicsResponse, topics_client::TopicsClient},
     v1,
 };
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Response, Status, Streaming};
@@ -30,7 +30,6 @@ use crate::{
         Call, Cluster, Repeat,
         channel::Channel,
         error::ClientError,
-        growth::if_implemented,
         policies::{self, ClientPolicies, PolicyStore},
         topic::TopicView,
         watch_state::WatchState,
@@ -67,7 +66,7 @@ impl TopicSet {
     /// that was created before the call, and the client has the cluster's policies.
     ///
     /// # Errors
-    /// The cluster is too old for patterns, or no broker responds.
+    /// No broker responds.
     pub(crate) async fn open(
         cluster: &Arc<Cluster>,
         selection: &TopicSelection,
@@ -132,16 +131,11 @@ impl TopicSet {
     }
 }
 
-fn too_old() -> Refusal {
-    let message = "this broker can't match topics by pattern, which needs feature level 13: upgrade all nodes first";
-    Refusal::new(Reason::FailedPrecondition, message)
-}
-
 impl SetState {
     async fn catch_up(&self, cluster: &Arc<Cluster>) -> Result<(), ClientError> {
         let call = Call { what: "match the topics", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-        let first = cluster.call(call, |channel| self.first_response(channel).map(if_implemented)).await?;
-        self.update(cluster, first.ok_or_else(too_old)?);
+        let first = cluster.call(call, |channel| self.first_response(channel)).await?;
+        self.update(cluster, first);
         Ok(())
     }
 

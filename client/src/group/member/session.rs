@@ -365,14 +365,11 @@ impl Session {
         None
     }
 
-    /// Records the coordinator's clock time, which older brokers do not send. Returns when the matching request was
-    /// sent.
+    /// Records the coordinator's clock time. Returns when the matching request was sent.
     fn record_response(&self, stream: &mut Stream, time_ms: i64) -> Instant {
         let sent_at = stream.in_flight.pop_front().unwrap_or(stream.received_at);
-        if time_ms > 0 {
-            self.member.cluster.observe_broker_time(time_ms, stream.received_at.saturating_duration_since(sent_at));
-            self.member.inbox.wake();
-        }
+        self.member.cluster.observe_broker_time(time_ms, stream.received_at.saturating_duration_since(sent_at));
+        self.member.inbox.wake();
         sent_at
     }
 

@@ -78,8 +78,8 @@ pub(in crate::group) async fn join(
         *worker.listed.lock() = starting;
     }
 
-    // The heartbeat fails if the group has members and is no queue. It comes first, so that such a group's settings
-    // stay unchanged.
+    // The heartbeat fails if the group has members and is no queue. It comes first, so that such a group gets no
+    // dead-letter topics.
     let interval = worker.heartbeat().await?;
     let names: Vec<&str> = member.options.topics.iter().map(String::as_str).collect();
     if wants_dead_letters && let Err(error) = worker.queue.use_default_dead_letters(&names).await {

@@ -8,13 +8,13 @@ use std::{
 
 use busbar_proto::{
     headers,
-    ops::{ReportOutcomesRequest, ReportProgressResponse, canaries_client::CanariesClient},
+    ops::{ReportOutcomesRequest, ReportProgressResponse},
 };
 use tokio::time::Instant;
-use tonic::{Code, Request, Response};
+use tonic::Request;
 
 use crate::{
-    cluster::{Call, Repeat},
+    cluster::{Call, Repeat, rpc::Rpc as _},
     group::{member::Member, stats::GroupStats},
 };
 
@@ -137,18 +137,5 @@ async fn send(member: &Member, mut request: ReportOutcomesRequest) -> Option<Rep
         membership.coordinator.clone()?
     };
 
-    let request = &request;
-    let send = |channel| async move {
-        let mut client = CanariesClient::new(channel);
-        match client.report_progress(request.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented => {}
-            response => return response,
-        }
-        // Release 0.2.0 has only this call, and 0.1.0 has no canaries.
-        match client.report_outcomes(request.clone()).await {
-            Err(status) if status.code() != Code::Unimplemented => Err(status),
-            _ => Ok(Response::new(ReportProgressResponse::default())),
-        }
-    };
-    member.cluster.call_at(REPORT, &coordinator, send).await.ok()
+    member.cluster.call_at(REPORT, &coordinator, |channel| request.send(channel)).await.ok()
 }

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
-    Offset,
+    Offset, Reason, Refusal,
     backoff::Backoff,
     ops::{
         InspectionAnswer, InspectionQuestion, Obstacle, PollInspectionsRequest, RecordInspection, RecordStage,
@@ -12,7 +12,7 @@ use busbar_proto::{
     },
     policy::RateLimit,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::{
     cluster::address::Address,
@@ -22,6 +22,13 @@ use crate::{
 /// Longer than the coordinator keeps a call without questions.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+
+/// Whether polling again is useless. The session finds out about a denial by itself, and the in-memory broker does not
+/// support the call. A refusal with another error code, such as for an expired token, may pass.
+fn is_permanent(status: &Status) -> bool {
+    let is_unsupported = |it: Refusal| it.reason == Reason::FailedPrecondition && it.error_code().is_none();
+    status.code() == Code::PermissionDenied || Refusal::from_status(status).is_some_and(is_unsupported)
+}
 
 pub(in crate::group) struct Inspector {
     member: Arc<Member>,
@@ -76,10 +83,7 @@ impl Inspector {
         let (channel, _permit) = self.member.cluster.pool.metadata_stream(address).map_err(|_| Retry::Later)?;
         match crate::time::timeout(POLL_TIMEOUT, DeliveriesClient::new(channel).poll_inspections(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().questions),
-            // An older broker. The session finds out about a denial by itself.
-            Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                Err(Retry::Never)
-            }
+            Ok(Err(status)) if is_permanent(&status) => Err(Retry::Never),
             Ok(Err(_)) | Err(_) => Err(Retry::Later),
         }
     }

@@ -15,12 +15,11 @@ use busbar_proto::{
     ops::{PrepareReplayRequest, PrepareReplayResponse},
     replay_topic::ReplayTopic,
 };
-use futures::FutureExt as _;
 
 use super::{DeadLetterError, DeadLetterMetadata, ReplayReport, target::Target};
 use crate::{
     admin::Admin,
-    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc as _, staleness::Staleness},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _, staleness::Staleness},
     error::ClientError,
 };
 
@@ -181,7 +180,7 @@ impl Audience {
                 "has no running member"
             } else if !self.is_dry_run && is_undecided(&status) {
                 "has members that have not asked for replays yet (HTTP workers ask at their next pull, and Kafka share \
-                 consumers never do; others need Busbar's client 0.6.0, and no denial of the topic)"
+                 consumers never do; others must not be denied the topic)"
             } else {
                 continue;
             };
@@ -204,7 +203,5 @@ async fn ask_coordinator(
     request.dry_run = is_dry_run;
 
     let call = Call { what: "prepare the replay", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let response = cluster.call(call, |channel| request.send(channel).map(if_implemented)).await?;
-    let too_old = || Refusal::new(Reason::FailedPrecondition, "a replay to one group needs Busbar 0.6.0 on all nodes");
-    Ok(response.ok_or_else(too_old)?)
+    cluster.call(call, |channel| request.send(channel)).await
 }

@@ -4,18 +4,14 @@
 
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, ops};
-use futures::{TryFutureExt as _, future::BoxFuture};
+use futures::future::BoxFuture;
 
 use super::{
     DeadLetterError, DeadLetterFilter, DeadLetters,
     journal::History,
     replay::{ENTRY_RECORDS_MAX, Replay},
 };
-use crate::{
-    admin::placement::{change, explain_old_broker},
-    cluster::rpc::Rpc as _,
-    error::ClientError,
-};
+use crate::{admin::placement::change, cluster::rpc::Rpc as _, error::ClientError};
 
 /// The result of [`DeadLetters::discard`].
 ///
@@ -40,7 +36,7 @@ impl DeadLetters {
     /// A discard writes the same journal as [`Self::replay`], so the newer of two concurrent calls fences the older.
     ///
     /// # Errors
-    /// [`DeadLetterError::Unfinished`] if a replay must be finished first. A broker before 0.5.0 refuses the call.
+    /// [`DeadLetterError::Unfinished`] if a replay must be finished first.
     /// After any other error, some dead letters may be discarded already, and a second call discards the rest.
     pub async fn discard(&self, filter: DeadLetterFilter) -> Result<DiscardReport, DeadLetterError> {
         discard(self, filter).await
@@ -129,8 +125,7 @@ async fn announce(dead: &DeadLetters, letters: u64) -> Result<(), ClientError> {
     request.letters = letters;
 
     let call = change("discard dead letters");
-    let explain = move |status| explain_old_broker(call, status);
-    dead.cluster.call(call, |channel| request.send(channel).map_err(explain)).await?;
+    dead.cluster.call(call, |channel| request.send(channel)).await?;
     Ok(())
 }
 

@@ -16,11 +16,10 @@
 //! ```
 //! The first field is the id of the dead-letter topic, so entries for a deleted topic do not apply to a new one with
 //! the same name. The header `busbar-dlq-partitions` holds the partition count of the target topic that the entry is
-//! published with. The first release neither writes nor reads it. The header `busbar-dlq-corrected` says that the record
-//! gets another value, which the journal does not hold.
+//! published with. A stored entry of 0.1.0 lacks it. The header `busbar-dlq-corrected` says that the record gets
+//! another value, which the journal does not hold.
 //!
-//! An entry with the target `(discarded)` gives up its dead letters, and publishes nothing. Releases before 0.5.0 read
-//! such an entry as a replay, so they leave the dead letters alone too.
+//! An entry with the target `(discarded)` gives up its dead letters, and publishes nothing.
 //!
 //! After a restore, an entry with an earlier id applies to the dead letters that the restore has brought back. The
 //! journal may have reached the bucket before the replayed records did. So the record that closes an entry has the

@@ -108,7 +108,7 @@ impl DeadLetters {
     /// another record of its key. If it fails again, it gets a new dead letter.
     ///
     /// The records travel through the *replay topic* `<topic>.for-group.<group>.replay`, which the first replay
-    /// creates. That takes the right to publish to the original topic, and feature level 13. Each dead letter is
+    /// creates. That takes the right to publish to the original topic. Each dead letter is
     /// replayed once and is compared with its original, as in [`Self::replay`]. If a replay with a corrected value is
     /// interrupted before the record is stored, the dead letter is pending again.
     ///
@@ -299,8 +299,8 @@ impl<'a> Replay<'a> {
             is_corrected: false,
         });
 
-        // Without the marker, a release before 0.5.0 would take the entry for an interrupted replay, and fail. The two
-        // records share a batch, so that no crash can separate them.
+        // A discard publishes nothing, so the entry is closed at once. The two records share a batch, so that no crash
+        // can separate them.
         let records = [&entry, &Entry::End].map(|entry| Record::new(entry.to_string()).partition(0));
         let delivered = self.journal.deliver(&records).await;
         delivered.map(drop).map_err(|(_, error)| self.journal_error(&entry, error))

@@ -59,7 +59,7 @@ impl<'a> RestoredTargets<'a> {
     }
 }
 
-/// `None` for a record from a release before 0.5.0.
+/// `None` without the header, which the stored journals of releases before 0.5.0 lack.
 fn stored_ends(record: &ConsumedRecord) -> Option<Positions> {
     let header = record.header(STORED_HEADER)?;
     let (topic, offsets) = std::str::from_utf8(header).ok()?.split_once(' ')?;

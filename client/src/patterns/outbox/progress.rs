@@ -8,7 +8,7 @@
 //! - A partition is asked for its last stored row before the relay sends it a row, and gets only later rows.
 //! - A row counts as stored only if its record is found in the log.
 //! - All rows that are stored and not done were sent with one partition count, which each record carries. A relay
-//!   switches to a higher count only when they are done. Records of the first release carry none, so every count that
+//!   switches to a higher count only when they are done. Stored records of 0.1.0 carry none, so every count that
 //!   the topic has had is tried.
 
 use std::{

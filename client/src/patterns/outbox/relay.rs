@@ -199,7 +199,7 @@ impl<S: OutboxStore> Relay<S> {
             if self.shared.done_up_to.load(Ordering::Relaxed) > done_before {
                 takebacks = 0;
             }
-            // Without a claim, which old brokers may refuse, this relay can't tell whether it started last.
+            // Without a claim, this relay can't tell whether it started last.
             let Some(claim) = &self.claim else { return ended };
             if takebacks == TAKEBACKS_MAX || !claim.is_newest(&self.cluster).await {
                 // An application that runs a fenced relay again wants that relay to take over.

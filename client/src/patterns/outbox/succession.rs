@@ -22,8 +22,7 @@ pub(super) struct StartClaim {
 }
 
 impl StartClaim {
-    /// Waits for unavailable brokers. A refusal is only logged, because the ACLs of brokers up to 0.4.0 don't imply the
-    /// name, and rows are stored once without the claim too.
+    /// Waits for unavailable brokers. A refusal is only logged, because rows are stored once without the claim too.
     pub(super) fn acquire<'a>(cluster: &'a Cluster, relay: &'a str) -> BoxFuture<'a, Option<Self>> {
         Box::pin(async move {
             let instance = Named::new(format!("{relay}."), cluster.env.random());

@@ -3,7 +3,7 @@
 //! A shadow follower copies records from a source topic to a target topic, and writes checkpoints of its positions in
 //! both to a journal topic. A restore from the bucket gives a topic a new id and may lose the newest records.
 //!
-//! The journal is compacted, so every record repeats the baselines. They are headers, which older releases ignore.
+//! The journal is compacted, so every record repeats the baselines. They are headers.
 
 use super::checkpoint::Checkpoint;
 use crate::{TopicLineage, consumer::ConsumedRecord, patterns::positions::Positions, record::Record};
@@ -25,7 +25,8 @@ impl Baselines {
         Self { first, latest: None }
     }
 
-    /// Reads the journal record that holds `saved`. A follower before 0.5.0 counts as having started at offset 0.
+    /// Reads the journal record that holds `saved`. The stored journals of releases before 0.5.0 have no baselines,
+    /// and count as having started at offset 0.
     pub(super) fn read(record: &ConsumedRecord, saved: &Checkpoint) -> Self {
         let header = |name| record.header(name).and_then(|value| Checkpoint::parse(value));
         let first = header(FIRST_HEADER).unwrap_or_else(|| Checkpoint {

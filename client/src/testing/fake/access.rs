@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
-use busbar_proto::{ErrorCode, Reason, Refusal};
+use busbar_proto::{ErrorCode, Reason, Refusal, headers, ops};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tonic::{
@@ -14,20 +14,9 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-use super::Shared;
+use super::{Shared, service::Service};
 
 const STREAMS: [&str; 5] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchTopics"];
-/// The calls that a client makes unasked, and does without if they are `UNIMPLEMENTED`.
-const OPTIONAL: [&str; 8] = [
-    "GetAccessProfile",
-    "ListPartitionSets",
-    "ListRacks",
-    "PollInspections",
-    "ReportFailures",
-    "ReportOutcomes",
-    "ReportProgress",
-    "WatchPolicies",
-];
 
 /// What the nodes require of a call. By default, nothing.
 #[derive(Default)]
@@ -38,7 +27,7 @@ pub(crate) struct Access {
     pub(crate) without_rights: Option<&'static str>,
     /// The RPC that nobody may call.
     pub(crate) denied: Option<&'static str>,
-    /// The RPC that the nodes lack, as those of an old release do.
+    /// The RPC that the nodes lack, as if they were older than the client.
     pub(crate) too_new: Option<&'static str>,
     /// How often each RPC was called.
     pub(crate) calls: BTreeMap<String, usize>,
@@ -61,6 +50,7 @@ pub(super) fn unsupported(what: &str) -> Refusal {
 
 /// Serves one call, unless its token or rights are refused.
 pub(super) fn check(
+    node: u64,
     shared: Arc<Shared>,
     routes: Routes,
     request: Request<Body>,
@@ -76,13 +66,15 @@ pub(super) fn check(
         }
 
         if shared.state.lock().access.too_new == Some(&rpc) {
-            return Ok(Status::unimplemented("scripted").into_http());
+            let mut response = Status::unimplemented("scripted").into_http();
+            response.headers_mut().insert(headers::NODE_ID, node.into());
+            return Ok(response);
         }
 
         let response = routes.oneshot(request).await?;
-        // The client would take `UNIMPLEMENTED` for an old broker, and advise an upgrade or return an empty result.
+        // `UNIMPLEMENTED` would make the client advise an upgrade, or take the fake for no broker.
         let is_missing = Status::from_header_map(response.headers()).is_some_and(|it| it.code() == Code::Unimplemented);
-        if is_missing && !OPTIONAL.contains(&rpc.as_str()) {
+        if is_missing {
             return Ok(unsupported(&format!("the call {rpc}")).to_status().into_http());
         }
 
@@ -95,6 +87,17 @@ pub(super) fn check(
         let revoked = async move { shared.until(|state| state.access.refusal(&rpc, token.as_deref())).await };
         Ok(response.map(|body| end_when_revoked(body, revoked.boxed())))
     })
+}
+
+#[tonic::async_trait]
+impl ops::acls_server::Acls for Service {
+    /// The fake enforces no rules.
+    async fn get_access_profile(
+        &self,
+        _: tonic::Request<ops::GetAccessProfileRequest>,
+    ) -> Result<tonic::Response<ops::GetAccessProfileResponse>, Status> {
+        Ok(tonic::Response::new(ops::GetAccessProfileResponse::default()))
+    }
 }
 
 /// Cuts a stream off once `revoked` completes, and sends the refusal in the stream's trailers.

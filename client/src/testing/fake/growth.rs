@@ -27,7 +27,7 @@ impl Topics for Service {
             set.partitions.clone_from(partitions);
             response.sets.push(set);
         }
-        if response.sets.is_empty() { Err(Status::unimplemented("an old broker")) } else { Ok(Response::new(response)) }
+        Ok(Response::new(response))
     }
 
     async fn get_partition_counts(

@@ -10,8 +10,9 @@ use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 use busbar_proto::{
     limits,
     ops::{
-        group_offsets_server::GroupOffsetsServer, placement_server::PlacementServer, policies_server::PoliciesServer,
-        queues_server::QueuesServer, topics_server::TopicsServer, transactions_server::TransactionsServer,
+        acls_server::AclsServer, canaries_server::CanariesServer, group_offsets_server::GroupOffsetsServer,
+        placement_server::PlacementServer, policies_server::PoliciesServer, queues_server::QueuesServer,
+        topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
@@ -72,7 +73,7 @@ impl Node {
         let serve = windows
             .layer(tower::layer::layer_fn(move |routes: tonic::service::Routes| {
                 let shared = checked.clone();
-                tower::service_fn(move |request| super::access::check(shared.clone(), routes.clone(), request))
+                tower::service_fn(move |request| super::access::check(id, shared.clone(), routes.clone(), request))
             }))
             .add_service(broker)
             .add_service(TopicsServer::new(service.clone()))
@@ -81,6 +82,8 @@ impl Node {
             .add_service(QueuesServer::new(service.clone()))
             .add_service(PlacementServer::new(service.clone()))
             .add_service(GroupOffsetsServer::new(service.clone()))
+            .add_service(AclsServer::new(service.clone()))
+            .add_service(CanariesServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
         let (server, accepted) = mpsc::channel(BACKLOG);

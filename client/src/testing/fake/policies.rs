@@ -101,3 +101,14 @@ async fn serve(
         }
     }
 }
+
+#[tonic::async_trait]
+impl ops::canaries_server::Canaries for Service {
+    /// No member is a canary.
+    async fn report_progress(
+        &self,
+        _: Request<ops::ReportOutcomesRequest>,
+    ) -> Result<Response<ops::ReportProgressResponse>, Status> {
+        Ok(Response::new(ops::ReportProgressResponse::default()))
+    }
+}

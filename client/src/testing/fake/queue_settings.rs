@@ -79,10 +79,6 @@ impl QueueSettings {
         Ok(())
     }
 
-    pub(super) fn use_default_dead_letters(&mut self) {
-        self.0.entry(DEAD_LETTER_TOPIC.to_owned()).or_insert_with(|| DEFAULT_DEAD_LETTER_TOPIC.to_owned());
-    }
-
     /// `None` if the records of `topic` are dropped when they are given up.
     pub(super) fn dead_letter_topic(&self, topic: &str) -> Option<String> {
         let setting = self.0.get(DEAD_LETTER_TOPIC).map_or(DEFAULT_DEAD_LETTER_TOPIC, String::as_str);

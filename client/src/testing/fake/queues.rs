@@ -421,11 +421,7 @@ impl Queues for Service {
         let request = request.into_inner();
         self.shared.edit(|state| {
             let queue = state.queue(&request.group);
-            if request.default_dead_letters_for.is_empty() {
-                queue.settings.change(request.settings)?;
-            } else {
-                queue.settings.use_default_dead_letters();
-            }
+            queue.settings.change(request.settings)?;
 
             let rules = queue.settings.rules();
             queue.partitions.values_mut().for_each(|leases| leases.rules = rules);

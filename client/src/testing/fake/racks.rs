@@ -1,4 +1,4 @@
-//! The racks of the nodes. Without any, the fake responds like a broker that lacks the call.
+//! The racks of the nodes.
 
 use busbar_proto::ops::{ListRacksRequest, ListRacksResponse, NodeRack, placement_server::Placement};
 use tonic::{Request, Response, Status};
@@ -15,11 +15,6 @@ impl Placement for Service {
             listed.rack = (*rack).to_owned();
             response.racks.push(listed);
         }
-
-        if response.racks.is_empty() {
-            Err(Status::unimplemented("an old broker"))
-        } else {
-            Ok(Response::new(response))
-        }
+        Ok(Response::new(response))
     }
 }

@@ -9,7 +9,7 @@ use busbar_proto::{
 use futures::Stream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::{NAME, Shared, State, publish, state::unknown_topic, subscribe};
 
@@ -57,9 +57,7 @@ impl Broker for Service {
     ) -> Result<Response<Self::PublishStream>, Status> {
         let (responses, stream) = mpsc::channel(1024);
         tokio::spawn(publish::serve(self.node, self.shared.clone(), request.into_inner(), responses));
-        let mut response = Response::<Self::PublishStream>::new(Box::pin(ReceiverStream::new(stream)));
-        response.metadata_mut().insert(busbar_proto::headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));
-        Ok(response)
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn subscribe(

@@ -24,7 +24,7 @@ export function createCounter(signal) {
     const names = flow.topics.map(({ name }) => name).filter((name) => name.endsWith(".dlq") || chosen.has(name));
     // A replay or a discard makes the topic's journal grow, whose name begins with the topic's.
     const related = flow.topics.filter((topic) => names.some((name) => topic.name.startsWith(name)));
-    const sizes = JSON.stringify(related.map(({ name, size }) => `${name} ${size?.local_bytes}`).sort());
+    const sizes = JSON.stringify(related.map(({ name, size }) => `${name} ${size.local_bytes}`).sort());
 
     const isOutdated = sizes !== counted.sizes || poll?.error !== undefined;
     if (isOutdated && performance.now() - counted.at >= RECOUNT_AFTER_MS) {

@@ -28,7 +28,7 @@ const COLUMNS = [
     title: "Size",
     kind: "number",
     cell: (row) => sizeText(row.traffic),
-    sortBy: (row) => Number(row.traffic?.size?.local_bytes ?? 0),
+    sortBy: (row) => Number(row.traffic?.size.local_bytes ?? 0),
   },
   { title: "Retention", cell: (row) => muted(retention(row)) },
   rateColumn("Published", "records_per_second"),

@@ -10,7 +10,7 @@ import { isHeldBack } from "../traffic.js";
 
 /** Of one copy. It is a lower bound while a leader has not reported. @param {FlowTopic | undefined} topic */
 export function sizeText(topic) {
-  if (!topic?.size?.partitions) return UNKNOWN;
+  if (!topic?.size.partitions) return UNKNOWN;
   return `${topic.size.partitions < topic.partitions ? "≥ " : ""}${bytes(topic.size.local_bytes)}`;
 }
 

@@ -1,7 +1,6 @@
-//! Tests of takeovers after crashes, also from and by a member of version 0.4.0.
+//! Tests of takeovers after crashes.
 
 use super::*;
-use crate::state::tests::decode_as_0_4;
 
 const RECORDS: u64 = 1000;
 
@@ -45,19 +44,6 @@ fn run(owner: &mut Fixture, log_end: u64, crash_at: u64) -> Life {
 
 fn with_suspects(count: u64) -> Fixture {
     Fixture::new(policy(), 0, State { delivered_up_to: Offset::new(count), ..State::default() })
-}
-
-/// A successor that reads the commit as 0.4.0 does, and isolates all that may have been delivered.
-fn successor_of_0_4(snapshot: &Snapshot) -> Fixture {
-    let state = decode_as_0_4(snapshot.offset, &snapshot.state);
-    Fixture::new(policy(), snapshot.offset.get(), State { retried_up_to: state.delivered_up_to, ..state })
-}
-
-/// The commit without the marker, which 0.4.0 does not write.
-fn as_written_by_0_4(mut snapshot: Snapshot) -> Snapshot {
-    let state = State::decode(snapshot.offset, &snapshot.state).expect("the state decodes");
-    snapshot.state = State { retried_up_to: Offset::ZERO, ..state }.encode(snapshot.offset);
-    snapshot
 }
 
 #[test]
@@ -132,31 +118,11 @@ fn a_poison_record_is_given_up_after_two_more_crashes_than_deliveries() {
 }
 
 #[test]
-fn a_poison_record_is_given_up_in_every_order_of_old_and_new_owners() {
-    const POISON: u64 = 70;
-    for old_owners in 0..64 {
-        let first = Fixture::fresh(policy());
-        let mut commit = Fixture::fresh(policy()).window.last_snapshot(first.clock.now);
-        let mut dead_letters = Vec::new();
-        // Five owners may crash.
-        for number in 0..6 {
-            let is_old = old_owners & (1 << number) != 0;
-            let mut owner = if is_old { successor_of_0_4(&commit) } else { first.next_owner(&commit) };
-            let life = run(&mut owner, 100, POISON);
-            dead_letters.extend(life.dead_letters);
-            commit = if is_old { as_written_by_0_4(life.last_commit) } else { life.last_commit };
-        }
-        assert_eq!(dead_letters, [POISON], "{old_owners:06b}");
-    }
-}
+fn a_stored_solo_delivery_without_a_marker_is_still_isolated() {
+    let history = [(Offset::ZERO, DeliveryHistory { deliveries: 1, in_flight: true, ..DeliveryHistory::NONE })].into();
+    let mut owner = Fixture::new(policy(), 0, State { delivered_up_to: Offset::new(64), history, ..State::default() });
 
-#[test]
-fn an_old_successor_of_a_fast_member_isolates_no_more_than_its_own_lookahead() {
-    let crashed = run(&mut Fixture::fresh(policy()), 40_000, 30_000).last_commit;
-    let state = State::decode(crashed.offset, &crashed.state).expect("the state decodes");
-    assert_eq!(state.delivered_up_to.distance_from(crashed.offset), LOOKAHEAD_MAX);
-
-    assert_eq!(run(&mut successor_of_0_4(&crashed), 60_000, u64::MAX).solo, 4096);
+    assert_eq!(run(&mut owner, 64, u64::MAX).solo, 1);
 }
 
 /// An owner for which records 0 and 1 are poison candidates, and 0 has crashed its owner in this many deliveries.
