@@ -24,6 +24,8 @@ pub mod batch;
 pub mod codec;
 pub mod compaction;
 #[doc(hidden)]
+pub mod derived;
+#[doc(hidden)]
 pub mod duration;
 mod elements;
 pub mod error;
@@ -39,14 +41,14 @@ pub mod offset;
 pub mod pattern;
 pub mod policy;
 #[doc(hidden)]
-pub mod replay_topic;
-#[doc(hidden)]
 pub mod size;
 #[cfg(test)]
 mod testing;
 #[doc(hidden)]
 pub mod text;
 pub mod throttle_notice;
+#[doc(hidden)]
+pub mod time;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;

@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{NamePattern, Reason, Refusal, TopicName, limits, replay_topic::ReplayTopic};
-
-/// The length of the tag in the name of a principal's reply topic.
-const REPLY_TAG_BYTES: usize = 32;
+use crate::{NamePattern, Reason, Refusal, TopicName, derived, limits};
 
 /// A list of topic names (`orders`), patterns (`orders.*`) and exclusions from the patterns (`!orders.test`).
 ///
@@ -101,16 +98,8 @@ impl TopicSelection {
 
     /// Whether any pattern can match this name.
     pub fn can_match(name: &str) -> bool {
-        !is_derived(name)
+        !derived::looks_derived(name)
     }
-}
-
-/// Whether a name is that of a default dead-letter topic, of its journal, of a replay topic, or of a default reply topic.
-fn is_derived(name: &str) -> bool {
-    let is_tag = |tag: &str| tag.len() == REPLY_TAG_BYTES && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
-    [".dlq", ".dlq.replays", ".replies"].iter().any(|suffix| name.ends_with(suffix))
-        || name.rsplit_once(".replies.").is_some_and(|(_, tag)| is_tag(tag))
-        || ReplayTopic::of(name).is_some()
 }
 
 /// Refuses a pattern that no topic can match, such as a regular expression. Its reader would wait for ever.

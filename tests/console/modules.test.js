@@ -167,7 +167,7 @@ test("topics that are each other's dead-letter topics both stay on the map", () 
 });
 
 test("a queue's defaults are the broker's", () => {
-  const source = readFileSync(new URL("../../broker/core/src/queue/settings.rs", import.meta.url), "utf8");
+  const source = readFileSync(new URL("../../client/delivery/src/queue_settings.rs", import.meta.url), "utf8");
   const constant = (name) => new RegExp(`const ${name}: &str = "(.*)"`).exec(source)[1];
   // An entry of `KEYS` is key(NAME, kind, default, "doc").
   const keys = [...source.matchAll(/\bkey\(\s*([A-Z_]+),.*?,\s*(?:"(\w+)"|(DEFAULT_\w+)),/gs)];

@@ -6,12 +6,11 @@ use std::{
     io::Read as _,
     path::{Path, PathBuf},
     process::ExitCode,
-    time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, DeadLetterFilter, DeadLetterRecord, GroupReplay};
-use busbar_proto::{GroupName, TopicName, limits::LARGE_BATCH_BYTES_MAX};
+use busbar_proto::{GroupName, TopicName, limits::LARGE_BATCH_BYTES_MAX, time::exact_time_text};
 use busbar_views::{
     dead_letters::{self, DeadLetterTopic, Discard, Metadata, Recipient, Replay, ReplayTarget},
     record::RecordView,
@@ -24,9 +23,6 @@ use crate::{
     record::{line_of, line_with_notice},
     server::ServerArgs,
 };
-
-/// The last second that can be formatted as a date.
-const YEAR_9999_ENDS_SECS: u64 = 253_402_300_799;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -265,8 +261,8 @@ fn list_text(all: &Topics) -> String {
                 group.topic.clone(),
                 group.letters.to_string(),
                 group.replayed.to_string(),
-                time_text(group.oldest),
-                time_text(group.newest),
+                exact_time_text(group.oldest),
+                exact_time_text(group.newest),
                 group.discarded.to_string(),
             ]);
         }
@@ -318,7 +314,7 @@ impl<'a> DeadLetterView<'a> {
         let mut add_field = |what: &str, value: String| text.push_str(&format!("\n  {what}: {value}"));
         for (what, time) in [("first delivered", first), ("last failed", last)] {
             if let Some(time) = time {
-                add_field(what, time_text(time));
+                add_field(what, exact_time_text(time));
             }
         }
         if let Some(key) = self.record.key {
@@ -442,13 +438,6 @@ fn replayed_text(done: &Replay) -> String {
     text
 }
 
-pub(crate) fn time_text(time_ms: i64) -> String {
-    let since = Duration::from_millis(u64::try_from(time_ms).unwrap_or(0));
-    // The format has only four digits for the year.
-    let time = UNIX_EPOCH.checked_add(since).filter(|_| since.as_secs() <= YEAR_9999_ENDS_SECS);
-    time.map_or_else(|| time_ms.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -486,12 +475,5 @@ mod tests {
         let json = serde_json::to_value(DeadLetterView::new(record, metadata)).unwrap();
         assert_eq!(json["metadata"]["group"], "billing");
         assert_eq!(json["metadata"], json["story"]);
-    }
-
-    #[test]
-    fn times_are_dates_within_the_formats_range() {
-        assert_eq!(time_text(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(time_text(i64::MAX), i64::MAX.to_string());
-        assert_eq!(time_text(-5), "1970-01-01T00:00:00.000Z");
     }
 }

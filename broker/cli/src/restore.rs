@@ -5,11 +5,13 @@ use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use busbar_client::{Admin, ClientError, Staleness};
-use busbar_proto::ops::{self, restored_topic::Status};
+use busbar_proto::{
+    ops::{self, restored_topic::Status},
+    time::exact_time_text,
+};
 use serde::Serialize;
 
 use crate::{
-    dlq::time_text,
     output::{self, Format, OutputArgs, Table, count, printable},
     progress::Progress,
     server::ServerArgs,
@@ -299,7 +301,7 @@ impl Report {
         note("retention by age pauses for a day from the restore", |topic| topic.expires_from_ms.is_some());
         note("keep the source until `busbar topic describe` no longer says that it is read", |it| it.reads_source);
 
-        lines.push(match self.complete_until_ms.map(time_text) {
+        lines.push(match self.complete_until_ms.map(exact_time_text) {
             Some(time) => format!("the topics with remote storage have every record acknowledged before {time}"),
             None => "no time is known before which the topics have every acknowledged record".to_owned(),
         });

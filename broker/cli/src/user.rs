@@ -1,11 +1,9 @@
 //! `busbar user create | list | rotate | delete`, and `busbar whoami`.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{process::ExitCode, time::Duration};
 
 use busbar_client::{IssuedToken, Users};
+use busbar_proto::time::time_text;
 use busbar_views::access::{DeletedUser, User, UserToken};
 use clap::Subcommand;
 use serde::Serialize;
@@ -160,11 +158,4 @@ async fn list(common: &CommonArgs) -> anyhow::Result<()> {
         }
         table.to_string()
     })?)
-}
-
-fn time_text(unix_ms: i64) -> String {
-    /// The end of the year 9999, the last time that RFC 3339 can express.
-    const LAST_MS: i64 = 253_402_300_799_000;
-    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.clamp(0, LAST_MS).unsigned_abs());
-    humantime::format_rfc3339_seconds(time).to_string()
 }

@@ -3,8 +3,8 @@
 use std::{fmt::Write, process::ExitCode, time::Duration};
 
 use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport, ops};
-use busbar_proto::{GroupName, TopicName};
-use busbar_views::{policies::time_text, why::RecordState};
+use busbar_proto::{GroupName, TopicName, time::time_text};
+use busbar_views::why::RecordState;
 
 use crate::{
     output::{OutputArgs, printable},

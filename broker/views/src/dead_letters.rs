@@ -6,12 +6,13 @@ use busbar_client::{
     Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, GroupReplay, LossWarning,
     Permission, ReplayReport, Staleness,
 };
-use busbar_proto::{limits::GROUP_NAME_BYTES_MAX, replay_topic::ReplayTopic};
+use busbar_proto::{
+    derived::{ReplayTopic, origin_of_dead_letters},
+    limits::GROUP_NAME_BYTES_MAX,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// The suffix of a dead-letter topic's default name.
-const SUFFIX: &str = ".dlq";
 /// A publisher of dead letters chooses the names in them, so their number and their length are bounded.
 const SOURCES_MAX: usize = 1_000;
 
@@ -23,7 +24,7 @@ pub async fn readable_topics(client: &Client) -> Result<Vec<String>, ClientError
     let admin = client.admin();
     let mut names = Vec::new();
     let mut topics = admin.list_topics().await?;
-    topics.retain(|topic| topic.name.ends_with(SUFFIX));
+    topics.retain(|topic| origin_of_dead_letters(&topic.name).is_some());
 
     for topic in topics {
         // The caller may see a topic that it may not read. The listing has brought the node up to date.

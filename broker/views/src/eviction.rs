@@ -3,11 +3,11 @@
 use std::{fmt, time::Duration};
 
 use busbar_client::{Admin, ClientError};
-use busbar_proto::ops;
+use busbar_proto::{ops, time::time_text};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::{policies::time_text, some_unless_empty};
+use crate::some_unless_empty;
 
 /// Who is kept out of a group: each process of a name, or one process.
 #[derive(Debug, Serialize, ToSchema)]

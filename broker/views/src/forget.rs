@@ -1,7 +1,7 @@
 //! The result of deleting a group's offsets in one topic.
 
 use busbar_client::{Admin, ClientError, GroupProgress};
-use busbar_proto::{ops::ForgetTopicRequest, replay_topic::ReplayTopic};
+use busbar_proto::{derived::ReplayTopic, ops::ForgetTopicRequest};
 use serde::Serialize;
 use utoipa::ToSchema;
 

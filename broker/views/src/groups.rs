@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_client::{Admin, ClientError, GroupProgress, RemovedRecords};
-use busbar_proto::{ops, replay_topic::ReplayTopic, v1};
+use busbar_proto::{derived::ReplayTopic, ops, v1};
 use serde::Serialize;
 use utoipa::ToSchema;
 

@@ -8,11 +8,9 @@ use std::{
 };
 
 use busbar_client::{Admin, ClientError};
-use busbar_proto::{Reason, ops};
+use busbar_proto::{Reason, ops, time::time_text};
 use serde::Serialize;
 use utoipa::ToSchema;
-
-use crate::policies::time_text;
 
 /// A new pause takes up to a second to reach a member, so the members are asked several times.
 const CONFIRM_RETRIES: u32 = 3;

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use busbar_client::StartAt;
+use busbar_proto::time::exact_time_text;
 
 /// Parses `earliest`, `latest`, an offset, a time or an age.
 ///
@@ -15,7 +16,7 @@ pub fn parse(text: &str) -> Result<StartAt, String> {
 /// Advice for an offset of 13 digits, which is probably a Unix time in milliseconds.
 pub fn time_hint(offset: u64) -> Option<String> {
     (1_000_000_000_000..10_000_000_000_000).contains(&offset).then(|| {
-        let time = humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(offset));
+        let time = exact_time_text(offset.cast_signed());
         format!("a plain number is an offset; for that Unix time, write {time}")
     })
 }

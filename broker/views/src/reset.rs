@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_client::{Admin, ClientError, GroupProgress, LossWarning, StartAt};
 use busbar_proto::{
-    Reason, Refusal, TopicId, limits,
-    replay_topic::ReplayTopic,
+    Reason, Refusal, TopicId,
+    derived::ReplayTopic,
+    limits,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};

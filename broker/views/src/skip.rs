@@ -1,7 +1,7 @@
 //! The result of skipping one record in a consumer group or a queue.
 
 use busbar_client::{Admin, ClientError, DeliveryState, GroupProgress};
-use busbar_proto::{ops::SkipRecordRequest, replay_topic::ReplayTopic};
+use busbar_proto::{derived::ReplayTopic, ops::SkipRecordRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

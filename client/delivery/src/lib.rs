@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`window`] | a member's records of one partition that are read and not done |
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
+//! | [`queue_settings`] | the names, ranges and defaults of a queue's settings |
 //! | [`skip`] | marks one record as finished in a commit |
 //! | [`mark`] | says in a commit that the offsets are in the application's database |
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
@@ -31,6 +32,7 @@ pub mod mark;
 pub mod outage;
 #[doc(hidden)]
 pub mod planted;
+pub mod queue_settings;
 pub mod queue_state;
 pub mod ranges;
 pub mod shares;

@@ -1,6 +1,6 @@
 //! Administration of access control rules.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use busbar_proto::ops::{self, AclEffect, AclRight};
 
@@ -8,9 +8,6 @@ use crate::{
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
-
-/// The timeout for a change, which the catalog's leader must replicate first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a rule allows or denies. A name may be a prefix followed by `*`.
 ///
@@ -136,7 +133,7 @@ impl Acls {
         request.role = role.to_owned();
         request.permissions = to_wire(permissions);
         request.set_effect(effect);
-        self.call(change("add ACL rules for a role"), &request).await
+        self.call(Call::change("add ACL rules for a role"), &request).await
     }
 
     /// Like [`Self::remove`], for the rules of a role.
@@ -224,11 +221,11 @@ impl Acls {
         request.principal = principal.to_owned();
         request.permissions = permissions;
         request.set_effect(effect);
-        Ok(self.call(change("add ACL rules"), &request).await?.rules)
+        Ok(self.call(Call::change("add ACL rules"), &request).await?.rules)
     }
 
     async fn send_removal(&self, request: &ops::RemoveAclRulesRequest) -> Result<Vec<ops::AclRule>, ClientError> {
-        Ok(self.call(change("remove ACL rules"), request).await?.rules)
+        Ok(self.call(Call::change("remove ACL rules"), request).await?.rules)
     }
 
     fn read(&self, what: &'static str) -> Call {
@@ -242,8 +239,4 @@ impl Acls {
 
 fn to_wire(permissions: impl IntoIterator<Item = Permission>) -> Vec<ops::AclPermission> {
     permissions.into_iter().map(Permission::into_wire).collect()
-}
-
-fn change(what: &'static str) -> Call {
-    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
 }

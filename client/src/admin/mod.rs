@@ -22,7 +22,7 @@ pub(crate) mod transactions;
 mod trim;
 pub(crate) mod users;
 
-use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc};
 
 use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
@@ -49,9 +49,6 @@ use crate::{
     group::GroupProgress,
     why::RecordQuery,
 };
-
-/// The timeout for a change, which the catalog's leader must replicate first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What an acknowledgement of a topic's records means.
 ///
@@ -311,7 +308,7 @@ impl Admin {
     /// # Errors
     /// The topic does not exist or has more partitions; a limit is reached.
     pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
-        let call = Call { what: "grow the topic", repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
+        let call = Call::change("grow the topic");
         growth::grow_topic(&self.cluster, call, &name.into(), partitions, 0).await
     }
 
@@ -605,7 +602,7 @@ impl Admin {
     }
 
     async fn change<R: Rpc>(&self, what: &'static str, request: R) -> Result<R::Response, ClientError> {
-        let call = Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
+        let call = Call::change(what);
         self.cluster.call(call, |channel| request.send(channel)).await
     }
 }

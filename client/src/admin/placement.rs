@@ -1,6 +1,6 @@
 //! Administration of where replicas are: Raft groups, racks, rebalancing, and cancelling moves and drains.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use busbar_proto::{ops, v1};
 
@@ -9,9 +9,6 @@ use crate::{
     cluster::{Call, Cluster, Repeat, growth, rpc::Rpc},
     error::ClientError,
 };
-
-/// The timeout for a change, which the catalog's leader must replicate first, and for a plan.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes where replicas are placed; see [`Admin::placement`](crate::Admin::placement). Cheap to clone.
 ///
@@ -61,7 +58,7 @@ impl Placement {
         let mut request = ops::CreateTopicRequest::default();
         request.topic = Some(options.to_request(name.into()));
         request.raft_groups = raft_groups;
-        let call = change("create a topic with a number of Raft groups");
+        let call = Call::change("create a topic with a number of Raft groups");
         let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
         self.call(call, &request).await?.topic.ok_or_else(lacking)
     }
@@ -77,7 +74,7 @@ impl Placement {
         partitions: u32,
         raft_groups: u32,
     ) -> Result<(), ClientError> {
-        growth::grow_topic(&self.cluster, change("grow the topic"), &name.into(), partitions, raft_groups).await
+        growth::grow_topic(&self.cluster, Call::change("grow the topic"), &name.into(), partitions, raft_groups).await
     }
 
     /// The partitions of each Raft group of a topic. The partitions of one group have the same replicas and move
@@ -100,7 +97,7 @@ impl Placement {
         let mut request = ops::RebalanceRequest::default();
         request.dry_run = true;
         // Like a change: a plan can take a while, and should not be computed by several nodes at once.
-        self.call(change("plan a rebalance"), &request).await
+        self.call(Call::change("plan a rebalance"), &request).await
     }
 
     /// Evens out replicas and leaders over the nodes, and spreads replicas over racks. Returns the plan. If a rebalance
@@ -110,7 +107,7 @@ impl Placement {
     /// The catalog has no quorum.
     pub async fn rebalance(&self) -> Result<ops::RebalanceResponse, ClientError> {
         let request = ops::RebalanceRequest::default();
-        self.call(change("start a rebalance"), &request).await
+        self.call(Call::change("start a rebalance"), &request).await
     }
 
     /// Stops the running rebalance, if there is one, and cancels its moves in progress. Completed moves stay.
@@ -119,7 +116,7 @@ impl Placement {
     /// The catalog has no quorum.
     pub async fn cancel_rebalance(&self) -> Result<ops::CancelRebalanceResponse, ClientError> {
         let request = ops::CancelRebalanceRequest::default();
-        self.call(change("cancel the rebalance"), &request).await
+        self.call(Call::change("cancel the rebalance"), &request).await
     }
 
     /// Returns a moving partition to the replicas that it had before the move.
@@ -134,7 +131,7 @@ impl Placement {
         let mut request = ops::CancelMoveRequest::default();
         request.topic = topic.into();
         request.partition = partition;
-        self.call(change("cancel the move"), &request).await
+        self.call(Call::change("cancel the move"), &request).await
     }
 
     /// Puts a draining node back in service, and cancels the moves off it that are in progress. Replicas that have left
@@ -145,7 +142,7 @@ impl Placement {
     pub async fn undrain_node(&self, node: u64) -> Result<ops::UndrainNodeResponse, ClientError> {
         let mut request = ops::UndrainNodeRequest::default();
         request.node = node;
-        self.call(change("undrain the node"), &request).await
+        self.call(Call::change("undrain the node"), &request).await
     }
 
     /// Lets the cluster's automatic healing balance the partitions that were placed by hand, in `topic` or in all
@@ -156,14 +153,10 @@ impl Placement {
     pub async fn unpin(&self, topic: Option<&str>) -> Result<ops::UnpinResponse, ClientError> {
         let mut request = ops::UnpinRequest::default();
         request.topic = topic.map(str::to_owned);
-        self.call(change("unpin the partitions"), &request).await
+        self.call(Call::change("unpin the partitions"), &request).await
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
         self.cluster.call(call, |channel| request.send(channel)).await
     }
-}
-
-pub(crate) fn change(what: &'static str) -> Call {
-    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
 }

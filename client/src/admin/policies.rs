@@ -23,8 +23,6 @@ use crate::{
     runtime::env::FAR,
 };
 
-/// The timeout for a change, which the catalog's leader must replicate first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a change waits for the other nodes to receive it. A node that takes longer does not fail the change.
 const SPREAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long each node has to list its clients.
@@ -233,7 +231,7 @@ impl Policies {
         if self.options.dry_run {
             return self.call(self.read(what), request).await;
         }
-        let changes = self.call(Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }, request).await?;
+        let changes = self.call(Call::change(what), request).await?;
         drop(crate::time::timeout(SPREAD_TIMEOUT, self.await_revision(changes.revision)).await);
         Ok(changes)
     }

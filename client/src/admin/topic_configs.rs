@@ -6,7 +6,6 @@ use busbar_proto::{ops, v1};
 
 use crate::{
     TopicOptions,
-    admin::placement::change,
     cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
@@ -46,7 +45,7 @@ impl TopicConfigs {
         create.topic = Some(options.to_request(name.into()));
         create.raft_groups = raft_groups;
         request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
-        self.call(change("create a topic with configs"), &request).await?.topic.ok_or_else(lacking)
+        self.call(Call::change("create a topic with configs"), &request).await?.topic.ok_or_else(lacking)
     }
 
     /// Like [`Self::create_topic`], with the cluster's defaults for what is unset: an option that is `None`, and 0
@@ -79,7 +78,7 @@ impl TopicConfigs {
         request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
         request.stated =
             stated.iter().filter(|(_, is_stated)| *is_stated).map(|&(option, _)| option.to_owned()).collect();
-        self.call(change("create the topic"), &request).await?.topic.ok_or_else(lacking)
+        self.call(Call::change("create the topic"), &request).await?.topic.ok_or_else(lacking)
     }
 
     /// The configs of a topic, including the defaults, by name.
@@ -106,7 +105,7 @@ impl TopicConfigs {
         let mut request = ops::AlterTopicConfigsRequest::default();
         request.name = topic.into();
         request.changes = changes.into_iter().map(to_wire).collect();
-        Ok(self.call(change("change topic configs"), &request).await?.configs)
+        Ok(self.call(Call::change("change topic configs"), &request).await?.configs)
     }
 
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 
 use crate::{
-    admin::{Admin, placement::change},
+    admin::Admin,
     cluster::{Call, Cluster, Repeat, channel::Channel, rpc::Rpc},
     error::ClientError,
 };
@@ -62,7 +62,7 @@ impl Transactions {
     pub async fn abort(&self, id: &str) -> Result<bool, ClientError> {
         let mut request = ops::AbortTransactionRequest::default();
         request.transactional_id = id.to_owned();
-        Ok(self.call(change("abort a transaction"), &request).await?.aborted)
+        Ok(self.call(Call::change("abort a transaction"), &request).await?.aborted)
     }
 
     /// How far a partition can be read, and its open transactions. With `offset`, also whether readers see the record

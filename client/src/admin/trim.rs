@@ -5,16 +5,14 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{NodeId, Reason, Refusal, limits::TRIM_PARTITIONS_MAX, ops, v1};
+use busbar_proto::{NodeId, Reason, Refusal, derived::origin_of_journal, limits::TRIM_PARTITIONS_MAX, ops, v1};
 use futures::future::{BoxFuture, join_all};
 
 use crate::{
     Admin, StartAt,
-    admin::placement::change,
-    cluster::{channel::Channel, rpc::Rpc as _},
+    cluster::{Call, channel::Channel, rpc::Rpc as _},
     data_loss::LossWarning,
     error::ClientError,
-    patterns::dead_letters::topic_of_journal,
 };
 
 /// The pause before the leaders of the remaining partitions are looked up again.
@@ -124,7 +122,7 @@ impl TopicTrim {
 
     /// The dead-letter topic whose replay journal the topic is. A dead-letter topic can have any name.
     async fn journal_of(&self) -> Option<String> {
-        let dead_letters = topic_of_journal(&self.topic)?;
+        let dead_letters = origin_of_journal(&self.topic)?;
         let described = self.admin.describe_topic(dead_letters).await;
         let is_missing = described.is_err_and(|error| error.reason() == Some(Reason::UnknownTopic));
         (!is_missing).then(|| dead_letters.to_owned())
@@ -210,7 +208,7 @@ impl TopicTrim {
     ) -> Result<ops::TrimTopicResponse, ClientError> {
         let cluster = &self.admin.cluster;
         let address = cluster.address_of(node).ok_or_else(no_leader)?;
-        let call = change("trim a topic");
+        let call = Call::change("trim a topic");
         let send = |channel: Channel| request.send(channel.only(node));
         cluster.call_at(call, &address, send).await
     }

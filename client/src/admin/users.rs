@@ -9,9 +9,6 @@ use crate::{
     error::ClientError,
 };
 
-/// The timeout for a change, which the catalog's leader must replicate first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Creates, lists and deletes users; see [`Admin::users`](crate::Admin::users). Cheap to clone.
 ///
 /// Every call needs the right to administer the cluster.
@@ -58,7 +55,7 @@ impl Users {
     pub async fn create(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
         let mut request = ops::CreateUserRequest::default();
         request.name = name.into();
-        let token = self.call(change("create the user"), &request).await?.token;
+        let token = self.call(Call::change("create the user"), &request).await?.token;
         Ok(IssuedToken { name: request.name, token })
     }
 
@@ -78,7 +75,7 @@ impl Users {
     pub async fn rotate(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
         let mut request = ops::RotateUserTokenRequest::default();
         request.name = name.into();
-        let token = self.call(change("rotate the token"), &request).await?.token;
+        let token = self.call(Call::change("rotate the token"), &request).await?.token;
         Ok(IssuedToken { name: request.name, token })
     }
 
@@ -99,7 +96,7 @@ impl Users {
         let mut request = ops::RotateUserTokenWithOverlapRequest::default();
         request.name = name.into();
         request.overlap_ms = u64::try_from(overlap.as_millis()).unwrap_or(u64::MAX);
-        let token = self.call(change("rotate the token with an overlap"), &request).await?.token;
+        let token = self.call(Call::change("rotate the token with an overlap"), &request).await?.token;
         Ok(IssuedToken { name: request.name, token })
     }
 
@@ -110,7 +107,7 @@ impl Users {
     pub async fn delete(&self, name: impl Into<String>) -> Result<ops::DeleteUserResponse, ClientError> {
         let mut request = ops::DeleteUserRequest::default();
         request.name = name.into();
-        self.call(change("delete the user"), &request).await
+        self.call(Call::change("delete the user"), &request).await
     }
 
     pub(crate) async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
@@ -125,8 +122,4 @@ impl Users {
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
         self.cluster.call(call, |channel| request.send(channel)).await
     }
-}
-
-fn change(what: &'static str) -> Call {
-    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
 }

@@ -41,6 +41,13 @@ pub(crate) struct Call {
     pub(crate) timeout: Duration,
 }
 
+impl Call {
+    /// An administrative change. Its timeout is long, because the catalog's leader must replicate it first.
+    pub(crate) fn change(what: &'static str) -> Self {
+        Self { what, repeat: Repeat::Unsent, timeout: Duration::from_secs(30) }
+    }
+}
+
 /// A response of any type, so that the failover code is compiled once and not for each RPC.
 type AnyResponse = Box<dyn Any + Send>;
 type Sending<'a> = BoxFuture<'a, Result<AnyResponse, Status>>;

@@ -4,9 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    NodeId, Offset, PartitionId, Reason, Refusal, TopicId, batch, limits,
+    NodeId, Offset, PartitionId, Reason, Refusal, TopicId, batch,
+    derived::ReplayTopic,
+    limits,
     ops::{self, QueueStart, queues_client::QueuesClient},
-    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 

@@ -8,9 +8,10 @@ use std::{
     sync::Arc,
 };
 
+use busbar_delivery::queue_settings;
 use busbar_proto::{Reason, TopicId, TopicSelection, ops};
 
-use super::{DEAD_LETTER_SETTING, Queue, partitions_to_open};
+use super::{Queue, partitions_to_open};
 use crate::{
     cluster::{
         staleness::Staleness,
@@ -88,7 +89,7 @@ impl Queue {
         selection: &TopicSelection,
         set: Arc<TopicSet>,
     ) -> Result<Arc<TopicSet>, ClientError> {
-        let chosen = match Staleness::allow(self.setting(DEAD_LETTER_SETTING)).await {
+        let chosen = match Staleness::allow(self.setting(queue_settings::DEAD_LETTER_TOPIC)).await {
             // A worker needs no right to read the settings.
             Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
             setting => setting?,

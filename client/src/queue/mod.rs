@@ -26,7 +26,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Reason, Refusal, TopicId, TopicSelection, limits, ops};
+use busbar_delivery::queue_settings::{DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC};
+use busbar_proto::{Reason, Refusal, TopicId, TopicSelection, derived::DerivedTopic, limits, ops};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
@@ -48,10 +49,6 @@ use crate::{
     error::ClientError,
     resilience::RETRY_BACKOFF,
 };
-
-pub(crate) const DEAD_LETTER_SETTING: &str = "errors.deadletterqueue.topic.name";
-pub(crate) const START_SETTING: &str = "share.auto.offset.reset";
-pub(crate) const DEFAULT_DEAD_LETTERS: &str = "{topic}.dlq";
 
 /// A queue: a group whose records the partitions' leaders lease to any number of workers. This handle holds no session,
 /// so a record may be settled by another process than the one that pulled it. For a long-running worker, use
@@ -257,17 +254,17 @@ impl Queue {
                 return Ok(());
             }
 
-            let setting = match self.setting(DEAD_LETTER_SETTING).await {
+            let setting = match self.setting(DEAD_LETTER_TOPIC).await {
                 // A worker needs no right to read the settings.
                 Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
                 setting => setting?,
             };
-            if setting.is_some_and(|setting| setting != DEFAULT_DEAD_LETTERS) {
+            if setting.is_some_and(|setting| setting != DEFAULT_DEAD_LETTER_TOPIC) {
                 return Ok(());
             }
 
             for topic in &topics {
-                let name = format!("{topic}.dlq");
+                let name = DerivedTopic::dead_letters_of(topic);
                 dead_letter_topic::check_unread(&topics, &name)?;
                 dead_letter_topic::create_if_missing(&self.cluster, topic, &name).await?;
             }

@@ -15,12 +15,13 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::queue_settings;
 use busbar_proto::{NodeId, Reason, Refusal, TopicSelection, backoff::Backoff, ops};
 use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    LeasedRecord, PullOptions, Queue, START_SETTING, check_topics,
+    LeasedRecord, PullOptions, Queue, check_topics,
     exchange::{self, HEDGE_DELAY, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
     is_moving_start,
 };
@@ -332,6 +333,6 @@ fn has_single_leader(topics: &[Arc<TopicWatch>]) -> bool {
 
 /// The queue's start setting, if readable. A pull needs no right to read settings, and must not wait for a silent node.
 async fn start_setting(queue: &Queue) -> Option<String> {
-    let reading = Staleness::allow(queue.setting(START_SETTING));
+    let reading = Staleness::allow(queue.setting(queue_settings::START));
     crate::time::timeout(HEDGE_DELAY, reading).await.ok()?.ok()?
 }

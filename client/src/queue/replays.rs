@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_proto::{TopicId, ops, replay_topic::ReplayTopic};
+use busbar_proto::{TopicId, derived::ReplayTopic, ops};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

@@ -4,12 +4,18 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use busbar_delivery::{state::State, times::Times, window::inspect_commit};
+use busbar_delivery::{
+    queue_settings::{DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, dead_letter_topic},
+    state::State,
+    times::Times,
+    window::inspect_commit,
+};
 use busbar_proto::{
-    NodeId, Offset, Reason, Refusal, TopicId, limits,
+    NodeId, Offset, Reason, Refusal, TopicId,
+    derived::{DerivedTopic, ReplayTopic},
+    limits,
     ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility},
     policy::PolicyRef,
-    replay_topic::ReplayTopic,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt, future::BoxFuture, stream};
@@ -25,7 +31,7 @@ use crate::{
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
     patterns::dead_letters::find_replay,
-    queue::{DEAD_LETTER_SETTING, DEFAULT_DEAD_LETTERS, Queue},
+    queue::Queue,
 };
 
 const GROUPS_MAX: usize = 256;
@@ -296,9 +302,9 @@ impl RecordQuery {
 
     /// Where a queue stores this topic's dead letters; `None` if the queue's settings can't be read.
     async fn queue_dead_letter_topic(&self, queue: String) -> Option<String> {
-        let setting = Queue::new(self.cluster.clone(), queue).setting(DEAD_LETTER_SETTING).await.ok()?;
-        let template = setting.as_deref().unwrap_or(DEFAULT_DEAD_LETTERS);
-        Some(template.replace("{topic}", &self.topic))
+        let setting = Queue::new(self.cluster.clone(), queue).setting(DEAD_LETTER_TOPIC).await.ok()?;
+        let template = setting.as_deref().unwrap_or(DEFAULT_DEAD_LETTER_TOPIC);
+        Some(dead_letter_topic(template, &self.topic).unwrap_or_default())
     }
 
     /// Names the group's canary if that is why the partition has no owner. A *canary* is a version of the members that
@@ -369,7 +375,10 @@ impl RecordQuery {
         let mut deliveries = Vec::new();
         for (mut delivery, owners_topic) in answers {
             let named = self.dead_letter_topic.clone().or(owners_topic);
-            let topic = named.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| format!("{}.dlq", self.topic));
+            let topic = named
+                .clone()
+                .filter(|name| !name.is_empty())
+                .unwrap_or_else(|| DerivedTopic::dead_letters_of(&self.topic));
             if delivery.state == DeliveryState::Done {
                 if !searches.contains_key(&topic) && searches.len() < DEAD_LETTER_TOPICS_MAX {
                     searches.insert(topic.clone(), self.search(&topic, record).await);

@@ -9,10 +9,7 @@ mod pem;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::Duration};
 
 use rustls::{
     AlertDescription, CertificateError, CipherSuite,
@@ -44,9 +41,7 @@ pub fn unix_time(unix_ms: i64) -> UnixTime {
 
 /// Formats a time of a certificate as RFC 3339.
 pub fn format_time(time: UnixTime) -> String {
-    // The end of the year 9999, after which the format has no text.
-    let seconds = time.as_secs().min(253_402_300_799);
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
+    crate::time::time_text(i64::try_from(time.as_secs()).unwrap_or(i64::MAX).saturating_mul(1000))
 }
 
 /// Says what is wrong with a certificate, as the rest of a sentence that starts with "the certificate".

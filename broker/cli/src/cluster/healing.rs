@@ -1,8 +1,8 @@
 //! Healing in `busbar cluster status`, and `busbar cluster unpin`.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use busbar_proto::{TopicName, ops};
+use busbar_proto::{TopicName, ops, time::time_text};
 use serde::Serialize;
 
 use super::CommonArgs;
@@ -111,9 +111,8 @@ impl Healing {
 
         let mut table = Table::new(["started", "partition", "from", "to", "state", "reason"]);
         for shown in self.moves.iter().take(SHOWN_MAX) {
-            let started = UNIX_EPOCH + Duration::from_millis(shown.time_ms.try_into().unwrap_or(0));
             table.row([
-                humantime::format_rfc3339_seconds(started).to_string(),
+                time_text(shown.time_ms),
                 shown.partitions.clone(),
                 list(&shown.from),
                 list(&shown.to),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use busbar_proto::time::time_text;
 use busbar_views::{
     eviction::{Eviction, LiftedEvictions},
     groups::Group,
-    policies::time_text,
 };
 
 use super::NameArgs;

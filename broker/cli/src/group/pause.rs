@@ -1,9 +1,7 @@
 //! `busbar group pause | resume`.
 
-use busbar_views::{
-    pause::{PauseChange, parse_end},
-    policies::time_text,
-};
+use busbar_proto::time::time_text;
+use busbar_views::pause::{PauseChange, parse_end};
 
 use super::NameArgs;
 use crate::output::{diagnose, printable};

@@ -18,28 +18,18 @@ struct Flag {
     /// The flag without its dashes.
     name: &'static str,
     setting: &'static str,
-    /// The text of the default. Some defaults depend on the worker's protocol.
-    default: &'static str,
 }
 
 const FLAGS: &[Flag] = &[
-    Flag { name: "key-order", setting: names::KEY_ORDER, default: "false" },
-    Flag { name: "lease", setting: names::LEASE, default: "30s" },
-    Flag { name: "max-deliveries", setting: names::DELIVERIES, default: "5" },
-    Flag {
-        name: "outage-grace",
-        setting: names::OUTAGE_GRACE,
-        default: "5m; off with max-deliveries or window, unless there is a breaker",
-    },
-    Flag { name: "backoff", setting: names::BACKOFF, default: "200ms; none for Kafka clients" },
-    Flag { name: "backoff-max", setting: names::BACKOFF_MAX, default: "1m" },
-    Flag { name: "dead-letter", setting: names::DEAD_LETTER_TOPIC, default: "{topic}.dlq" },
-    Flag { name: "from", setting: names::START, default: "the worker's; latest for Kafka clients" },
-    Flag {
-        name: "window",
-        setting: names::WINDOW,
-        default: "2000 leases, 10000 with key order; waiting records take no place",
-    },
+    Flag { name: "key-order", setting: names::KEY_ORDER },
+    Flag { name: "lease", setting: names::LEASE },
+    Flag { name: "max-deliveries", setting: names::DELIVERIES },
+    Flag { name: "outage-grace", setting: names::OUTAGE_GRACE },
+    Flag { name: "backoff", setting: names::BACKOFF },
+    Flag { name: "backoff-max", setting: names::BACKOFF_MAX },
+    Flag { name: "dead-letter", setting: names::DEAD_LETTER_TOPIC },
+    Flag { name: "from", setting: names::START },
+    Flag { name: "window", setting: names::WINDOW },
 ];
 /// How users write an empty dead-letter topic, which turns dead letters off.
 const OFF: &str = "off";
@@ -257,14 +247,20 @@ fn value_text(setting: &str, flag: Option<&Flag>, value: &str) -> String {
     value.to_owned()
 }
 
+/// Some defaults depend on the worker's protocol, or on other settings.
 fn default_text(setting: &str, flag: Option<&Flag>) -> String {
-    if let Some(flag) = flag {
-        return format!("default ({})", flag.default);
-    }
-    match Key::find(setting) {
-        Some(key) => format!("default ({})", key.default),
-        None => "default".to_owned(),
-    }
+    let Some(key) = Key::find(setting) else { return "default".to_owned() };
+    let value = value_text(setting, flag, key.default);
+    let text = match setting {
+        names::OUTAGE_GRACE => format!("{value}; off with max-deliveries or window, unless there is a breaker"),
+        names::BACKOFF => format!("{}; none for Kafka clients", duration_text(names::DEFAULT_BACKOFF)),
+        names::START => format!("the worker's; {value} for Kafka clients"),
+        names::WINDOW => {
+            format!("{value} leases, {} with key order; waiting records take no place", names::default_leases_max(true))
+        }
+        _ => value,
+    };
+    format!("default ({text})")
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! `busbar policy list | get | history`.
 
 use anyhow::Context;
-use busbar_views::policies::{PolicyVersion, time_text};
+use busbar_proto::time::time_text;
+use busbar_views::policies::PolicyVersion;
 
 use super::{CommonArgs, value_text};
 use crate::{

@@ -6,9 +6,10 @@ use std::{
 };
 
 use busbar_client::Producer;
+use busbar_proto::time::exact_time_text;
 
 use super::{Args, lines::Line};
-use crate::{dlq::time_text, output::diagnose};
+use crate::output::diagnose;
 
 /// Prints a warning for each likely mistake in the arguments.
 pub(super) fn check_arguments(args: &Args, producer: &Producer) {
@@ -22,7 +23,7 @@ pub(super) fn check_arguments(args: &Args, producer: &Producer) {
 
     let now_ms = i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
     if let Some(due_ms) = args.deliver_at.filter(|due_ms| *due_ms < now_ms) {
-        let due = time_text(due_ms);
+        let due = exact_time_text(due_ms);
         diagnose(format_args!("warning: {due} has passed, so the records are delivered at once; check --deliver-at"));
     }
 

@@ -1,8 +1,9 @@
 //! The template of `--format`: text with fields in braces, such as `{key}={value}`.
 
+use busbar_proto::time::exact_time_text;
 use busbar_views::record::RecordView;
 
-use crate::{dlq::time_text, publish::unescape};
+use crate::publish::unescape;
 
 const SYNTAX: &str = "the fields are {topic}, {partition}, {offset}, {time}, {timestamp}, {key}, {value}, {size}, \
                       {headers} and {header:NAME}; write {{ and }} for braces";
@@ -107,7 +108,7 @@ impl Field {
             Self::Topic => record.topic.as_bytes().to_vec(),
             Self::Partition => record.partition.to_string().into_bytes(),
             Self::Offset => record.offset.to_string().into_bytes(),
-            Self::Time => time_text(record.timestamp_ms).into_bytes(),
+            Self::Time => exact_time_text(record.timestamp_ms).into_bytes(),
             Self::Timestamp => record.timestamp_ms.to_string().into_bytes(),
             Self::Key => record.key.unwrap_or_default().to_vec(),
             Self::Value => record.value.unwrap_or_default().to_vec(),

@@ -13,7 +13,7 @@ use anyhow::Context;
 use busbar_client::{
     Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, GroupProgress, Reason, Staleness, StartAt, v1,
 };
-use busbar_proto::replay_topic::ReplayTopic;
+use busbar_proto::derived::ReplayTopic;
 
 use super::{Args, mistakes, start_at};
 use crate::{availability, output::diagnose};

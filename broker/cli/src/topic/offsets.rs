@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use busbar_client::{Client, StartAt};
-use busbar_proto::TopicName;
+use busbar_proto::{TopicName, time::exact_time_text};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
@@ -11,7 +11,7 @@ use super::{
     CommonArgs,
     reader::{Bound, Part, Reader, Stored},
 };
-use crate::{dlq::time_text, output::Table, subscribe::start_at};
+use crate::{output::Table, subscribe::start_at};
 
 const CONCURRENT_PARTITIONS: usize = 8;
 
@@ -64,7 +64,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     args.common.output.print(&Offsets { topic: topic.to_owned(), partitions }, |offsets| {
         let mut table = Table::new(["partition", "offset", "time"]);
         for Found { partition, offset, timestamp } in &offsets.partitions {
-            let time = timestamp.map_or_else(|| "(end)".to_owned(), time_text);
+            let time = timestamp.map_or_else(|| "(end)".to_owned(), exact_time_text);
             table.row([partition.to_string(), offset.to_string(), time]);
         }
         table.to_string()

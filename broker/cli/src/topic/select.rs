@@ -4,7 +4,7 @@
 
 use anyhow::Context as _;
 use busbar_client::{Admin, Reason};
-use busbar_proto::replay_topic::ReplayTopic;
+use busbar_proto::derived;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
@@ -76,7 +76,7 @@ async fn without_dead_letters(admin: &Admin, names: &[String]) -> anyhow::Result
 
 /// Also true of the journal that says which dead letters are dealt with, and of the replays that wait for a group.
 async fn may_hold_dead_letters(admin: &Admin, name: &str) -> anyhow::Result<bool> {
-    if name.ends_with(".dlq") || name.ends_with(".dlq.replays") || ReplayTopic::of(name).is_some() {
+    if derived::concerns_dead_letters(name) {
         return Ok(true);
     }
 

@@ -3,9 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use busbar_client::Client;
-use busbar_proto::v1;
+use busbar_proto::{time::time_text, v1};
 use busbar_views::{
-    policies::time_text,
     topics::{Partition, Topic},
     usage::{Usage, UsageReports},
 };

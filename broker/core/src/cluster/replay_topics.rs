@@ -8,7 +8,7 @@ use std::{
 
 use busbar_delivery::state::State;
 use busbar_machine::group::{Committed, PartitionKey};
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, derived::ReplayTopic};
 
 use super::{LocalNode, flush::deletion::upload_and_delete, known_bounds::bounds};
 use crate::groups::Shard;

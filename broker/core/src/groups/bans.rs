@@ -3,13 +3,10 @@
 //! Bans are configs of the group in the catalog, so its coordinator and the leaders of a queue's partitions all have
 //! them. A config's name includes the ban's end. So the deletion of a ban that has ended can't hit a new one.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{Command, Entity, EntityChange, EntityConfigs};
-use busbar_proto::{ErrorCode, GroupName, Reason, Refusal};
+use busbar_proto::{ErrorCode, GroupName, Reason, Refusal, time::time_text};
 
 const PREFIX: &str = "busbar.ban.";
 
@@ -59,7 +56,7 @@ impl Ban {
 
     /// Tells a member why it is kept out.
     pub(crate) fn refusal(&self, reason: Reason, group: &GroupName) -> Refusal {
-        let end = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(self.until_ms.unsigned_abs()));
+        let end = time_text(self.until_ms);
         let message = format!("an operator has evicted this member from group '{group}' until {end}");
         if reason == ErrorCode::Evicted.reason() {
             ErrorCode::Evicted.refusal(message)

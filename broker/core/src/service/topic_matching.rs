@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, Acls, Catalog, Topic, TopicKind};
-use busbar_proto::{GroupName, TopicSelection, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, TopicSelection, derived::ReplayTopic};
 use tokio::{sync::watch, time::Instant};
 
 use super::{RequestContext, authorization::Authorizer};

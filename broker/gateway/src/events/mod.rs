@@ -24,8 +24,6 @@ pub(crate) use self::{
     output::{EventJson, EventView},
 };
 
-/// The end of the year 9999.
-pub(crate) const TIMESTAMP_MS_MAX: i64 = 253_402_300_799_999;
 pub(crate) const STRUCTURED: &str = "application/cloudevents+json";
 pub(crate) const BATCH: &str = "application/cloudevents-batch+json";
 pub(crate) const CONTENT_TYPE: &str = "content-type";

@@ -3,20 +3,17 @@
 //! Other protocols store attributes unchecked, and SDKs fail on an invalid attribute. So an invalid `time` is left out,
 //! and an invalid URI is percent-encoded.
 
-use std::{
-    borrow::Cow,
-    collections::BTreeMap,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{borrow::Cow, collections::BTreeMap};
 
 use busbar_client::TraceParent;
+use busbar_proto::time::{MS_MAX, exact_time_text};
 use busbar_views::{bounded::Base64, record::RecordView};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use super::{
-    CONTENT_TYPE, PREFIX, STRUCTURED, TIMESTAMP_MS_MAX,
+    CONTENT_TYPE, PREFIX, STRUCTURED,
     attributes::{self, ATTRIBUTES_MAX, Attributes},
     input,
 };
@@ -201,9 +198,7 @@ pub(super) fn wrapper<'a>(record: &RecordView<'a>, id: Option<&str>) -> Attribut
         ("type", "busbar.record".into()),
     ]);
 
-    // The formatter panics after the year 9999.
-    let time = u64::try_from(record.timestamp_ms).ok().filter(|ms| *ms <= TIMESTAMP_MS_MAX as u64);
-    let time = time.map(|ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string());
+    let time = (0..=MS_MAX).contains(&record.timestamp_ms).then(|| exact_time_text(record.timestamp_ms));
     attributes.extend(time.map(|time| ("time", Cow::Owned(time))));
 
     let key = record.key.and_then(|key| str::from_utf8(key).ok());

@@ -18,6 +18,7 @@ use busbar_client::{
     FetchBudget, GroupConsumer, Received, StartAt,
     env::{Entropy as _, SystemEntropy},
 };
+use busbar_proto::derived::DerivedTopic;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, RwLock, RwLockReadGuard},
@@ -187,7 +188,10 @@ impl Member {
     /// Where these deliveries go if they are rejected.
     pub(super) fn dead_letter_topics(&self, numbers: &[u64]) -> BTreeSet<String> {
         let leases = self.leases.lock();
-        numbers.iter().filter_map(|number| Some(format!("{}.dlq", leases.get(number)?.record.topic()))).collect()
+        numbers
+            .iter()
+            .filter_map(|number| Some(DerivedTopic::dead_letters_of(leases.get(number)?.record.topic())))
+            .collect()
     }
 
     pub(super) fn extend(&self, number: u64, by: Duration) -> Settled {

@@ -3,6 +3,7 @@
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::Record;
+use busbar_proto::time;
 use busbar_views::{
     bounded::Items,
     json::without_mark,
@@ -296,7 +297,7 @@ fn record_of_batch(text: &[u8]) -> Result<Record, String> {
 fn record_of(text: &[u8]) -> Result<Record, String> {
     let parsed: NewRecord = serde_json::from_slice(text).map_err(|error| json::explain(text, &error))?;
     let record = parsed.into_record()?;
-    if record.timestamp_ms.is_some_and(|at| !(0..=events::TIMESTAMP_MS_MAX).contains(&at)) {
+    if record.timestamp_ms.is_some_and(|at| !(0..=time::MS_MAX).contains(&at)) {
         return Err("the timestamp must be in milliseconds, between the years 1970 and 9999".to_owned());
     }
     Ok(record)
@@ -361,7 +362,7 @@ mod tests {
     #[test]
     fn a_timestamp_must_be_a_date() {
         let parses = |at: i64| record_of_line(format!(r#"{{"value":"a","timestamp":{at}}}"#).as_bytes()).is_ok();
-        assert_eq!([-1, 0, events::TIMESTAMP_MS_MAX, i64::MAX].map(parses), [false, true, true, false]);
+        assert_eq!([-1, 0, time::MS_MAX, i64::MAX].map(parses), [false, true, true, false]);
     }
 
     #[test]

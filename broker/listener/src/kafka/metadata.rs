@@ -12,7 +12,7 @@ use busbar_broker::{
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, NewTopic, RESERVED_NAMES};
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, replay_topic::ReplayTopic, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, derived::ReplayTopic, v1};
 
 use super::{Call, authorized, topic_configs, topics};
 

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use busbar_proto::{
     ClaimId, CommitNumber, Generation, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName,
-    replay_topic::ReplayTopic,
+    derived::ReplayTopic,
 };
 use bytes::Bytes;
 

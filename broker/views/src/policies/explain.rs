@@ -6,12 +6,13 @@ use busbar_client::{CircuitBreaker, Policies, RetryBudget};
 use busbar_proto::{
     ops,
     policy::{FaultTarget, LimitKey, Period, Policy, Scope},
+    time::time_text,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use super::{ClientFilter, Reach, connected_clients, parse_document, settings, time_text};
+use super::{ClientFilter, Reach, connected_clients, parse_document, settings};
 
 /// The sections in the order in which they are shown.
 const SECTIONS: [&str; 11] = [

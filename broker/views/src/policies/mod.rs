@@ -4,10 +4,7 @@ mod explain;
 mod reach;
 mod status;
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use busbar_client::{NodePolicyStatus, Policies};
 use busbar_proto::ops;
@@ -178,17 +175,6 @@ fn settings(document: &Value) -> Vec<(String, Value)> {
         }
     }
     found
-}
-
-/// RFC 3339, to the second.
-pub fn time_text(unix_ms: i64) -> String {
-    // The formatter ends with the year 9999.
-    match u64::try_from(unix_ms) {
-        Ok(ms @ ..253_402_300_800_000) => {
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
-        }
-        _ => unix_ms.to_string(),
-    }
 }
 
 /// When the fault of a document ends, if it has one.

@@ -11,7 +11,11 @@ use busbar_delivery::{
     dead_letter::{HEADERS_MAX, METADATA_BYTES, Metadata, stored_name},
     window::DlqEntry,
 };
-use busbar_proto::{Reason, TopicSelection, policy::PolicyRef};
+use busbar_proto::{
+    Reason, TopicSelection,
+    derived::{DerivedTopic, origin_of_dead_letters},
+    policy::PolicyRef,
+};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
@@ -87,7 +91,8 @@ impl DlqProducers {
     ) -> Result<Self, ClientError> {
         let dlq = Self { policy: policy.clone(), ..Self::of_queue(group, false) };
         let names: Vec<&str> = wanted.names().collect();
-        let matched_sources = names.iter().filter_map(|name| name.strip_suffix(".dlq")).filter(|it| wanted.matches(it));
+        let matched_sources =
+            names.iter().filter_map(|name| origin_of_dead_letters(name)).filter(|it| wanted.matches(it));
         for name in names.iter().copied().chain(matched_sources).filter_map(|source| dlq.topic_of(source)) {
             dead_letter_topic::check_unread(&names, &name)?;
         }
@@ -119,7 +124,7 @@ impl DlqProducers {
     pub(super) fn topic_of(&self, source: &str) -> Option<String> {
         match &self.policy {
             DeadLetterPolicy::Off => None,
-            DeadLetterPolicy::Default => Some(format!("{source}.dlq")),
+            DeadLetterPolicy::Default => Some(DerivedTopic::dead_letters_of(source)),
             DeadLetterPolicy::Topic(name) => Some(name.clone()),
         }
     }

@@ -33,7 +33,7 @@ use busbar_delivery::{
     outage,
     window::{Clock, DeliveryId, LEASE_EXPIRED, Policy},
 };
-use busbar_proto::{Refusal, TopicId, TopicSelection, ops::PushStatus, replay_topic::ReplayTopic};
+use busbar_proto::{Refusal, TopicId, TopicSelection, derived::ReplayTopic, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};

@@ -1,6 +1,8 @@
 //! The options of a group consumer that a queue's worker can't have, and what to use instead.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
+
+use busbar_delivery::queue_settings as names;
 
 use crate::{
     consumer::{ReadFrom, StartAt},
@@ -8,24 +10,28 @@ use crate::{
     group::{DeadLetterPolicy, member::Options},
 };
 
+/// An error's rule is a static text, so each one is built once.
 macro_rules! setting {
-    ($name:literal) => {
-        concat!("all workers share it: set ", $name, " with Queue::configure or `busbar group set`")
-    };
+    ($name:ident) => {{
+        static RULE: LazyLock<String> = LazyLock::new(|| {
+            format!("all workers share it: set {} with Queue::configure or `busbar group set`", names::$name)
+        });
+        RULE.as_str()
+    }};
 }
 
 /// What replaces an option that a worker can't have.
 fn replacement(option: &str) -> &'static str {
     match option {
-        "lease" => setting!("share.record.lock.duration.ms"),
-        "max_deliveries" => setting!("share.delivery.count.limit"),
-        "outage_grace" => setting!("busbar.outage.grace.ms"),
-        "backoff" => setting!("busbar.backoff.ms"),
-        "key_order" => setting!("busbar.key.order"),
-        "expired" => setting!("busbar.dead.letter.expired"),
-        "window_records" => setting!("share.partition.max.record.locks"),
-        "session_timeout" => setting!("share.session.timeout.ms"),
-        "dead_letter" => setting!("errors.deadletterqueue.topic.name"),
+        "lease" => setting!(LEASE),
+        "max_deliveries" => setting!(DELIVERIES),
+        "outage_grace" => setting!(OUTAGE_GRACE),
+        "backoff" => setting!(BACKOFF),
+        "key_order" => setting!(KEY_ORDER),
+        "expired" => setting!(DEAD_LETTER_EXPIRED),
+        "window_records" => setting!(WINDOW),
+        "session_timeout" => setting!(SESSION_TIMEOUT),
+        "dead_letter" => setting!(DEAD_LETTER_TOPIC),
         "breaker" => "the partitions' leaders run the breaker: apply a policy with a `breaker` section",
         "filter" => "one worker would discard the records of all: use a group without queue(), or another topic",
         "read_from" => "only a partition's leader leases records: leave it out",
@@ -72,13 +78,13 @@ pub(super) fn adopt(options: &mut Options, settings: &[(String, Option<String>)]
         let Ok(number) = value.parse::<u64>() else { continue };
         let time = Duration::from_millis(number);
         match name.as_str() {
-            "share.record.lock.duration.ms" if !options.rules.keeps_lease_in_queue => policy.lease = time,
-            "share.delivery.count.limit" => policy.deliveries_max = number.try_into().unwrap_or(u32::MAX),
-            "busbar.backoff.ms" => {
+            names::LEASE if !options.rules.keeps_lease_in_queue => policy.lease = time,
+            names::DELIVERIES => policy.deliveries_max = number.try_into().unwrap_or(u32::MAX),
+            names::BACKOFF => {
                 policy.backoff.base = time;
                 policy.backoff.cap = policy.backoff.cap.max(time);
             }
-            "busbar.backoff.max.ms" => {
+            names::BACKOFF_MAX => {
                 policy.backoff.base = policy.backoff.base.min(time);
                 policy.backoff.cap = time;
             }

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use busbar_delivery::queue_settings;
 use busbar_proto::ops;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -21,7 +22,7 @@ use crate::{
         dead_letter::DlqProducers,
         member::{Member, Options, matches},
     },
-    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, START_SETTING, exchange, is_moving_start, settle::FIRST_TIMEOUT},
+    queue::{PullOptions, Queue, exchange, is_moving_start, settle::FIRST_TIMEOUT},
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
@@ -56,7 +57,7 @@ pub(in crate::group) async fn join(
 
     let wants_dead_letters = *dead_letter != DeadLetterPolicy::Off;
     // An empty topic name turns the queue's dead letters off.
-    let keeps_dead_letters = setting(&settings, DEAD_LETTER_SETTING) != Some("");
+    let keeps_dead_letters = setting(&settings, queue_settings::DEAD_LETTER_TOPIC) != Some("");
     if keeps_dead_letters && !wants_dead_letters {
         let group = &options.group;
         tracing::warn!(
@@ -71,7 +72,7 @@ pub(in crate::group) async fn join(
 
     let worker = QueueWorker::new(member.clone(), queue, id, topics);
     let mut request = worker.queue.request(&worker.pull_options())?;
-    let has_moving_start = is_moving_start(setting(&settings, START_SETTING), member.options.from);
+    let has_moving_start = is_moving_start(setting(&settings, queue_settings::START), member.options.from);
     if let Some(set) = &member.options.matched {
         worker.queue.keep_set(member.options.wanted.clone(), set.clone());
         let starting = worker.queue.starting_topics(set).await?.unwrap_or_else(|| set.topics());

@@ -11,9 +11,9 @@ use std::{
 
 use busbar_proto::{
     Reason, Refusal,
+    derived::ReplayTopic,
     limits::TOPICS_MAX,
     ops::{PrepareReplayRequest, PrepareReplayResponse},
-    replay_topic::ReplayTopic,
 };
 
 use super::{DeadLetterError, DeadLetterMetadata, ReplayReport, target::Target};

@@ -11,7 +11,10 @@ use super::{
     journal::History,
     replay::{ENTRY_RECORDS_MAX, Replay},
 };
-use crate::{admin::placement::change, cluster::rpc::Rpc as _, error::ClientError};
+use crate::{
+    cluster::{Call, rpc::Rpc as _},
+    error::ClientError,
+};
 
 /// The result of [`DeadLetters::discard`].
 ///
@@ -124,7 +127,7 @@ async fn announce(dead: &DeadLetters, letters: u64) -> Result<(), ClientError> {
     request.topic = dead.topic.clone();
     request.letters = letters;
 
-    let call = change("discard dead letters");
+    let call = Call::change("discard dead letters");
     dead.cluster.call(call, |channel| request.send(channel)).await?;
     Ok(())
 }

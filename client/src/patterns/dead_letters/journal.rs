@@ -32,9 +32,6 @@ use busbar_proto::{Offset, TopicId};
 
 use crate::TopicLineage;
 
-/// The suffix that turns the dead-letter topic's name into the journal's.
-const SUFFIX: &str = ".replays";
-
 /// The header that holds [`Batch::partitions`].
 pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
 
@@ -46,16 +43,6 @@ pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
 
 /// The [`Batch::to`] of discarded dead letters. No topic can have this name.
 pub(super) const DISCARDED: &str = "(discarded)";
-
-/// The journal's name.
-pub(super) fn name_of(topic: &str) -> String {
-    format!("{topic}{SUFFIX}")
-}
-
-/// The dead-letter topic that a journal of this name would belong to.
-pub(crate) fn topic_of_journal(journal: &str) -> Option<&str> {
-    journal.strip_suffix(SUFFIX).filter(|topic| !topic.is_empty())
-}
 
 /// One record of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]

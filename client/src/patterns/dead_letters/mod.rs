@@ -30,6 +30,7 @@ mod target;
 
 use std::sync::Arc;
 
+pub(crate) use self::replayed::find_replay;
 pub use self::{
     discard::DiscardReport,
     error::DeadLetterError,
@@ -38,7 +39,6 @@ pub use self::{
     replay::ReplayReport,
     target::GroupReplay,
 };
-pub(crate) use self::{journal::topic_of_journal, replayed::find_replay};
 use crate::cluster::Cluster;
 
 /// A handle to a dead-letter topic, such as `orders.dlq`.

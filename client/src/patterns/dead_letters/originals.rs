@@ -11,7 +11,7 @@ use busbar_delivery::{
     dead_letter::{ORIGINAL_HEADER, original_position},
     times::{DELIVER_AT, EXPIRES_AT},
 };
-use busbar_proto::{ErrorCode, Reason, replay_topic::ReplayTopic};
+use busbar_proto::{ErrorCode, Reason, derived::ReplayTopic};
 use bytes::Bytes;
 
 use super::{

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_proto::Reason;
+use busbar_proto::{Reason, derived::DerivedTopic};
 use futures::future::BoxFuture;
 
 use super::{
@@ -245,7 +245,7 @@ impl DeadLetters {
 
     /// Reads the replay history.
     pub(super) async fn history(&self) -> Result<History, DeadLetterError> {
-        let journal = journal::name_of(&self.topic);
+        let journal = DerivedTopic::journal_of(&self.topic);
         match bounds(&self.cluster, &journal).await {
             Ok((spans, _)) => {
                 let (_, described) = bounds(&self.cluster, &self.topic).await?;

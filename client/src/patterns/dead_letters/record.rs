@@ -6,7 +6,7 @@
 use std::{fmt, ops::Deref};
 
 use busbar_delivery::dead_letter::{ORIGINAL_HEADER, original_position};
-use busbar_proto::{policy::PolicyRef, replay_topic::ReplayTopic};
+use busbar_proto::{derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
 
 use super::journal::LetterState;

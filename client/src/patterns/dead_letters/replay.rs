@@ -15,7 +15,10 @@ use std::{
 };
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{Offset, Reason, Refusal};
+use busbar_proto::{
+    Offset, Reason, Refusal,
+    derived::{DerivedTopic, ReplayProducer},
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -177,7 +180,7 @@ impl DeadLetters {
     /// The number of the topic's records, if it has neither a dead letter nor a journal. A replay of such a topic, as
     /// of `orders` in place of `orders.dlq`, must not leave a journal behind.
     async fn count_without_dead_letters(&self) -> Result<Option<u64>, DeadLetterError> {
-        let journal = bounds(&self.cluster, &journal::name_of(&self.topic)).await;
+        let journal = bounds(&self.cluster, &DerivedTopic::journal_of(&self.topic)).await;
         if !journal.is_err_and(|error| error.reason() == Some(Reason::UnknownTopic)) {
             return Ok(None);
         }
@@ -188,19 +191,13 @@ impl DeadLetters {
     }
 }
 
-/// The producer name for replaying one topic to another. Topic names may contain dots, so the length keeps the names of
-/// different pairs distinct. The prefix differs from the journal writer's.
-fn producer_name(dead: &str, to: &str) -> String {
-    format!("dlq-letters.{}.{dead}.{to}", dead.len())
-}
-
 /// Opens the journal's producer, and creates the journal topic if it is missing.
 async fn open_journal(
     dead: &DeadLetters,
     name: &str,
     grace: &mut UnknownTopicGrace<'_>,
 ) -> Result<ResumableProducer, ClientError> {
-    let writer = format!("dlq-replay.{}", dead.topic);
+    let writer = ReplayProducer { dead_letters: &dead.topic, target: None }.name();
     match ResumableProducer::open(&dead.cluster, name, writer.clone(), DELIVERY_TIMEOUT).await {
         Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
         opened => return opened,
@@ -237,7 +234,7 @@ pub(super) struct Replay<'a> {
 impl<'a> Replay<'a> {
     /// Creates the journal if it is missing, fences its previous writer and reads it.
     pub(super) async fn open(dead: &'a DeadLetters) -> Result<Self, DeadLetterError> {
-        let name = journal::name_of(&dead.topic);
+        let name = DerivedTopic::journal_of(&dead.topic);
         let cluster = &dead.cluster;
         let mut grace = UnknownTopicGrace::new(cluster);
         let journal = open_journal(dead, &name, &mut grace).await?;
@@ -607,7 +604,13 @@ impl<'a> Replay<'a> {
     }
 
     async fn open_producer(&self, to: &str) -> Result<ResumableProducer, ClientError> {
-        ResumableProducer::open(&self.dead.cluster, to, producer_name(&self.dead.topic, to), DELIVERY_TIMEOUT).await
+        ResumableProducer::open(
+            &self.dead.cluster,
+            to,
+            ReplayProducer { dead_letters: &self.dead.topic, target: Some(to) }.name(),
+            DELIVERY_TIMEOUT,
+        )
+        .await
     }
 
     /// Opens the producer for a replay topic that has just been created or grown to this many partitions. The nodes may

@@ -1,6 +1,6 @@
 //! Where a replay sends each dead letter: to the group that gave the record up, or to a topic.
 
-use busbar_proto::{Refusal, replay_topic::ReplayTopic};
+use busbar_proto::{Refusal, derived::ReplayTopic};
 use bytes::Bytes;
 
 use super::{DeadLetterError, DeadLetterMetadata, DeadLetterReader};

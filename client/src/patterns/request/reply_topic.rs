@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{Reason, v1};
+use busbar_proto::{Reason, derived, v1};
 
 use crate::{
     admin::{Durability, TopicOptions},
@@ -13,10 +13,6 @@ use crate::{
     resilience::RETRY_BACKOFF,
 };
 
-/// The suffix that turns the request topic's name into the default reply topic's.
-const SUFFIX: &str = ".replies";
-/// The hexadecimal digits that stand for a principal in the name of its private reply topic.
-const TAG_DIGITS: usize = 32;
 /// The limit on partitions of a created reply topic. Each requester reads one of them.
 const PARTITIONS_MAX: u32 = 8;
 /// The retention of a created reply topic. It is short because replies are read only once.
@@ -26,15 +22,12 @@ const RETENTION: Duration = Duration::from_secs(3600);
 /// requester can read all replies in its topic.
 pub(super) async fn name_for(cluster: &Cluster, topic: &str) -> Result<String, ClientError> {
     let private = access::profile(cluster).await?.reply_suffix;
-    Ok(format!("{topic}{}", if private.is_empty() { SUFFIX } else { &private }))
+    Ok(if private.is_empty() { derived::replies_of(topic, None) } else { format!("{topic}{private}") })
 }
 
 /// Whether `name` is what [`name_for`] returns for `request_topic` and some principal.
 pub(super) fn is_default(name: &str, request_topic: &str) -> bool {
-    let is_tag =
-        |tag: &str| tag.len() == TAG_DIGITS && tag.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-    let rest = name.strip_prefix(request_topic).and_then(|suffix| suffix.strip_prefix(SUFFIX));
-    rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('.').is_some_and(is_tag))
+    derived::origin_of_replies(name) == Some(request_topic)
 }
 
 /// Finds or creates the topic, and returns its partition count.
@@ -106,16 +99,6 @@ async fn topic_metadata(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic,
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_topics_own_reply_topics_are_its_default_ones() {
-        let tag = "0f".repeat(16);
-        assert!(is_default("t.replies", "t"));
-        assert!(is_default(&format!("t.replies.{tag}"), "t"));
-        for other in ["t", "u.replies", "t.replies.eu", "t.replies2", "t.u.replies", &format!("u.replies.{tag}")] {
-            assert!(!is_default(other, "t"), "{other}");
-        }
-    }
 
     #[test]
     fn a_reply_topic_mirrors_the_request_topic_with_short_retention() {

@@ -6,8 +6,9 @@ use std::{
 };
 
 use busbar_proto::{
-    NodeId, Reason, Refusal, TopicSelection, limits,
-    replay_topic::ReplayTopic,
+    NodeId, Reason, Refusal, TopicSelection,
+    derived::ReplayTopic,
+    limits,
     v1::{
         self, Claim, Committed, describe_group_response,
         member_request::Join,

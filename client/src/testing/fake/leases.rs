@@ -20,9 +20,9 @@ use busbar_delivery::{
 use busbar_proto::{
     Offset, PartitionId,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
+    derived::ReplayTopic,
     limits,
     ops::{self, SettlementKind, SettlementResult},
-    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 use tokio::time::Instant;

@@ -1,42 +1,18 @@
-//! The settings of a queue that the fake honours, with the broker's names, ranges and defaults.
+//! The settings of a queue that the fake honours.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use busbar_delivery::{
     outage,
-    state::WAIT_MAX,
-    window::{BackoffPolicy, LEASE_MIN},
+    queue_settings::{self as names, KEYS, Key, Values},
+    window::BackoffPolicy,
 };
-use busbar_proto::{Reason, Refusal, TopicName, ops};
+use busbar_proto::{Refusal, ops};
 
 use super::access::unsupported;
 
-const KEY_ORDER: &str = "busbar.key.order";
-const LEASE: &str = "share.record.lock.duration.ms";
-const DELIVERIES: &str = "share.delivery.count.limit";
-const OUTAGE_GRACE: &str = "busbar.outage.grace.ms";
-const BACKOFF: &str = "busbar.backoff.ms";
-const BACKOFF_MAX: &str = "busbar.backoff.max.ms";
-const WINDOW: &str = "share.partition.max.record.locks";
-const START: &str = "share.auto.offset.reset";
-const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
-const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
-const NAMES: [&str; 10] = [
-    KEY_ORDER,
-    LEASE,
-    DELIVERIES,
-    OUTAGE_GRACE,
-    BACKOFF,
-    BACKOFF_MAX,
-    WINDOW,
-    START,
-    DEAD_LETTER_TOPIC,
-    DEAD_LETTER_EXPIRED,
-];
-
-const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
-const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
-const WINDOW_MAX: u64 = 10_000;
+const UNSUPPORTED: [&str; 5] =
+    [names::ISOLATION, names::RENEWAL, names::HEARTBEAT_INTERVAL, names::SESSION_TIMEOUT, names::DEAD_LETTER_COPY];
 
 /// The values that are not the defaults. Each is valid.
 #[derive(Clone, Default)]
@@ -64,76 +40,53 @@ impl QueueSettings {
             setting.value = self.0.get(name).cloned();
             setting
         };
-        NAMES.map(setting).into()
+        KEYS.iter().map(|key| key.name).filter(|name| !UNSUPPORTED.contains(name)).map(setting).collect()
     }
 
     /// Makes all changes or none.
     pub(super) fn change(&mut self, changes: Vec<ops::QueueSetting>) -> Result<(), Refusal> {
-        changes.iter().try_for_each(|change| check(&change.name, change.value.as_deref()))?;
+        let mut changed = self.0.clone();
         for change in changes {
+            let key = Key::find(&change.name).filter(|key| !UNSUPPORTED.contains(&key.name));
+            let key = key.ok_or_else(|| unsupported(&format!("the queue setting {:?}", change.name)))?;
             match change.value {
-                Some(value) => self.0.insert(change.name, value),
-                None => self.0.remove(&change.name),
+                Some(value) => changed.insert(change.name, key.check(&value)?),
+                None => changed.remove(&change.name),
             };
         }
+        if let Some(names::Start::Ago(_)) = Values(Some(&changed)).start() {
+            return Err(unsupported("a start by duration"));
+        }
+        self.0 = changed;
         Ok(())
+    }
+
+    fn values(&self) -> Values<'_> {
+        Values(Some(&self.0))
     }
 
     /// `None` if the records of `topic` are dropped when they are given up.
     pub(super) fn dead_letter_topic(&self, topic: &str) -> Option<String> {
-        let setting = self.0.get(DEAD_LETTER_TOPIC).map_or(DEFAULT_DEAD_LETTER_TOPIC, String::as_str);
-        (!setting.is_empty()).then(|| setting.replace("{topic}", topic))
+        names::dead_letter_topic(self.values().text(names::DEAD_LETTER_TOPIC), topic)
     }
 
     pub(super) fn start(&self) -> Option<ops::QueueStart> {
-        self.0
-            .get(START)
-            .map(|start| if start == "earliest" { ops::QueueStart::Earliest } else { ops::QueueStart::Latest })
+        let is_earliest = self.values().start()? == names::Start::Earliest;
+        Some(if is_earliest { ops::QueueStart::Earliest } else { ops::QueueStart::Latest })
     }
 
     pub(super) fn rules(&self) -> Rules {
-        let number = |name: &str| self.0.get(name).and_then(|text| text.parse::<u64>().ok());
-        let flag = |name: &str| self.0.get(name).is_some_and(|text| text == "true");
-        let base_ms = number(BACKOFF).unwrap_or(200);
-        let cap_ms = number(BACKOFF_MAX).unwrap_or(base_ms.max(60_000));
-
-        let outage = outage::Choices {
-            grace: number(OUTAGE_GRACE).map(Duration::from_millis),
-            has_limit: self.0.contains_key(DELIVERIES) || self.0.contains_key(WINDOW),
-            has_breaker: false,
-        };
-
+        let values = self.values();
+        let by_key = values.flag(names::KEY_ORDER);
+        let (base, cap) = values.backoff_base_and_cap(true);
         Rules {
-            lease: Duration::from_millis(number(LEASE).unwrap_or(30_000)),
-            backoff: BackoffPolicy { base: Duration::from_millis(base_ms), cap: Duration::from_millis(cap_ms) },
-            outage: outage.rule(),
-            deliveries_max: number(DELIVERIES).unwrap_or(5) as u32,
-            leases_max: number(WINDOW).unwrap_or(if flag(KEY_ORDER) { WINDOW_MAX } else { 2_000 }),
-            by_key: flag(KEY_ORDER),
-            keeps_expired: flag(DEAD_LETTER_EXPIRED),
+            lease: values.time(names::LEASE),
+            backoff: BackoffPolicy { base, cap },
+            outage: values.outage_choices().rule(),
+            deliveries_max: values.number(names::DELIVERIES) as u32,
+            leases_max: values.window().unwrap_or(names::default_leases_max(by_key)),
+            by_key,
+            keeps_expired: values.flag(names::DEAD_LETTER_EXPIRED),
         }
     }
-}
-
-fn check(name: &str, value: Option<&str>) -> Result<(), Refusal> {
-    if !NAMES.contains(&name) {
-        return Err(unsupported(&format!("the queue setting {name:?}")));
-    }
-
-    let Some(value) = value else { return Ok(()) };
-    let is_in = |range: RangeInclusive<u64>| value.parse().is_ok_and(|number| range.contains(&number));
-    let is_valid = match name {
-        LEASE => is_in(LEASE_MIN.as_millis() as u64..=TIME_MS_MAX),
-        DELIVERIES => is_in(0..=1_000_000),
-        BACKOFF | OUTAGE_GRACE => is_in(0..=TIME_MS_MAX),
-        BACKOFF_MAX => is_in(1..=TIME_MS_MAX),
-        WINDOW => is_in(1..=WINDOW_MAX),
-        START if value.starts_with("by_duration:") => return Err(unsupported("a start by duration")),
-        START => matches!(value, "earliest" | "latest"),
-        DEAD_LETTER_TOPIC => {
-            value.is_empty() || (value != "{topic}" && value.replace("{topic}", "t").parse::<TopicName>().is_ok())
-        }
-        _ => matches!(value, "true" | "false"),
-    };
-    if is_valid { Ok(()) } else { Err(Refusal::new(Reason::InvalidArgument, format!("{name} can't be {value:?}"))) }
 }

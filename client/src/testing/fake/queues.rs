@@ -8,9 +8,9 @@ use std::{collections::BTreeMap, time::Duration};
 use busbar_delivery::{breaker::RecordId, outage::Detector, window::Clock};
 use busbar_proto::{
     NodeId, PartitionId, Reason, Refusal, TopicSelection,
+    derived::{DerivedTopic, ReplayTopic},
     ops::{self, QueueStart, queues_server::Queues},
     partition_of_key,
-    replay_topic::ReplayTopic,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -157,7 +157,7 @@ impl State {
         if self.topics.contains_key(target) {
             return Ok(());
         }
-        if target != format!("{source}.dlq") {
+        if target != DerivedTopic::dead_letters_of(source) {
             return Err(unknown_topic(target));
         }
 

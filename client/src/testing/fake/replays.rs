@@ -2,12 +2,12 @@
 
 use busbar_proto::{
     Reason, Refusal,
+    derived::ReplayTopic,
     ops::{
         CreateGroupRequest, CreateGroupResponse, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest,
         ForgetTopicResponse, LeaseRequest, LiftEvictionsRequest, LiftEvictionsResponse, PrepareReplayRequest,
         PrepareReplayResponse, SkipRecordRequest, SkipRecordResponse, group_offsets_server::GroupOffsets,
     },
-    replay_topic::ReplayTopic,
     v1::TopicConfig,
 };
 use tonic::{Request, Response, Status};

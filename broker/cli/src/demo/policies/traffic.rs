@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::Context;
 use busbar_client::{Client, Delivery, DeliveryAction, DeliveryEvent, Producer, Record, policy::Shadow};
+use busbar_proto::derived::DerivedTopic;
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::Serialize;
 use tokio::{sync::oneshot, task::JoinSet, time::MissedTickBehavior};
@@ -150,7 +151,11 @@ impl Traffic {
 
 /// The number of dead letters of the topic.
 pub(super) async fn dead_letters(client: &Client) -> anyhow::Result<u64> {
-    let topic = client.admin().describe_topic(format!("{TOPIC}.dlq")).await.context("can't count the dead letters")?;
+    let topic = client
+        .admin()
+        .describe_topic(DerivedTopic::dead_letters_of(TOPIC))
+        .await
+        .context("can't count the dead letters")?;
     Ok(topic.partitions.iter().map(|partition| partition.high_watermark).sum())
 }
 

@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Admin, GroupProgress, Reason, v1};
-use busbar_proto::{GroupName, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, derived::ReplayTopic};
 use serde::Serialize;
 
 use crate::output::{diagnose, list, printable};

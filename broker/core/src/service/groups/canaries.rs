@@ -9,7 +9,7 @@ use busbar_machine::{
     catalog::Access,
     group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard, kafka::KafkaGroup},
 };
-use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, TopicName, ops};
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, TopicName, ops, time::time_text};
 
 use super::{
     canary_rollback::{Rollbacks, VersionedMember, rollback_text, rule_text},
@@ -261,10 +261,7 @@ fn summary(status: &ops::CanaryStatus, canary: &Canary, reach: Reach) -> String 
     let ops::CanaryStatus { partitions, total_partitions, deliveries, failures, .. } = status;
     let has_share = canary.share_of(1) > 0;
     let state = match &canary.rollback {
-        Some(why) => {
-            let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(why.at_ms.max(0).cast_unsigned());
-            format!("was rolled back at {}: {}", humantime::format_rfc3339_seconds(at), rollback_text(why))
-        }
+        Some(why) => format!("was rolled back at {}: {}", time_text(why.at_ms), rollback_text(why)),
         None if status.members == 0 => "has no members".to_owned(),
         None if reach == Reach::Queue => {
             let share = status.percent;

@@ -12,8 +12,8 @@ use busbar_machine::{
 };
 use busbar_macros::boxed;
 use busbar_proto::{
-    GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, limits, ops::PrepareReplayResponse,
-    replay_topic::ReplayTopic,
+    GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, derived::ReplayTopic, limits,
+    ops::PrepareReplayResponse,
 };
 
 use super::{

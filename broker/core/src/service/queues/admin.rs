@@ -16,7 +16,7 @@ use busbar_machine::{
         queue::{Call, Change, Description, Reply, Worker},
     },
 };
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, derived::DerivedTopic, limits};
 
 use super::{
     calls,
@@ -303,7 +303,7 @@ impl QueueAdmin {
             let Some(target) = settings::dead_letter_topic(&setting, source) else { continue };
             self.authorizer.require(context, Access::Publish(&target)).await?;
             check_rights(&self.authorizer, &chooser, Some(source), &target)?;
-            if target != settings::default_dead_letter_topic(source) {
+            if target != DerivedTopic::dead_letters_of(source) {
                 texts.insert(format!("{DEAD_LETTER_APPROVAL}{source}"), Some(target));
             }
         }

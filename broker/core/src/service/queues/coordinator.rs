@@ -20,10 +20,11 @@ use busbar_machine::group::{
     },
 };
 use busbar_proto::{
-    GroupName, NodeId, Offset, Reason, Refusal, TopicId, limits,
+    GroupName, NodeId, Offset, Reason, Refusal, TopicId,
+    derived::ReplayTopic,
+    limits,
     ops::{Obstacle, RecordInspection, RecordStage},
     policy::{RateLimit, Scope},
-    replay_topic::ReplayTopic,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};

@@ -13,6 +13,7 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{
     Offset, PartitionId, Reason, Refusal,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
+    derived::DerivedTopic,
     limits, partition_of_key,
     policy::PolicyRef,
 };
@@ -24,7 +25,7 @@ use super::{
     leader::Leader,
     letter_target::{self, Target},
 };
-use crate::queue::{GivenUp, settings::default_dead_letter_topic};
+use crate::queue::GivenUp;
 
 /// The dead letters in flight for one partition: at most this many, and no further one beyond these bytes.
 const LETTERS_MAX: usize = 64;
@@ -103,7 +104,7 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
     // Record and check the rights to copy. Without those of the topic's chooser, the default topic is used.
     letter_target::approve(leader, &settings);
     let (topic, chooser) = letter_target::choose(leader, chosen);
-    round.has_default_target = topic == default_dead_letter_topic(leader.topic.as_str());
+    round.has_default_target = topic == DerivedTopic::dead_letters_of(leader.topic.as_str());
     let target = letter_target::prepare(leader, (topic, chooser), worker.as_ref(), settings.copies_record).await?;
     let maker = LetterMaker { leader, target: &target, policy, copies_record: settings.copies_record };
     publish_letters(&maker, &records, round).await

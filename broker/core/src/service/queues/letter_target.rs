@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Topic, TopicKind};
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, derived::DerivedTopic};
 
 use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
     cluster::LocalNode,
-    queue::settings::{Actor, DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
+    queue::settings::{Actor, DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings},
     service::{
         authorization::Authorizer,
         derived_topics,
@@ -64,7 +64,7 @@ pub(super) fn approve(leader: &Leader, settings: &PartitionSettings) {
     };
 
     let is_allowed = || check_rights(&leader.shared.authorizer, chooser, Some(source), topic).is_ok();
-    if *topic == default_dead_letter_topic(source) || !is_allowed() {
+    if *topic == DerivedTopic::dead_letters_of(source) || !is_allowed() {
         return;
     }
 
@@ -82,7 +82,7 @@ pub(super) fn approve(leader: &Leader, settings: &PartitionSettings) {
 pub(super) fn choose<'a>(leader: &Leader, chosen: &'a DeadLetterTarget) -> (String, Option<&'a Actor>) {
     let authorizer = &leader.shared.authorizer;
     let source = leader.topic.as_str();
-    let default = default_dead_letter_topic(source);
+    let default = DerivedTopic::dead_letters_of(source);
     let Some(chooser) = &chosen.chooser else { return (default, None) };
     let Err(refusal) = check_rights(authorizer, chooser, Some(source), &chosen.topic) else {
         return (chosen.topic.clone(), Some(chooser));
@@ -130,7 +130,7 @@ pub(super) async fn prepare(
         require_no_new_readers(leader, &name, worker_may_copy)?;
     }
 
-    if find(node, &name).is_none() && name == default_dead_letter_topic(source) {
+    if find(node, &name).is_none() && name == DerivedTopic::dead_letters_of(source) {
         create(leader, &name).await?;
     }
 

@@ -51,7 +51,7 @@ mod unsent;
 use std::sync::Arc;
 
 use busbar_delivery::window::Clock;
-use busbar_proto::{GroupName, Reason, Refusal, policy::Scope, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, Reason, Refusal, derived::ReplayTopic, policy::Scope};
 
 pub use self::{
     admin::{Heartbeat, Membership, QueueAdmin, SettingChanges},

@@ -19,7 +19,7 @@ use busbar_machine::{
         queue::{Call, Reply},
     },
 };
-use busbar_proto::{GroupName, NodeId, Offset, PartitionId, Refusal, TopicId, replay_topic::ReplayTopic};
+use busbar_proto::{GroupName, NodeId, Offset, PartitionId, Refusal, TopicId, derived::ReplayTopic};
 use futures::future::try_join_all;
 
 use super::calls;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_machine::catalog::{
     ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, RelationCommand,
 };
-use busbar_proto::{TopicId, TopicName, replay_topic::ReplayTopic};
+use busbar_proto::{TopicId, TopicName, derived::ReplayTopic};
 
 use super::{Report, incomplete, source::Source, topics::PlannedTopic};
 use crate::queue::settings::DEAD_LETTER_APPROVAL;

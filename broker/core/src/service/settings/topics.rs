@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_machine::catalog::{
     Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
-use busbar_proto::{Reason, Refusal, TopicId, limits};
+use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
 
 use super::{
     file::{Configs, OtherConfigs, SettingsFile, joined, mapping},
@@ -493,7 +493,7 @@ pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String
 
 /// Dead letters, replay journals and replies appear by themselves, and stay with the topic or queue that they serve.
 fn is_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>, name: &str) -> bool {
-    let origin = DerivedTopic::of(name).map(DerivedTopic::origin).or_else(|| name.strip_suffix(".replies"));
+    let origin = DerivedTopic::of(name).map(DerivedTopic::origin).or_else(|| origin_of_replies(name));
     wanted.contains_key(name)
         || is_chosen_for_dead_letters(catalog.entity_configs(), name)
         || origin.is_some_and(|origin| is_wanted(catalog, wanted, origin))

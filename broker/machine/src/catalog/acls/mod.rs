@@ -22,12 +22,13 @@ mod subject;
 mod table;
 
 use busbar_proto::ProducerEpoch;
+pub use busbar_proto::derived::DerivedTopic;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     access::Access,
     decision::{Decision, Rights},
-    derived::{DerivedTopic, PrincipalTag, is_replay_producer},
+    derived::{PrincipalTag, is_replay_producer},
     kafka_acl::{KafkaAcl, KafkaRule, Operation, PatternType, ResourceType},
     requester::{Alias, Requester},
     rule::{Effect, Permission, Right, Rule, RuleId},

@@ -13,9 +13,10 @@
 //! - No rule allows a replay topic by its name. Writing one takes the right to publish to its origin, and reading one
 //!   takes the rights of its group's members.
 
+use busbar_proto::derived::ReplayProducer;
+
 use super::{
-    Access, Decision, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule,
-    derived::{ReplayProducer, relay_topic},
+    Access, Decision, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule, derived::relay_topic,
     kafka_rights::KafkaRights,
 };
 use crate::catalog::Producers;
@@ -200,7 +201,8 @@ impl<'a> NativeRights<'_, 'a> {
     /// Whether `name` is a producer of a replay that the principal may run.
     fn replay(&self, name: &str) -> Decision<'a> {
         let Some(replay) = ReplayProducer::of(name) else { return Decision::NoRule };
-        let may_replay = self.publish(&replay.journal()).and(|| self.subscribe(replay.dead_letters));
+        let may_replay =
+            self.publish(&DerivedTopic::journal_of(replay.dead_letters)).and(|| self.subscribe(replay.dead_letters));
         match replay.target {
             Some(target) => may_replay.and(|| self.publish(target)),
             None => may_replay,

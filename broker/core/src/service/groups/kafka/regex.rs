@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::{Reason, Refusal, TopicName, replay_topic::ReplayTopic};
+use busbar_proto::{Reason, Refusal, TopicName, derived::ReplayTopic};
 use parking_lot::Mutex;
 use regex_lite::{Regex, RegexBuilder};
 use tokio::sync::Semaphore;
