@@ -204,7 +204,7 @@ pub use busbar_proto::{self as proto, ops, policy, v1};
 pub use bytes::Bytes;
 
 #[doc(hidden)]
-pub use self::consumer::fetch_budget::FetchBudget;
+pub use self::consumer::{SpanReader, fetch_budget::FetchBudget};
 #[doc(hidden)]
 pub use self::data_loss::LossWarning;
 #[doc(hidden)]

@@ -2,15 +2,17 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     sync::Arc,
+    time::Duration,
 };
 
 use busbar_proto::PartitionId;
 use futures::future::BoxFuture;
 
 use super::{
-    Consumer, Core, Item, LastRecords, OnLoss, ReadFrom, StartAt, Streams, growth::AllPartitions, selection::Selection,
-    start::StartTime, subscription::Subscription,
+    Consumer, Core, Item, LastRecords, OnLoss, ReadFrom, SpanReader, StartAt, Streams, growth::AllPartitions,
+    selection::Selection, start::StartTime, subscription::Subscription,
 };
 use crate::{
     cluster::{Cluster, connect, watch::TopicWatch},
@@ -122,6 +124,12 @@ impl ConsumerBuilder {
     /// ```
     pub fn last(self, count: usize) -> LastRecords {
         LastRecords::new(self, count)
+    }
+
+    /// Reads only these offsets of one partition. A read fails if it makes no progress for the time of `patience`.
+    #[doc(hidden)]
+    pub fn span(self, partition: u32, offsets: Range<u64>, patience: Duration) -> SpanReader {
+        SpanReader::new(self, partition, offsets, patience)
     }
 
     /// Looks up the topic and starts reading. With [`StartAt::Latest`] or [`StartAt::Time`], it returns once every

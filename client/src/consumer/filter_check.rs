@@ -18,6 +18,7 @@ use busbar_proto::{batch::HeaderSlices, filter::Filter};
 use parking_lot::Mutex;
 
 use super::{ConsumerBuilder, Core, StartAt};
+use crate::error::LookupError;
 
 /// The delay before the first check. The delay doubles, up to the maximum, while there is no record to sample.
 const DELAY_MIN: Duration = Duration::from_secs(2);
@@ -142,12 +143,12 @@ struct Sample {
 impl Sample {
     /// Adds a partition's last records before the offset `end`. Stops at an error.
     async fn read(&mut self, core: &Core, partition: u32, end: u64) {
-        let from = StartAt::Offset(end.saturating_sub(SAMPLED_OFFSETS));
+        let offsets = end.saturating_sub(SAMPLED_OFFSETS)..end;
         let builder = ConsumerBuilder::new(core.cluster.clone(), core.topic.name.to_string());
-        let builder = builder.partitions([partition]).from(from).credit_bytes(SAMPLE_CREDIT_BYTES);
-        let Ok(mut consumer) = builder.build().await else { return };
+        let mut reader =
+            builder.credit_bytes(SAMPLE_CREDIT_BYTES).span(partition, offsets, core.cluster.request_timeout);
 
-        while let Ok(Some(record)) = consumer.next_until(partition, end).await {
+        while let Ok(Some(record)) = reader.next::<LookupError>().await {
             self.records += 1;
             core.selection.check.note(record.header_slices());
             for (name, _) in record.header_slices() {
@@ -157,7 +158,7 @@ impl Sample {
                 }
             }
 
-            if record.offset() + 1 >= end || !core.selection.check.is_pending() {
+            if !core.selection.check.is_pending() {
                 break;
             }
         }

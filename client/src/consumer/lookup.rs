@@ -187,21 +187,15 @@ impl LastRecords {
 
     /// Reads a span, and keeps its last `count` wanted records.
     async fn read_span(&self, span: Span, filter: Option<&Filter>, count: usize) -> Result<Found, LookupError> {
-        let builder = self.builder.clone().partitions([span.partition]).credit_bytes(CREDIT_BYTES);
-        let mut builder = builder.from(StartAt::Offset(span.from)).on_loss(OnLoss::Earliest);
-        builder.starts.clear();
+        let mut builder = self.builder.clone().credit_bytes(CREDIT_BYTES).on_loss(OnLoss::Earliest);
         // A consumer with a filter would search on beyond the end of the span.
         builder.filter = None;
-        let mut consumer = builder.build().await?;
+        let mut reader = builder.span(span.partition, span.from..span.to, self.timeout);
 
         let mut records = VecDeque::new();
         let mut kept_bytes = 0;
-        let mut position = span.from;
-        while position < span.to {
-            let next = crate::time::timeout(self.timeout, consumer.next_until(span.partition, span.to)).await;
-            let Some(record) = next.map_err(|_| self.timed_out(span.partition, position))?? else { break };
-            position = record.offset() + 1;
-            if record.offset() >= span.to || !self.wants(&record, filter) {
+        while let Some(record) = reader.next::<LookupError>().await? {
+            if !self.wants(&record, filter) {
                 continue;
             }
 
@@ -215,17 +209,12 @@ impl LastRecords {
             }
             check_size(kept_bytes)?;
         }
-        Ok(Found { records, has_reached_log_start: consumer.skipped() > 0 })
+        Ok(Found { records, has_reached_log_start: reader.has_skipped() })
     }
 
     fn wants(&self, record: &ConsumedRecord, filter: Option<&Filter>) -> bool {
         self.key.as_ref().is_none_or(|key| record.key() == Some(key))
             && filter.is_none_or(|filter| filter.matches(|name| record.header(name).map(|value| &value[..])))
-    }
-
-    fn timed_out(&self, partition: u32, position: u64) -> ClientError {
-        let what = format!("read partition {partition} of {:?} from {position}", self.builder.topic);
-        ClientError::Timeout { what, waited: self.timeout, last: "its leader sent nothing".to_owned() }
     }
 }
 

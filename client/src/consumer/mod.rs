@@ -17,7 +17,7 @@
 // | `selection` | the filter and the choice of replica (pure) |
 // | `filter_check` | the warning about a filter's header that no record has |
 // | `bounds`, `backlog` | the offsets that partitions hold now; whether a reader has caught up with them |
-// | `lookup` | the record at an offset, and the newest records |
+// | `span`, `lookup` | the records at fixed offsets; the record at an offset, and the newest records |
 
 pub(crate) mod backlog;
 pub(crate) mod bounds;
@@ -36,6 +36,7 @@ mod partition_map;
 mod routing;
 pub(crate) mod selection;
 mod shared_credit;
+mod span;
 mod start;
 mod subscribe_stream;
 pub(crate) mod subscription;
@@ -61,6 +62,7 @@ pub use self::{
     multi::{MultiConsumer, MultiConsumerBuilder},
     multi_backlog::MultiBacklog,
     selection::ReadFrom,
+    span::SpanReader,
     start::{OnLoss, StartAt},
 };
 use self::{backlog::Ends, opening::AssignmentEpoch, start::StartTime, subscription::Subscription};
@@ -390,16 +392,6 @@ impl Consumer {
     #[doc(hidden)]
     pub fn is_decompressing(&self) -> bool {
         self.opener.is_running()
-    }
-
-    /// Like [`Self::next`], but returns `None` when no record has arrived and the partition's position has reached `end`.
-    /// The last offsets before it may hold no record, as after a transaction. Cancel safe.
-    pub(crate) async fn next_until(
-        &mut self,
-        partition: u32,
-        end: u64,
-    ) -> Result<Option<ConsumedRecord>, ConsumeError> {
-        self.next_unless(|consumer| consumer.positions().get(&partition).is_some_and(|&next| next >= end)).await
     }
 
     /// Like [`Self::next`], but returns `None` when no record has arrived and `is_done` holds. `is_done` is asked again

@@ -72,7 +72,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Brokers resolve a time only to a batch, so the record is found by reading.
+/// Reads the record for its timestamp, and to pass those of aborted transactions.
 async fn find(
     client: &Client,
     topic: &str,
@@ -80,7 +80,7 @@ async fn find(
     offsets: Range<u64>,
     time_ms: i64,
 ) -> anyhow::Result<Found> {
-    let mut reader = Reader::open(client, topic, partition, &offsets).await?;
+    let mut reader = Reader::new(client, topic, partition, &offsets);
     while let Some(record) = reader.next().await? {
         if record.timestamp_ms() >= time_ms {
             return Ok(Found { partition, offset: record.offset(), timestamp: Some(record.timestamp_ms()) });

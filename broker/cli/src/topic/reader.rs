@@ -3,10 +3,10 @@
 use std::{ops::Range, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Client, ConsumedRecord, Consumer, CopyScope, StartAt, TopicId, v1};
+use busbar_client::{Client, ConsumedRecord, CopyScope, SpanReader, StartAt, TopicId, v1};
 use busbar_views::position::{future_warning, time_hint};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     availability,
@@ -14,8 +14,6 @@ use crate::{
     subscribe::start_at,
 };
 
-/// How often a reader without a record checks its position, which also passes aborted and compacted records.
-const POSITION_INTERVAL: Duration = Duration::from_millis(20);
 const LEADER_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a partition may have no leader, or send nothing.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
@@ -150,58 +148,15 @@ impl Stored {
 }
 
 /// Reads the committed records at some offsets of one partition.
-pub(super) struct Reader {
-    /// `None` once all is read.
-    consumer: Option<Consumer>,
-    partition: u32,
-    end: u64,
-}
+pub(super) struct Reader(SpanReader);
 
 impl Reader {
-    pub(super) async fn open(
-        client: &Client,
-        topic: &str,
-        partition: u32,
-        offsets: &Range<u64>,
-    ) -> anyhow::Result<Self> {
-        let builder = client.consumer(topic).partitions([partition]).from(StartAt::Offset(offsets.start));
-        let consumer = if offsets.is_empty() { None } else { Some(builder.build().await?) };
-        Ok(Self { consumer, partition, end: offsets.end })
+    pub(super) fn new(client: &Client, topic: &str, partition: u32, offsets: &Range<u64>) -> Self {
+        Self(client.consumer(topic).span(partition, offsets.clone(), STALL_LIMIT))
     }
 
     pub(super) async fn next(&mut self) -> anyhow::Result<Option<ConsumedRecord>> {
-        let Some(consumer) = &mut self.consumer else { return Ok(None) };
-        let record = match consumer.try_next()? {
-            None => wait_for_record(consumer, self.partition, self.end).await?,
-            arrived => arrived,
-        };
-
-        if record.as_ref().is_none_or(|record| record.offset() + 1 >= self.end) {
-            self.consumer = None;
-        }
-        Ok(record.filter(|record| record.offset() < self.end))
-    }
-}
-
-/// Returns `None` if the position reaches `end` without a record.
-async fn wait_for_record(consumer: &mut Consumer, partition: u32, end: u64) -> anyhow::Result<Option<ConsumedRecord>> {
-    let mut position = None;
-    let mut moved_at = Instant::now();
-    loop {
-        if let Ok(next) = timeout(POSITION_INTERVAL, consumer.next()).await {
-            return Ok(Some(next?.context("the consumer was closed")?));
-        }
-
-        let current = consumer.positions().get(&partition).copied();
-        if current.is_some_and(|next| next >= end) {
-            return Ok(None);
-        }
-        if current != position {
-            position = current;
-            moved_at = Instant::now();
-        }
-        let topic = consumer.topic();
-        ensure!(moved_at.elapsed() < STALL_LIMIT, "{topic}/{partition} sends nothing; see `busbar cluster status`");
+        self.0.next().await
     }
 }
 

@@ -12,7 +12,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    PASS_PARTITIONS, POSITION_INTERVAL,
+    PASS_PARTITIONS,
     params::{self, Offsets, Point, ReadQuery},
 };
 use crate::{problem::Problem, state::Gateway};
@@ -154,20 +154,13 @@ impl Source {
         stream::iter(bounds.stored.clone()).map(offset).buffered(PASS_PARTITIONS).try_collect().await
     }
 
-    /// The first record at or after a time. A broker finds only its batch.
+    /// The first record at or after a time. A leader of 0.6.0 finds only its batch.
     async fn first_since(&self, partition: u32, within: Range<u64>, time_ms: i64) -> Result<u64, Problem> {
-        if within.is_empty() {
-            return Ok(within.end);
-        }
-
-        let builder = self.client.consumer(&self.topic).partitions([partition]).credit_bytes(0);
-        let mut consumer = builder.from(StartAt::Offset(within.start)).build().await?;
-        // The position can pass the end without a record, as after compaction. The timeout lets the loop notice that.
-        while consumer.positions().get(&partition).is_none_or(|next| *next < within.end) {
-            if let Ok(next) = timeout(POSITION_INTERVAL, consumer.next()).await
-                && let Some(record) = next?.filter(|record| record.timestamp_ms() >= time_ms)
-            {
-                return Ok(record.offset().min(within.end));
+        let builder = self.client.consumer(&self.topic).credit_bytes(0);
+        let mut reader = builder.span(partition, within.clone(), LEADER_TIMEOUT);
+        while let Some(record) = reader.next::<Problem>().await? {
+            if record.timestamp_ms() >= time_ms {
+                return Ok(record.offset());
             }
         }
         Ok(within.end)

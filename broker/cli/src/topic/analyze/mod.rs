@@ -154,7 +154,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let scope = part.scope(offsets);
     let mut read: u64 = 0;
     for (partition, offsets) in (0..).zip(&scope.offsets) {
-        let mut reader = Reader::open(&client, topic, partition, offsets).await?;
+        let mut reader = Reader::new(&client, topic, partition, offsets);
         while let Some(record) = reader.next().await? {
             if scope.has_time(record.timestamp_ms()) {
                 analyzer.add(&record);

@@ -63,9 +63,9 @@ impl Comparison {
         let progress = Progress::items("comparing partitions", total);
         let mut comparison = Self::default();
         for (partition, (selected, stored)) in (0..).zip(scope.offsets.iter().zip(stored)) {
-            let reader = Reader::open(&topics.source, topics.from, partition, selected).await?;
+            let reader = Reader::new(&topics.source, topics.from, partition, selected);
             let originals = Originals { reader, scope, count: 0, out_of_order: 0 };
-            let copies = Reader::open(&topics.target, topics.to, partition, stored).await?;
+            let copies = Reader::new(&topics.target, topics.to, partition, stored);
             comparison.add_partition(topics.from, originals, copies, groups).await?;
             progress.set(u64::from(partition) + 1, total);
         }
