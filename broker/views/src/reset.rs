@@ -30,6 +30,18 @@ pub enum Target {
     Saved(Vec<SavedOffset>),
 }
 
+impl Target {
+    /// Offsets alone can't tell: where nothing was published since a time, that time has the offset of `latest`.
+    fn goes_back(&self) -> Option<bool> {
+        match self {
+            Self::Position(StartAt::Time(_)) => Some(true),
+            // Nothing is stored below the earliest offset, so nothing can be kept.
+            Self::Position(StartAt::Earliest | StartAt::Latest) => Some(false),
+            Self::Position(StartAt::Offset(_)) | Self::Group(_) | Self::Saved(_) => None,
+        }
+    }
+}
+
 /// A partition of a group's description. The description's other keys are ignored.
 #[derive(Debug, Deserialize, ToSchema)]
 pub struct SavedOffset {
@@ -85,12 +97,15 @@ pub struct Reset {
     pub offsets: Vec<ResetOffset>,
     /// Whether the offsets are only planned.
     pub dry_run: bool,
-    /// An upper bound of the unfinished records below the new offsets, such as scheduled jobs. The group won't get them.
+    /// An upper bound of the unfinished records that the reset passes, such as scheduled jobs. The group won't get them.
     pub skipped: u64,
     /// What the reset discards, repeats or leaves out, for people.
     pub warnings: Vec<String>,
     /// Whether the reset creates the group.
     pub new_group: bool,
+    /// Whether the reset goes back, and so keeps unfinished records. `None` lets its offsets decide.
+    #[serde(skip)]
+    goes_back: Option<bool>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -119,7 +134,11 @@ impl Reset {
                 reset.new_group = true;
                 Vec::new()
             }
-            described => described?.partitions,
+            described => {
+                let described = described?;
+                reset.goes_back = if described.can_rewind { to.goes_back() } else { Some(false) };
+                described.partitions
+            }
         };
         let mut added = Vec::new();
         if let Target::Position(position) = &to {
@@ -312,16 +331,18 @@ impl Reset {
     fn compare(&mut self, current: &[Partition], selection: &Selection) {
         let planned: BTreeMap<_, _> =
             self.offsets.iter().map(|to| ((to.topic.as_str(), to.partition), to.offset)).collect();
-        let mut unchanged = 0_usize;
-        for state in current {
-            match planned.get(&(state.topic.as_str(), state.partition)) {
-                Some(offset) => {
-                    self.skipped = self.skipped.saturating_add(GroupProgress::skipped_by_reset(state, *offset))
-                }
-                None => unchanged += 1,
-            }
-        }
+        let targets = current.iter().filter_map(|it| Some((it, *planned.get(&(it.topic.as_str(), it.partition))?)));
+        let targets = Vec::from_iter(targets);
+        let unchanged = current.len() - targets.len();
+        let (skipped, kept) = GroupProgress::skipped_and_kept(&targets, self.goes_back);
+        self.skipped = skipped;
 
+        if kept > 0 {
+            self.warnings.push(format!(
+                "the group keeps up to {kept} scheduled or waiting records below the new offsets; `busbar group skip` \
+                 gives one up, and a reset to latest all"
+            ));
+        }
         if self.skipped > 0 {
             self.warnings.push(LossWarning::Reset { group: &self.group, records: self.skipped }.to_string());
         }
@@ -352,7 +373,10 @@ impl Reset {
             offset: to.offset,
         };
         let entries = self.offsets.iter().map(entry).collect();
-        admin.reset_group(&self.group, entries, force).await?;
+        let group = self.group.clone();
+        admin
+            .apply_reset(v1::ResetGroupRequest { group, entries, force, goes_back: self.goes_back, direct: false })
+            .await?;
         self.dry_run = false;
         Ok(())
     }

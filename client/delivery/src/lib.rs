@@ -8,6 +8,7 @@
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
 //! | [`queue_settings`] | the names, ranges and defaults of a queue's settings |
 //! | [`skip`] | marks one record as finished in a commit |
+//! | [`rewind`] | what a commit keeps in a reset that goes back |
 //! | [`mark`] | says in a commit that the offsets are in the application's database |
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
@@ -35,6 +36,7 @@ pub mod planted;
 pub mod queue_settings;
 pub mod queue_state;
 pub mod ranges;
+pub mod rewind;
 pub mod shares;
 pub mod skip;
 pub mod sliding_window;

@@ -472,8 +472,11 @@ impl Admin {
     /// Sets offsets of a consumer group atomically. Without `force`, the group must have no members. With `force`, the
     /// members lose their claims and restart at these offsets.
     ///
-    /// A reset past unfinished records logs a warning first. [`GroupProgress::skipped_by_reset`] counts such records
-    /// without a change.
+    /// A reset goes back if any offset is below what the group has read. It then keeps the scheduled and waiting records
+    /// below each offset, unless that offset passes unread records.
+    ///
+    /// A reset that skips unfinished records logs a warning first. [`GroupProgress::skipped_by_reset`] counts such
+    /// records without a change.
     ///
     /// # Errors
     /// The group or a topic does not exist, the group has members, or its members take their offsets from a
@@ -484,7 +487,12 @@ impl Admin {
         entries: Vec<v1::reset_group_request::Entry>,
         force: bool,
     ) -> Result<(), ClientError> {
-        let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
+        self.apply_reset(v1::ResetGroupRequest { group: group.into(), entries, force, ..Default::default() }).await
+    }
+
+    /// For `busbar group reset` and its HTTP route, which know whether the user means to go back.
+    #[doc(hidden)]
+    pub async fn apply_reset(&self, request: v1::ResetGroupRequest) -> Result<(), ClientError> {
         self.warn_of_skipped_records(&request).await;
         self.change("reset the consumer group", request).await.map(drop)
     }
@@ -496,12 +504,12 @@ impl Admin {
 
             let offsets: BTreeMap<_, _> =
                 reset.entries.iter().map(|entry| ((&entry.topic_id, entry.partition), entry.offset)).collect();
-            let skipped = group.partitions.iter().filter_map(|partition| {
-                let offset = offsets.get(&(&partition.topic_id, partition.partition))?;
-                Some(GroupProgress::skipped_by_reset(partition, *offset))
-            });
+            let targets =
+                group.partitions.iter().filter_map(|it| Some((it, *offsets.get(&(&it.topic_id, it.partition))?)));
+            let targets = Vec::from_iter(targets);
+            let goes_back = if group.can_rewind { reset.goes_back } else { Some(false) };
 
-            let records = skipped.fold(0, u64::saturating_add);
+            let (records, _) = GroupProgress::skipped_and_kept(&targets, goes_back);
             if records > 0 {
                 LossWarning::Reset { group: &reset.group, records }.log();
             }
@@ -567,8 +575,8 @@ impl Admin {
         self.change("delete the consumer group", request).await.map(drop)
     }
 
-    /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; at most
-    /// the last stable offset. Earlier records of that batch may be older.
+    /// The offset of the first record at or after a time, in milliseconds since the Unix epoch; at most the last stable
+    /// offset.
     ///
     /// # Errors
     /// The topic or partition does not exist, or its leader does not respond.

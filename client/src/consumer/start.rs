@@ -22,8 +22,7 @@ pub enum StartAt {
     /// At this offset.
     Offset(u64),
     /// At the first record in log order whose timestamp is this or later, in milliseconds since the Unix epoch; at the
-    /// end if there is none. Producers set the timestamps, so no later record is skipped, whatever its timestamp. A
-    /// group starts with the whole batch that contains the record.
+    /// end if there is none. Producers set the timestamps, so no later record is skipped, whatever its timestamp.
     Time(i64),
 }
 

@@ -1,6 +1,11 @@
 //! What a group has left to do in a partition, computed from its description. Pure.
 
-use busbar_delivery::{mark::Mark, state::State, window::Truncated};
+use busbar_delivery::{
+    mark::Mark,
+    rewind::{self, Target},
+    state::State,
+    window::Truncated,
+};
 use busbar_proto::{Offset, PartitionId, v1::describe_group_response::Partition};
 
 use super::removed::RemovedRecords;
@@ -52,12 +57,31 @@ impl GroupProgress {
         progress
     }
 
-    /// How many unfinished records a reset of the partition to `offset` skips. Even a rewind can skip some: a delayed
-    /// record waits while later ones are done. The result is an upper bound, because an offset may hold no record.
+    /// How many unfinished records a reset of the partition to `offset` skips, unless the reset goes back and keeps
+    /// them. The result is an upper bound, because an offset may hold no record.
     pub fn skipped_by_reset(partition: &Partition, offset: u64) -> u64 {
         let end = partition.high_watermark.map_or(offset, |end| end.min(offset));
         let passed = Partition { high_watermark: Some(end), ..partition.clone() };
         Self::of(&passed).lag.unwrap_or(0)
+    }
+
+    /// The unfinished records below a reset's offsets: how many it skips, and how many it keeps.
+    #[doc(hidden)]
+    pub fn skipped_and_kept(targets: &[(&Partition, u64)], goes_back: Option<bool>) -> (u64, u64) {
+        let commits = targets.iter().map(|(partition, to)| Target {
+            committed: Offset::new(partition.committed.as_ref().map_or(0, |committed| committed.offset)),
+            state: partition.committed.as_ref().map_or(&[][..], |committed| &committed.state[..]),
+            to: Offset::new(*to),
+        });
+        let keeping = rewind::keeping(&Vec::from_iter(commits), goes_back);
+
+        let mut skipped = 0_u64;
+        let mut kept = 0_u64;
+        for ((partition, to), keeps) in targets.iter().zip(keeping) {
+            let sum = if keeps { &mut kept } else { &mut skipped };
+            *sum = sum.saturating_add(Self::skipped_by_reset(partition, *to));
+        }
+        (skipped, kept)
     }
 }
 

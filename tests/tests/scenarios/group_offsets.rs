@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{DeliveryState, GroupConsumer, PullOptions, Received, Settle, SettleError, StartAt};
+use busbar_client::{DeliveryState, GroupConsumer, PullOptions, Received, Settle, SettleError, StartAt, v1};
 use busbar_tests::{
     cli::{Busbar, CommandOutput},
     process::ProcessCluster,
@@ -211,6 +211,64 @@ async fn a_skip_frees_a_queues_key() -> anyhow::Result<()> {
     assert_eq!(json(&busbar, "group describe q").await?["partitions"][0]["committed"], 3);
 
     assert!(run(&busbar, "group set q --from latest").await?.stderr.contains("busbar group reset"));
+    cluster.finish().await
+}
+
+/// Gives the group `g` and the queue `q` a scheduled record at offset 0 of topic `s`, and three finished ones after it.
+/// These are in one batch, and are stamped at the first three minutes of 1970.
+async fn read_past_a_scheduled_record(busbar: &Busbar) -> anyhow::Result<()> {
+    run(busbar, "topic create s --replicas 1 --partitions 1").await?;
+    let job = br#"{"value":"job","timestamp":1}"#;
+    busbar.run_with_input(&["pub", "s", "--input", "json", "--deliver-after", "1h"], job).await?.success()?;
+    let records = [1, 2, 3].map(|minute| format!("{{\"value\":\"{minute}\",\"timestamp\":{}}}\n", minute * 60_000));
+    busbar.run_with_input(&["pub", "s", "--input", "json"], records.concat().as_bytes()).await?.success()?;
+    for member in ["g", "q --queue"] {
+        assert_eq!(run(busbar, &format!("sub s --group {member} -n 3")).await?.stdout, "1\n2\n3\n");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_goes_to_the_first_record_of_its_time_and_keeps_scheduled_records() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    read_past_a_scheduled_record(&busbar).await?;
+    let admin = cluster.client().await?.admin();
+    let topic_id = admin.describe_topic("s").await?.id;
+
+    for (group, member) in [("g", "g"), ("q", "q --queue")] {
+        let lag = async || anyhow::Ok(json(&busbar, &format!("group describe {group}")).await?["lag"].clone());
+        let reset = async |to: &str| json(&busbar, &format!("group reset {group} --force --to {to}")).await;
+
+        // Nothing was published in the last minute, so this is the offset of `latest`.
+        assert_eq!(reset("1m").await?["skipped"], 0, "{group}");
+        assert_eq!(lag().await?, 1, "{group}");
+
+        let rewound = reset("1970-01-01T00:02Z").await?;
+        assert_eq!(rewound["offsets"][0]["offset"], 2, "{group}");
+        assert_eq!(rewound["skipped"], 0, "{group}");
+        assert_eq!(lag().await?, 3, "{group}");
+        assert_eq!(run(&busbar, &format!("sub s --group {member} -n 2")).await?.stdout, "2\n3\n");
+
+        let entry = v1::reset_group_request::Entry { topic_id: topic_id.clone(), partition: 0, offset: 3 };
+        admin.reset_group(group, vec![entry], true).await?;
+        assert_eq!(lag().await?, 2, "{group}");
+
+        assert_eq!(reset("latest").await?["skipped"], 2, "{group}");
+        assert_eq!(lag().await?, 0, "{group}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_below_level_14_says_that_it_skips_scheduled_records() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "13")]).await?;
+    let busbar = Busbar::new(cluster.servers());
+    read_past_a_scheduled_record(&busbar).await?;
+
+    for group in ["g", "q"] {
+        assert_eq!(json(&busbar, &format!("group reset {group} --force --to 1970-01-01T00:02Z")).await?["skipped"], 1);
+        assert_eq!(json(&busbar, &format!("group describe {group}")).await?["partitions"][0]["committed"], 2);
+    }
     cluster.finish().await
 }
 

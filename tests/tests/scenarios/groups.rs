@@ -268,7 +268,8 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
     }
     let topic_id = wire::topic_id(&client, "orders").await?;
     let entry = |partition| v1::reset_group_request::Entry { topic_id: topic_id.clone(), partition, offset: 3 };
-    let reset = |force| v1::ResetGroupRequest { group: GROUP.into(), entries: vec![entry(0)], force, direct: false };
+    let reset =
+        |force| v1::ResetGroupRequest { group: GROUP.into(), entries: vec![entry(0)], force, ..Default::default() };
     for node in 1..=3 {
         let mut groups = connect(&cluster.node(node)?.address).await?;
         let refused = groups.reset_group(reset(false)).await;

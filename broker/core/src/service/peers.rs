@@ -89,7 +89,12 @@ fn reset_offsets(request: &v1::ResetGroupRequest) -> Result<ResetOffsets, Refusa
         Ok(ResetEntry { key, offset: Offset::new(entry.offset) })
     };
     let entries = request.entries.iter().map(entry).collect::<Result<_, Refusal>>()?;
-    Ok(ResetOffsets { group: validate::group_name(&request.group)?, entries, force: request.force })
+    Ok(ResetOffsets {
+        group: validate::group_name(&request.group)?,
+        entries,
+        force: request.force,
+        goes_back: request.goes_back,
+    })
 }
 
 impl PeerHooks for PeerHandler {

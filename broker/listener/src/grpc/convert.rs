@@ -206,7 +206,7 @@ pub(super) fn reset_request(request: &v1::ResetGroupRequest) -> Result<ResetOffs
         Ok(ResetEntry { key, offset: Offset::new(entry.offset) })
     };
     let entries = request.entries.iter().map(entry).collect::<Result<_, Refusal>>()?;
-    Ok(ResetOffsets { group, entries, force: request.force })
+    Ok(ResetOffsets { group, entries, force: request.force, goes_back: request.goes_back })
 }
 
 #[cfg(test)]

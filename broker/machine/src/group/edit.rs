@@ -4,11 +4,17 @@
 //! shard stores it by compare-and-swap. A partition's *reader* is the member that holds the partition or, in a queue,
 //! the partition's leader. The reader commits under a claim.
 
-use busbar_proto::{ClaimId, CommitNumber, ErrorCode, GroupName, Refusal, limits};
+use std::collections::BTreeMap;
+
+use busbar_proto::{ClaimId, CommitNumber, ErrorCode, GroupName, Refusal};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::{Committed, GroupShard, Outcome, PartitionKey, active, offsets::check_committed, state::GROUP_BYTES};
+use super::{
+    Committed, GroupShard, Outcome, PartitionKey, ResetEntry, TopicView, active,
+    offsets::{check_committed, reset},
+    state::GROUP_BYTES,
+};
 
 /// An operator's change of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +35,21 @@ pub enum Edit {
         /// The proposer's time.
         now_ms: i64,
     },
+    /// Like [`Command::Reset`](super::Command::Reset), but some partitions keep unfinished records. Needs feature
+    /// level 14.
+    Rewind {
+        /// The group.
+        group: GroupName,
+        /// The entries, applied atomically.
+        entries: Vec<ResetEntry>,
+        /// Commits that are stored in place of an entry's offset. No compare-and-swap guards them: a state that a newer
+        /// commit has overtaken only repeats some more records.
+        kept: BTreeMap<PartitionKey, Committed>,
+        /// Reset even if the group has members.
+        force: bool,
+        /// The proposer's view of the entries' topics.
+        topics: TopicView,
+    },
 }
 
 /// The arguments of [`Edit::Replace`].
@@ -46,11 +67,13 @@ pub struct ReplaceCommit {
     pub force: bool,
 }
 
+fields!(ResetEntry { key, offset });
 fields!(ReplaceCommit { group, key, expected, committed, force });
 variants!(Edit {
     1 => Create { group, now_ms },
     2 => Replace(replacement),
     3 => PostponeExpiry { group, now_ms },
+    4 => Rewind { group, entries, kept, force, topics },
 });
 
 impl Committed {
@@ -67,6 +90,7 @@ pub(super) fn apply(shard: &mut GroupShard, edit: Edit) -> Result<Outcome, Refus
     match edit {
         Edit::Create { group, now_ms } => create(shard, &group, now_ms),
         Edit::Replace(replacement) => replace(shard, replacement),
+        Edit::Rewind { group, entries, kept, force, topics } => reset(shard, &group, &entries, &kept, force, &topics),
         Edit::PostponeExpiry { group, now_ms } => {
             shard.require(&group)?;
             shard.change(&group, |group, _| group.idle_since_ms = group.idle_since_ms.max(now_ms));
@@ -111,9 +135,7 @@ fn replace(shard: &mut GroupShard, replacement: ReplaceCommit) -> Result<Outcome
         return Ok(Outcome::EditOutdated);
     }
 
-    let is_queue = group.queue().is_some();
-    let state_bytes_max = if is_queue { limits::QUEUE_STATE_BYTES_MAX } else { limits::COMMIT_STATE_BYTES_MAX };
-    check_committed(&committed, state_bytes_max)?;
+    check_committed(&committed, group.state_bytes_max())?;
     shard.check_offsets_fit(&name, committed.state.len().saturating_sub(current.state.len()))?;
 
     restart_from(shard, &name, key, committed);

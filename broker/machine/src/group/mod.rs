@@ -212,7 +212,9 @@ impl GroupShard {
             Command::Commit { group, member, number, entries } => {
                 offsets::commit(self, &group, member, number, entries)
             }
-            Command::Reset { group, entries, force, topics } => offsets::reset(self, &group, &entries, force, &topics),
+            Command::Reset { group, entries, force, topics } => {
+                offsets::reset(self, &group, &entries, &BTreeMap::new(), force, &topics)
+            }
             Command::Delete { group } => self.delete(&group),
             Command::UpdateTopics(topics) => topic_view::update_topics(self, &topics),
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),

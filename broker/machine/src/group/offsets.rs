@@ -81,10 +81,12 @@ pub(super) fn check_commit(
     Ok(Some(committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()))))
 }
 
+/// An entry whose partition is in `kept` gets that commit.
 pub(super) fn reset(
     shard: &mut GroupShard,
     name: &GroupName,
     entries: &[ResetEntry],
+    kept: &BTreeMap<PartitionKey, Committed>,
     force: bool,
     seen: &TopicView,
 ) -> Result<Outcome, Refusal> {
@@ -106,10 +108,21 @@ pub(super) fn reset(
         check_target(&shard.topics, entry, seen)?;
     }
 
+    let mut grown = 0;
+    for (key, committed) in kept {
+        check_committed(committed, group.state_bytes_max())?;
+        let before = group.partitions.get(key).and_then(|position| position.committed.as_ref());
+        grown += committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()));
+    }
+    if grown > 0 {
+        shard.check_offsets_fit(name, new * POSITION_BYTES + topics + grown)?;
+    }
+
     topic_view::apply_view(shard, seen);
     shard.change(name, |group, _| {
         for ResetEntry { key, offset } in entries {
-            let committed = Committed { offset: *offset, state: Bytes::new(), record_time_ms: 0 };
+            let plain = Committed { offset: *offset, state: Bytes::new(), record_time_ms: 0 };
+            let committed = kept.get(key).cloned().unwrap_or(plain);
             group.take_pending(*key);
             group.set_committed(*key, committed, (ClaimId::new(0), CommitNumber::new(0)));
         }

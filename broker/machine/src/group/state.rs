@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use busbar_proto::{
     ClaimId, CommitNumber, Generation, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName,
-    derived::ReplayTopic,
+    derived::ReplayTopic, limits,
 };
 use bytes::Bytes;
 
@@ -282,13 +282,18 @@ impl Group {
     pub(super) fn set_membership(&mut self, membership: Membership) {
         // Only a queue's state can be larger. A member goes on from the offset alone then, and skips nothing.
         for committed in self.partitions.values_mut().filter_map(|position| position.committed.as_mut()) {
-            if committed.state.len() > busbar_proto::limits::COMMIT_STATE_BYTES_MAX {
+            if committed.state.len() > limits::COMMIT_STATE_BYTES_MAX {
                 self.bytes -= std::mem::take(&mut committed.state).len();
             }
         }
         self.bytes += membership.bytes();
         self.bytes -= std::mem::replace(&mut self.membership, membership).bytes();
         self.bump_generation();
+    }
+
+    /// The limit of the state beside an offset.
+    pub(super) fn state_bytes_max(&self) -> usize {
+        if self.queue().is_some() { limits::QUEUE_STATE_BYTES_MAX } else { limits::COMMIT_STATE_BYTES_MAX }
     }
 
     pub(super) fn set_canary(&mut self, canary: Option<Canary>) {

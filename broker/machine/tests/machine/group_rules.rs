@@ -294,7 +294,18 @@ fn the_bytes_of_edits_are_pinned() {
 
     let replace = [&b"\x01\x16\x02\x07billing"[..], &[7; 16], &[3, 32], &expected[..], b"\x05\x01s\x00\x01"].concat();
     let key = PartitionKey { topic: ORDERS, partition: PartitionId::new(3) };
+    let rewind = Edit::Rewind {
+        group: billing(),
+        entries: vec![ResetEntry { key, offset: Offset::new(9) }],
+        kept: [(key, committed.clone())].into(),
+        force: true,
+        topics: TopicView::default(),
+    };
+    let rewind_bytes =
+        [&b"\x01\x16\x04\x07billing\x01"[..], &[7; 16], &[3, 9, 1], &[7; 16], b"\x03\x05\x01s\x00\x01\x00\x00\x00"]
+            .concat();
     for (edit, bytes) in [
+        (rewind, rewind_bytes),
         (Edit::Create { group: billing(), now_ms: 0 }, b"\x01\x16\x01\x07billing\x00".to_vec()),
         (Edit::PostponeExpiry { group: billing(), now_ms: 0 }, b"\x01\x16\x03\x07billing\x00".to_vec()),
         (Edit::Replace(ReplaceCommit { group: billing(), key, expected, committed, force: true }), replace),

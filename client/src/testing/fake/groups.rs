@@ -343,6 +343,7 @@ impl State {
         });
 
         Ok(v1::DescribeGroupResponse {
+            can_rewind: false,
             group: name.to_owned(),
             shard: 0,
             leader: self.coordinator.node,

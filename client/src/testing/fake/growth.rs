@@ -107,7 +107,7 @@ fn trim(state: &mut State, request: &TrimTopicRequest) -> Result<TrimTopicRespon
                 return Err(Refusal::new(Reason::FailedPrecondition, "a transaction is open below the offset"));
             }
             Some(offset) => offset,
-            None => request.before_time_ms.and_then(|time_ms| log.at_time(time_ms)).unwrap_or(log.end()),
+            None => request.before_time_ms.and_then(|time_ms| log.first_record_at(time_ms)).unwrap_or(log.end()),
         };
 
         let mut trimmed = TrimmedPartition::default();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{
     Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
-    batch::{BatchHeader, marker, stamp},
+    batch::{self, BatchHeader, marker, stamp},
 };
 use bytes::{Bytes, BytesMut};
 
@@ -73,6 +73,16 @@ impl Log {
         let mut stored = BytesMut::from(batch);
         stamp(&mut stored, base_offset, 1);
         self.batches.push((BatchHeader { base_offset, ..*header }, stored.freeze()));
+    }
+
+    /// Returns the offset of the first record at or after this time. A batch that can't be read counts as one record.
+    pub(crate) fn first_record_at(&self, time_ms: i64) -> Option<u64> {
+        let is_candidate = |header: &BatchHeader| header.max_timestamp_ms >= time_ms && !header.attributes.is_control();
+        self.batches.iter().filter(|(header, _)| is_candidate(header)).find_map(|(header, batch)| {
+            let Ok(records) = batch::records(batch.clone()) else { return Some(header.base_offset.get()) };
+            let matches = records.packed().flatten().filter(|record| record.timestamp_ms >= time_ms);
+            matches.map(|record| record.offset.get()).find(|offset| *offset >= self.start)
+        })
     }
 
     /// Returns the offset of the first batch with a record at or after this time.

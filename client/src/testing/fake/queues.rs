@@ -126,7 +126,7 @@ impl State {
         let start = match settings.start().unwrap_or(request.start()) {
             _ if request.from_first_record => log.start,
             QueueStart::Latest => log.stable_end(),
-            QueueStart::Time => log.at_time(request.start_time_ms).unwrap_or(u64::MAX).min(log.stable_end()),
+            QueueStart::Time => log.first_record_at(request.start_time_ms).unwrap_or(u64::MAX).min(log.stable_end()),
             _ => log.start,
         };
 

@@ -159,7 +159,7 @@ impl Broker for Service {
 
         let log_start = partition.log.start;
         let high_watermark = partition.log.end();
-        let at_time = |time_ms| partition.log.at_time(time_ms).unwrap_or(high_watermark);
+        let at_time = |time_ms| partition.log.first_record_at(time_ms).unwrap_or(high_watermark);
         let offset_at_time = request.at_time_ms.map(at_time);
         Ok(Response::new(v1::OffsetsResponse { log_start, high_watermark, offset_at_time }))
     }

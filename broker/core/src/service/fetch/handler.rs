@@ -245,8 +245,10 @@ impl FetchHandler {
         // A follower that was offline for hours would report the high watermark of that time.
         replica.require_leading()?;
 
+        // Read before the search, so that a record that arrives meanwhile is not passed.
+        let end = replica.bounds().1;
         let at_time = match at_time_ms {
-            Some(time_ms) => Some(replica.offset_at(time_ms).await?),
+            Some(time_ms) => Some(replica.first_record_at(time_ms).await?.map_or(end, |found| found.offset)),
             None => None,
         };
 

@@ -7,14 +7,14 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::group::{Command, ResetEntry};
+use busbar_machine::group::{Command, Edit, ResetEntry};
 use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
 use super::{
     kafka_members::{self, Owners},
-    lag,
+    lag, rewind,
     router::{ShardRouter, unknown_group},
     stored_offsets::require_resettable,
 };
@@ -38,6 +38,8 @@ pub struct ResetOffsets {
     pub entries: Vec<ResetEntry>,
     /// Reset even if the group has members.
     pub force: bool,
+    /// See [`busbar_delivery::rewind::keeping`].
+    pub goes_back: Option<bool>,
 }
 
 /// Lists, describes, resets and deletes consumer groups for clients.
@@ -199,6 +201,7 @@ impl LedGroups {
         name: &GroupName,
     ) -> Result<(v1::DescribeGroupResponse, Owners), Refusal> {
         let now = self.node.clock.now();
+        let has_rewinds = rewind::is_enabled(&self.node);
         let machine = shard.read();
         let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
 
@@ -241,6 +244,7 @@ impl LedGroups {
             generation: group.generation().get(),
             members: members.collect(),
             partitions: partitions.collect(),
+            can_rewind: has_rewinds && rewind::suits(group),
         };
         super::queue_workers::add_members(shard, (name, group), now, &mut response);
         let owners = kafka_members::add_members(&self.node, (shard, &machine), (name, group), &mut response);
@@ -248,7 +252,7 @@ impl LedGroups {
     }
 
     pub(crate) async fn reset(&self, request: &ResetOffsets) -> Result<(), Refusal> {
-        let ResetOffsets { group, entries, force } = request;
+        let ResetOffsets { group, entries, force, .. } = request;
         let shard = self.router.led_shard_of_existing(group)?;
         require_resettable(&shard, group, entries.iter().map(|entry| entry.key))?;
 
@@ -256,8 +260,16 @@ impl LedGroups {
         let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
         let topics = topics.ok_or_else(no_leader)?;
 
-        let command = Command::Reset { group: group.clone(), entries: entries.clone(), force: *force, topics };
-        let records = lag::skipped_by_reset(&self.node, &shard, group, entries);
+        let kept = rewind::kept_commits(&self.node, &shard, request)?;
+        let passing = Vec::from_iter(entries.iter().copied().filter(|entry| !kept.contains_key(&entry.key)));
+        let records = lag::skipped_by_reset(&self.node, &shard, group, &passing);
+
+        let command = if kept.is_empty() {
+            Command::Reset { group: group.clone(), entries: entries.clone(), force: *force, topics }
+        } else {
+            let rewind = Edit::Rewind { group: group.clone(), entries: entries.clone(), kept, force: *force, topics };
+            Command::Edit(Box::new(rewind))
+        };
         shard.propose(&command).await.map(drop)?;
 
         if records > 0 {
@@ -294,6 +306,7 @@ fn forwarded_reset(request: &ResetOffsets) -> v1::ResetGroupRequest {
         group: request.group.as_str().to_owned(),
         entries: request.entries.iter().map(entry).collect(),
         force: request.force,
+        goes_back: request.goes_back,
         direct: true,
     }
 }

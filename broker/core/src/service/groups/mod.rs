@@ -39,6 +39,7 @@ pub mod membership;
 mod queue_workers;
 pub(crate) mod record_times;
 pub mod replays;
+mod rewind;
 pub(super) mod router;
 mod stored_offsets;
 mod subscription;

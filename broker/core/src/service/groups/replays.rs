@@ -123,7 +123,9 @@ impl ReplayHandler {
         }
 
         // Forcing the reset restarts only these partitions, in which no member has finished a record.
-        LedGroups::new(self.node.clone()).reset(&ResetOffsets { group: group.clone(), entries, force: true }).await
+        LedGroups::new(self.node.clone())
+            .reset(&ResetOffsets { group: group.clone(), entries, force: true, goes_back: None })
+            .await
     }
 
     fn status(
