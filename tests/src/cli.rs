@@ -207,6 +207,14 @@ impl Running {
         read.with_context(|| format!("stderr so far: {}", self.stderr_so_far))
     }
 
+    /// The bytes that wait in its stdout, which is not read until [`Self::wait`].
+    ///
+    /// # Errors
+    /// The pipe can't be asked.
+    pub fn unread_stdout(&self) -> anyhow::Result<u64> {
+        Ok(rustix::io::ioctl_fionread(self.child.stdout.as_ref().context("no stdout")?)?)
+    }
+
     /// Sends it a signal.
     ///
     /// # Errors

@@ -435,8 +435,17 @@ impl Received {
         }
     }
 
-    /// For `busbar push`, whose requests have their own timeout. The future renews the lease without a limit, and ends
-    /// when a renewal fails.
+    /// For `busbar sub`, whose pipe keeps the records in order. The key's next record need not wait until this one is
+    /// done, so the caller must give that back too if it gives this one back. Has no effect in a queue.
+    #[doc(hidden)]
+    pub fn pass_key(&self) {
+        if let Some((owned, delivery_id)) = self.in_window() {
+            owned.with_window(|window| window.pass_key(delivery_id));
+        }
+    }
+
+    /// For `busbar push` and `sub`, whose work a lease must not cut short. The future renews the lease without a
+    /// limit, and ends when a renewal fails.
     #[doc(hidden)]
     pub fn renew_until_settled(&self) -> impl Future<Output = LeaseEnd> + Send + use<> {
         let renewal = self.renewal();

@@ -119,7 +119,7 @@ async fn an_evicted_member_stays_out(operator: &Operator, client: &Client, is_qu
 
 async fn a_member_is_told_of_its_ban_and_returns_at_its_end(operator: &Operator) -> anyhow::Result<()> {
     operator.run("group reset told --to earliest --topic t").await?;
-    let mut sub = operator.0.start(&["sub", "t", "--group=told", "--member=web"])?;
+    let mut sub = operator.0.start(&["sub", "t", "--group=told", "--member=web", "--exec=true"])?;
     operator.run("group wait told --timeout 1m").await?;
 
     operator.run("group evict told web --for 1h").await?;

@@ -187,9 +187,9 @@ async fn json_input_loads_what_sub_printed() -> anyhow::Result<()> {
     }
     assert_eq!(copy, given);
 
-    let bad = b"{\"value\":\"a\",\"Key\":\"k\"}\n\n{\"value\":7}\n{\"value\":\"c\"}\n";
+    let bad = b"{\"value\":\"a\"}\n\n{\"value\":\"b\",\"Key\":\"k\"}\n{\"value\":\"c\"}\n";
     let ended = busbar.run_with_input(&["pub", "cut", "--input", "json"], bad).await?;
-    for words in ["line 1: the unknown key \"Key\"", "stdin, line 3: invalid JSON record", "up to line 1;"] {
+    for words in ["stdin, line 3: unknown key \"Key\"", "up to line 1;"] {
         ensure!(ended.code == Some(1), "exit code is not 1: {words}: {ended:?}");
         ensure!(ended.stderr.contains(words), "no {words:?}: {words}: {ended:?}");
     }
@@ -209,7 +209,7 @@ async fn each_input_format_gives_its_records() -> anyhow::Result<()> {
     let (cluster, busbar) = start(&["t"]).await?;
     let mut want = Vec::new();
     for (flags, input, keys_and_values) in [
-        (&[][..], &b"\xef\xbb\xbfa\r\n\r\nb\rc"[..], json!([[null, "a"], [null, ""], [null, "b"], [null, "c"]])),
+        (&[][..], &b"\xef\xbb\xbfa\r\n\r\nb\rc"[..], json!([[null, "a"], [null, ""], [null, "b\rc"]])),
         (&["--key-separator", r"\t"], b"\xff\xfek\0\t\0v\0\t\0w\0\r\0\n\0", json!([["k", "v\tw"]])),
         (&["--delimiter", r"\n"], b"\xef\xbb\xbfa\r\n", json!([[null, "\u{feff}a\r"]])),
         (&["--delimiter", r"\0", "--key-separator", ":"], b"k:a\nb\0:\0", json!([["k", "a\nb"], ["", ""]])),

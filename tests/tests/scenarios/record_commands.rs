@@ -68,8 +68,7 @@ async fn last_and_key_find_records_across_gaps_and_added_partitions() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs an optimised build"]
-async fn raw_prints_the_exact_bytes_and_escaped_output_says_so() -> anyhow::Result<()> {
+async fn a_pipe_gets_the_exact_bytes() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let value = b"\xff\0\r\nx";
     let published = busbar.run_with_input(&words("pub t --input raw"), value).await?.success()?;
@@ -81,8 +80,25 @@ async fn raw_prints_the_exact_bytes_and_escaped_output_says_so() -> anyhow::Resu
         assert_eq!(cli::command(&words(&raw)).output().await?.stdout, value, "{line}");
     }
 
-    let escaped = run(&busbar, "sub t -n 1").await?;
-    assert!(escaped.stderr.contains("--raw"), "{escaped:?}");
+    for line in ["sub t -n 1", "sub t --group h -n 1", "sub t -n 1 --format {value}"] {
+        let output = cli::command(&words(&format!("{line} --server {}", cluster.servers()))).output().await?;
+        assert_eq!(output.stdout, [&value[..], b"\n"].concat(), "{line}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs script"]
+async fn a_terminal_gets_escaped_text_and_a_notice() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    busbar.run_with_input(&words("pub t --input raw"), b"a\x1b[2J").await?.success()?;
+
+    let sub = format!("'{}' sub t -n 1 --server {}", busbar_tests::node::busbar().display(), cluster.servers());
+    let mut script = tokio::process::Command::new("script");
+    script.args(["--quiet", "--command", &sub, "/dev/null"]).env_clear().env("XDG_CONFIG_HOME", cli::NO_CONFIG_HOME);
+    let screen = String::from_utf8(script.env("PATH", "/usr/bin:/bin").output().await?.stdout)?;
+    assert!(screen.contains(r"a\u{1b}[2J"), "{screen}");
+    assert!(screen.contains("--raw"), "{screen}");
     cluster.finish().await
 }
 

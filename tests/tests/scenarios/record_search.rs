@@ -39,7 +39,7 @@ async fn records_are_searched_decoded_and_located() -> anyhow::Result<()> {
         recipes_work(&busbar, cluster.servers(), dir.path()),
         flags_select_before_the_count(&busbar),
         values_are_decoded(&busbar, dir.path()),
-        doubtful_times_get_warnings(&busbar),
+        each_records_own_time_counts_and_doubtful_times_get_warnings(&busbar),
     )?;
     cluster.finish().await
 }
@@ -121,12 +121,24 @@ async fn values_are_decoded(busbar: &Busbar, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn doubtful_times_get_warnings(busbar: &Busbar) -> anyhow::Result<()> {
+async fn each_records_own_time_counts_and_doubtful_times_get_warnings(busbar: &Busbar) -> anyhow::Result<()> {
     let stamps = [1_700_000_000_000_i64, 4_000_000_000_000, 1_700_000_000_001];
     publish(busbar, "times", &stamps.map(|timestamp| json!({"value": "v", "timestamp": timestamp}))).await?;
 
+    for (flags, want) in [
+        ("times --until 2025-01-01T00:00Z", "0\n2\n"),
+        ("time* --until 2025-01-01T00:00Z", "0\n2\n"),
+        ("times --until 2025-01-01T00:00Z --last 2", "0\n2\n"),
+        ("times --from 2025-01-01T00:00Z --until end", "1\n"),
+        // A group leaves the rest for its next run, and acknowledges nothing that it has not printed.
+        ("times --group early --until 2025-01-01T00:00Z", "0\n"),
+        ("times --group early --until end", "1\n2\n"),
+        ("times --group late --from 2025-01-01T00:00Z --until end", "1\n2\n"),
+    ] {
+        assert_eq!(run(busbar, &format!("sub {flags} --format {{offset}}")).await?.stdout, want, "{flags}");
+    }
+
     for (line, want) in [
-        ("sub times --until 2025-01-01T00:00Z", "earlier records such as times/0/2"),
         ("sub times --from 2200-01-01T00:00Z -n 0", "in the future"),
         ("reply times --exec cat --from 2200-01-01T00:00Z -n 0", "in the future"),
         ("pub times -H busbar-deliver-at=1900000000 x", "looks like Unix seconds"),

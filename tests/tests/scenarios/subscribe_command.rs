@@ -1,15 +1,17 @@
-//! `busbar sub` with the real program: where `--until` stops, and the warning about records that retention removed.
+//! `busbar sub` with the real program: where `--until` stops, what a pipe acknowledges, and the warning about records
+//! that retention removed.
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use busbar_tests::{
-    cli::Busbar,
+    cli::{self, Busbar},
     process::{ProcessCluster, partition_state},
-    wait::eventually,
+    wait::{eventually, within},
 };
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::io::AsyncReadExt as _;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const SETTINGS: &[(&str, &str)] =
@@ -61,9 +63,9 @@ async fn until_stops_at_the_end_an_offset_or_a_time() -> anyhow::Result<()> {
         (&["--until", "end", "--partition", "0", "-n", "1"], "a"),
         (&["--until", "0"], ""),
         (&["--until", "3", "--from", "1", "--partition", "0"], "bc"),
-        (&["--until", MIDDLE], "abx"),
-        (&["--until", "end", "--from", MIDDLE], "cdy"),
-        (&["--until", MIDDLE, "--filter", "not exists(odd)"], "bx"),
+        (&["--until", MIDDLE], "abdx"),
+        (&["--until", "end", "--from", MIDDLE], "cy"),
+        (&["--until", MIDDLE, "--filter", "not exists(odd)"], "bdx"),
         (&["--until", "1s"], "abcdxy"),
     ] {
         assert_eq!(values(&busbar, flags).await?, want, "{flags:?}");
@@ -99,6 +101,55 @@ async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<(
         format!("cat; echo; '{}' pub t new --server {}", busbar_tests::node::busbar().display(), cluster.servers());
     assert_eq!(values(&busbar, &["--group", "exec", "--until", "end", "--exec", &publish]).await?, "abcdxy");
     assert_eq!(values(&busbar, &["--group", "exec", "--until", "end"]).await?, "new".repeat(6));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_acknowledges_only_what_has_left_its_pipe() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "t", "--replicas", "1", "--partitions", "1"]).await?;
+    // Two thirds of the records share a key, which must not change the order of the output.
+    let input: String = (1000..2000).map(|number| format!("{}:{number}\n", (number % 3).min(1))).collect();
+    busbar.run_with_input(&["pub", "t", "--key-separator", ":"], input.as_bytes()).await?.success()?;
+    busbar.text(&["group", "set", "q", "--lease", "3s", "--max-deliveries", "1"]).await?;
+
+    for member in [&["sub", "t", "--group", "g"][..], &["sub", "t", "--group", "q", "--queue"]] {
+        let mut sub = cli::command(member).args(["--server", &cluster.servers()]).spawn()?;
+        let mut pipe = sub.stdout.take().context("no stdout")?;
+        // Three records, and a part of the fourth.
+        let mut read = [0; 17];
+        within(LIMIT, "the first records", async { Ok(pipe.read_exact(&mut read).await?) }).await?;
+        assert_eq!(&read, b"1000\n1001\n1002\n10");
+        if member.contains(&"--queue") {
+            // Without renewals, the unread records would become dead letters.
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+        drop(pipe);
+        cli::wait_for_output(sub, "sub").await?.success()?;
+
+        let rest = busbar.text(&[member, &["-n", "997"]].concat()).await?;
+        let mut rest = rest.lines().map(str::parse).collect::<Result<Vec<u32>, _>>()?;
+        if member.contains(&"--queue") {
+            rest.sort_unstable();
+        }
+        assert_eq!(rest, Vec::from_iter(1003..2000), "{member:?}");
+    }
+
+    // Nobody reads this pipe, so only a second signal ends the command.
+    let mut sub = busbar.start(&["sub", "t", "--group", "g", "--member", "stuck"])?;
+    busbar.text(&["pub", "t", "last"]).await?;
+    eventually(LIMIT, "the record is in the pipe", || async {
+        ensure!(sub.unread_stdout()? > 0, "it is empty");
+        Ok(())
+    })
+    .await?;
+    sub.signal(Signal::TERM)?;
+    sub.wait_for_stderr("waiting for the pipe's reader").await?;
+    sub.signal(Signal::TERM)?;
+    sub.wait_for_stderr("the unread records stay").await?;
+    assert_eq!(sub.wait().await?.code, Some(1));
+    assert_eq!(busbar.text(&["sub", "t", "--group", "g", "--member", "stuck", "-n", "1"]).await?, "last\n");
     cluster.finish().await
 }
 

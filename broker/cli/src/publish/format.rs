@@ -1,18 +1,11 @@
 //! Turns a line into a record, as `--input` and `--key-separator` say, and adds what the flags set for every record.
 
-use std::collections::BTreeSet;
-
 use anyhow::Context;
 use busbar_client::Record;
 use bytes::Bytes;
 
 use super::{json, lines::Line, mistakes};
-use crate::{output, protobuf::Schema, record::line_of};
-
-/// How many different unknown JSON keys are reported.
-const UNKNOWN_KEYS_MAX: usize = 16;
-/// How much of an unknown key is reported.
-const KEY_CHARS_MAX: usize = 64;
+use crate::{output, protobuf::Schema};
 
 /// What a line contains.
 pub(super) enum Content {
@@ -29,7 +22,6 @@ pub(super) enum Content {
 pub(super) struct RecordParser {
     content: Content,
     template: Record,
-    unknown_keys: BTreeSet<String>,
     /// Whether to warn of a line that suggests another `--input`. The first warning turns this off.
     pub(super) checks_format: bool,
     /// The Protobuf message that each value is converted to from JSON, and the id for Confluent's framing.
@@ -40,15 +32,7 @@ pub(super) struct RecordParser {
 
 impl RecordParser {
     pub(super) fn new(content: Content, template: Record) -> Self {
-        Self {
-            content,
-            template,
-            unknown_keys: BTreeSet::new(),
-            checks_format: false,
-            schema: None,
-            schema_id: None,
-            skips_blank_lines: false,
-        }
+        Self { content, template, checks_format: false, schema: None, schema_id: None, skips_blank_lines: false }
     }
 
     /// The line's record, for a topic with this many partitions. `None` for a blank line that is skipped.
@@ -85,9 +69,7 @@ impl RecordParser {
             }
             Content::Json { .. } if bytes.trim_ascii().is_empty() => Ok(None),
             &Content::Json { keep_partitions } => {
-                let json::Parsed { mut record, unknown_keys } = json::parse(bytes)?;
-                unknown_keys.iter().for_each(|key| self.report_unknown(key, *number));
-
+                let mut record = json::parse(bytes)?;
                 let partition = if keep_partitions { record.partition } else { repartition(&record, partitions) };
                 record.partition = self.template.partition.or(partition);
                 record.headers.extend_from_slice(&self.template.headers);
@@ -95,15 +77,6 @@ impl RecordParser {
                 record.expires_at = self.template.expires_at;
                 Ok(Some(record))
             }
-        }
-    }
-
-    /// Warns once about an unknown JSON key. A later version may add keys, so it is no error, but it may be a
-    /// misspelling.
-    fn report_unknown(&mut self, key: &str, number: u64) {
-        let key: String = line_of(key.as_bytes()).chars().take(KEY_CHARS_MAX).collect();
-        if self.unknown_keys.len() < UNKNOWN_KEYS_MAX && self.unknown_keys.insert(key.clone()) {
-            output::diagnose(format_args!("warning: line {number}: the unknown key \"{key}\" is ignored from here on"));
         }
     }
 }

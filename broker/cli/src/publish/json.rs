@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
 use busbar_client::Record;
 use busbar_views::{json, record::NewRecord};
 use serde::{Deserialize, de::IgnoredAny};
@@ -14,13 +14,6 @@ const BY_COLUMNS: &str = r#"the table is written by columns: in pandas, use to_j
 /// How much of the parser's message is kept. It may quote a whole value.
 const ERROR_CHARS_MAX: usize = 200;
 
-/// The result of [`parse`].
-#[derive(Debug)]
-pub(crate) struct Parsed {
-    pub(crate) record: Record,
-    pub(crate) unknown_keys: Vec<String>,
-}
-
 #[derive(Deserialize)]
 #[serde(expecting = r#"a record such as {"key":"k","value":"v"}"#)]
 struct Keys {
@@ -28,7 +21,7 @@ struct Keys {
     all: BTreeMap<String, IgnoredAny>,
 }
 
-pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Parsed> {
+pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Record> {
     let line = json::without_mark(line);
     // A page of the HTTP API starts its records on a new line, so its first item ends at the bracket.
     ensure!(!line.trim_ascii_end().ends_with(br#""records":["#), WRAPPED_LIST);
@@ -48,8 +41,12 @@ pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Parsed> {
         r#"no "value" or "value_base64"; to publish each line as it is, leave out --input json"#
     );
 
-    let unknown_keys = keys.all.into_keys().filter(|key| !NewRecord::is_known_key(key)).collect();
-    Ok(Parsed { record: record.into_record().map_err(anyhow::Error::msg)?, unknown_keys })
+    // A misspelled key would publish the record without that part.
+    if let Some(key) = keys.all.keys().find(|key| !NewRecord::is_known_key(key)) {
+        let key: String = key.chars().take(ERROR_CHARS_MAX).collect();
+        bail!(r#"unknown key {key:?}; a record has "key", "value", "headers", "timestamp" and "partition""#);
+    }
+    record.into_record().map_err(anyhow::Error::msg)
 }
 
 /// Formats a parse error whose position counts from the start of the record.
@@ -82,8 +79,8 @@ mod tests {
                 headers: Default::default(),
                 value,
             };
-            let Parsed { record, unknown_keys } = parse(&serde_json::to_vec(&view).unwrap()).unwrap();
-            assert_eq!((record.timestamp_ms, unknown_keys), (Some(-1), vec![]));
+            let record = parse(&serde_json::to_vec(&view).unwrap()).unwrap();
+            assert_eq!(record.timestamp_ms, Some(-1));
         }
     }
 
@@ -100,6 +97,7 @@ mod tests {
             (r#"{"id":7}"#, r#"no "value" or "value_base64""#),
             (r#"{"Key":"a","Value":"b"}"#, "lower case"),
             (r#"{"key":{"0":"a","1":"b"},"value":{"0":"c","1":"d"}}"#, "by columns"),
+            (r#"{"value":"v","Key":"k","offset":1}"#, r#"unknown key "Key""#),
             (r#"{"value":{"id":7}}"#, "expected a string"),
             (r#"{"value":"a","value":"b"}"#, "duplicate field"),
             (r#"{"value":"a","key":"k","key_base64":"aw=="}"#, r#"both "key" and "key_base64""#),
@@ -110,6 +108,5 @@ mod tests {
             assert!(error.contains(want), "{text}: {error}");
             assert!(!error.contains("line 1"), "{text}: {error}");
         }
-        assert_eq!(parse(br#"{"value":"v","Key":"k","offset":1}"#).unwrap().unknown_keys, ["Key"]);
     }
 }

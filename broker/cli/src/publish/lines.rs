@@ -20,7 +20,7 @@ pub(super) struct Line {
 /// Where a line ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Split {
-    /// At LF, CRLF or CR, after the [`Decoder`].
+    /// At LF or CRLF, after the [`Decoder`].
     Text,
     /// Where [`JsonItems`] says, after the [`Decoder`].
     Json,
@@ -40,22 +40,12 @@ pub(super) struct Splitter {
     /// The line whose end has not arrived.
     open: Vec<u8>,
     next_number: u64,
-    /// The last byte was a CR, so an LF belongs to the line end that was already handled.
-    is_after_cr: bool,
 }
 
 impl Splitter {
     pub(super) fn new(split: Split, line_bytes_max: usize) -> Self {
         let decoder = Decoder::default();
-        Self {
-            split,
-            line_bytes_max,
-            decoder,
-            json: JsonItems::default(),
-            open: Vec::new(),
-            next_number: 1,
-            is_after_cr: false,
-        }
+        Self { split, line_bytes_max, decoder, json: JsonItems::default(), open: Vec::new(), next_number: 1 }
     }
 
     /// Appends the lines that `bytes` completes. As with a read, no bytes mean the end of the input. On an error,
@@ -104,15 +94,12 @@ impl Splitter {
     }
 
     fn split_text(&mut self, text: &[u8], lines: &mut Vec<Line>) -> anyhow::Result<()> {
-        for piece in text.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
-            let was_after_cr = std::mem::replace(&mut self.is_after_cr, piece.ends_with(b"\r"));
-            match piece {
-                b"\n" if was_after_cr => {}
-                [content @ .., b'\n' | b'\r'] => {
-                    self.append(content, 0)?;
-                    lines.push(self.close_line());
-                }
-                content => self.append(content, 0)?,
+        for piece in text.split_inclusive(|byte| *byte == b'\n') {
+            self.append(piece, b"\r\n".len())?;
+            if self.open.pop_if(|byte| *byte == b'\n').is_some() {
+                self.open.pop_if(|byte| *byte == b'\r');
+                self.check_length(self.open.len())?;
+                lines.push(self.close_line());
             }
         }
         Ok(())
@@ -188,7 +175,7 @@ mod tests {
     #[test]
     fn every_kind_of_text_file_gives_the_same_lines() {
         let want = ["上ä".as_bytes(), b"", "🚌 b".as_bytes()];
-        for (end, last_end) in ["\n", "\r\n", "\r"].into_iter().flat_map(|end| [(end, end), (end, "")]) {
+        for (end, last_end) in ["\n", "\r\n"].into_iter().flat_map(|end| [(end, end), (end, "")]) {
             let text = format!("上ä{end}{end}🚌 b{last_end}");
             let marked = format!("\u{feff}{text}");
             let little = utf16(&marked, u16::to_le_bytes);
@@ -197,7 +184,7 @@ mod tests {
                 assert_lines(&Split::Text, &input, &want);
             }
         }
-        assert_lines(&Split::Text, b"a\r\nb\rc\n\rd", &[b"a", b"b", b"c", b"", b"d"]);
+        assert_lines(&Split::Text, b"a\r\nb\rc\n\rd\r\r\ne\r", &[b"a", b"b\rc", b"\rd\r", b"e\r"]);
         for empty in [&b""[..], b"\xef\xbb\xbf", b"\xff\xfe"] {
             assert_lines(&Split::Text, empty, &[]);
         }
@@ -212,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_line_does_not_wait_for_the_next_read() {
-        for read in [&b"a\r"[..], b"a\n", b"\n", b"\xff\xfea\0\n\0"] {
+        for read in [&b"a\r\n"[..], b"a\n", b"\n", b"\xff\xfea\0\n\0"] {
             let mut splitter = Splitter::new(Split::Text, LIMIT);
             let mut lines = Vec::new();
             splitter.feed(read, &mut lines).unwrap();

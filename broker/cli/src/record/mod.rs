@@ -2,7 +2,11 @@
 
 mod template;
 
-use std::{fmt::Write, io, sync::Once};
+use std::{
+    fmt::Write,
+    io::{self, IsTerminal as _},
+    sync::{LazyLock, Once},
+};
 
 use busbar_client::ConsumedRecord;
 use busbar_views::record::RecordView;
@@ -23,7 +27,7 @@ pub(crate) struct PrintArgs {
     /// unless the template ends in `\n` or `\0`.
     #[arg(long = "format", value_name = "TEMPLATE", value_parser = Template::parse, conflicts_with = "format")]
     template: Option<Template>,
-    /// Print the exact bytes of each value, without a line end; with --format, leave the fields unescaped
+    /// Print each value without a line end, and escape nothing on a terminal. A pipe or a file always gets exact bytes
     #[arg(long, conflicts_with = "format")]
     raw: bool,
 }
@@ -36,21 +40,33 @@ impl PrintArgs {
 
     /// Prints the record with `value` in place of its own. A tombstone stays one.
     pub(crate) fn print_decoded(&self, record: &ConsumedRecord, value: &[u8], output: OutputArgs) -> io::Result<()> {
+        output::bytes(&self.render(record, value, output)?)
+    }
+
+    /// The bytes that [`Self::print_decoded`] prints.
+    pub(crate) fn render(&self, record: &ConsumedRecord, value: &[u8], output: OutputArgs) -> io::Result<Vec<u8>> {
+        static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+
         let mut view = RecordView::of(record);
         view.value = view.value.map(|_| value);
         if output.format == Format::Json {
-            return output::json(&view);
+            let mut line = serde_json::to_vec(&view)?;
+            line.push(b'\n');
+            return Ok(line);
         }
 
         if record.is_null() {
             report_tombstone(record);
         }
-        match &self.template {
-            Some(template) if self.raw => output::bytes(&template.render(&view, |field| field)),
-            Some(template) => output::bytes(&template.render(&view, |field| line_with_notice(&field).into_bytes())),
-            None if self.raw => output::bytes(value),
-            None => output::line(line_with_notice(value)),
-        }
+        // Only a terminal needs protection from a publisher's bytes. A program needs them as they are.
+        let escapes = *IS_TERMINAL && !self.raw;
+        Ok(match &self.template {
+            Some(template) if escapes => template.render(&view, |field| line_with_notice(&field).into_bytes()),
+            Some(template) => template.render(&view, |field| field),
+            None if escapes => [line_with_notice(value).as_bytes(), b"\n"].concat(),
+            None if self.raw => value.to_vec(),
+            None => [value, b"\n"].concat(),
+        })
     }
 }
 

@@ -205,7 +205,7 @@ impl Printer<'_> {
     /// Prints the record if it is selected.
     pub(super) async fn offer(&mut self, record: &ConsumedRecord) -> anyhow::Result<()> {
         if let Some(current) = &mut self.current {
-            return if self.selector.matches_key(record) { current.insert(record) } else { Ok(()) };
+            return if self.selector.is_candidate(record) { current.insert(record) } else { Ok(()) };
         }
         let Some(value) = self.selector.select(record).await? else { return Ok(()) };
 

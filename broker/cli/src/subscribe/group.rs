@@ -1,6 +1,6 @@
-//! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed or its
-//! command has succeeded. On a signal the member finishes the current record, commits and leaves the group. A second
-//! signal kills the command.
+//! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed and has
+//! left any pipe, or once its command has succeeded. On a signal the member finishes its records, commits and leaves the
+//! group. A second signal kills the command, or gives back what the pipe holds.
 
 use std::{
     future::pending,
@@ -25,6 +25,7 @@ use super::{
     idle::{IdleCheck, has_trouble},
     matched, mistakes,
     notices::Notices,
+    pipe::Pipe,
     until::Limit,
 };
 use crate::{
@@ -34,7 +35,7 @@ use crate::{
     units,
 };
 
-/// The lease of a delivered record, renewed while its command runs. A policy's lease is not renewed.
+/// The lease of a delivered record, renewed while it is in a pipe or its command runs.
 const LEASE: Duration = Duration::from_secs(30);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,6 +50,9 @@ const UNLIMITED_DELIVERIES: u32 = 0;
 pub(super) struct GroupArgs {
     /// Read as a member of this consumer group: acknowledge each record once it is printed, and resume from there next
     /// time. `--from` applies only to partitions that the group has not started
+    ///
+    /// In a pipe, a record is acknowledged once the reader has taken it out. A reader with a buffer of its own, such as
+    /// head, grep or jq, takes records that it may never handle. If it can stop early, use --exec instead.
     #[arg(long, value_name = "GROUP")]
     pub(super) group: Option<TopicName>,
     /// Work in the group as a queue: any number of workers share each partition. `busbar group set` has its settings
@@ -180,6 +184,7 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         check_queue_flags(&args, group)?;
     }
 
+    let pipe = if args.group.exec.is_none() { Pipe::of_stdout().context("can't watch stdout")? } else { None };
     let client = args.connect().await?;
     let builder = member_builder(&client, &args, group.as_str());
 
@@ -207,7 +212,7 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         joined = joining => joined.map_err(conflicts::blame_flags)?,
     };
 
-    let handler = Handler::new(&args, decoder, consumer.handle());
+    let handler = Handler::new(&args, decoder, pipe, consumer.handle());
     let member = consumer.handle();
     let topics = args.topics();
     let check = |topic| IdleCheck::new(&client, topic, topics.len(), Some(consumer.handle()));

@@ -1,18 +1,22 @@
-//! What the worker of `sub --group` does with a record: prints it or runs its command, one at a time, and settles it.
+//! What the worker of `sub --group` does with a record: prints it or runs its command, and settles it.
+//!
+//! Records are handled one at a time, except that several printed ones may wait in a [`Pipe`] for its reader.
 
 use std::{
     io,
+    pin::pin,
     sync::{
         Mutex, Once, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use busbar_client::{ConsumeError, GroupHandle, LeaseEnd, Received, Runner};
+use futures::{FutureExt as _, future::Either};
 use tokio::sync::Notify;
 
-use super::{Args, decoder::Decoder, group::GroupArgs};
+use super::{Args, decoder::Decoder, group::GroupArgs, pipe::Pipe};
 use crate::{
     exec::Exec,
     output::{self, diagnose},
@@ -22,17 +26,22 @@ use crate::{
 
 /// How long the member gets to commit and leave after the second signal.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long after a signal a pipe's reader may take before the wait is explained.
+const READER_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Handler<'a> {
     args: &'a Args,
     decoder: Decoder,
     exec: Option<Exec>,
+    /// Stdout, if records are printed into a pipe.
+    pipe: Option<Pipe>,
     worker: GroupHandle,
     /// The records that count for `--count`.
     done: AtomicU64,
     started: Notify,
-    /// When the last record was settled; `None` while one is handled.
-    idle_since: Mutex<Option<Instant>>,
+    /// The records that are taken and not settled.
+    unsettled: AtomicUsize,
+    last_settled: Mutex<Instant>,
     /// The record whose command is running.
     running: Mutex<Option<String>>,
     kill: Notify,
@@ -42,7 +51,7 @@ pub(super) struct Handler<'a> {
 }
 
 impl<'a> Handler<'a> {
-    pub(super) fn new(args: &'a Args, decoder: Decoder, worker: GroupHandle) -> Self {
+    pub(super) fn new(args: &'a Args, decoder: Decoder, pipe: Option<Pipe>, worker: GroupHandle) -> Self {
         if args.count == Some(0) {
             worker.stop();
         }
@@ -51,10 +60,12 @@ impl<'a> Handler<'a> {
             args,
             decoder,
             exec,
+            pipe,
             worker,
             done: AtomicU64::new(0),
             started: Notify::new(),
-            idle_since: Mutex::new(Some(Instant::now())),
+            unsettled: AtomicUsize::new(0),
+            last_settled: Mutex::new(Instant::now()),
             running: Mutex::default(),
             kill: Notify::new(),
             count_notice: Once::new(),
@@ -69,11 +80,8 @@ impl<'a> Handler<'a> {
 
     /// Since when the member has had no record; `None` while it has one.
     pub(super) fn idle_since(&self) -> Option<Instant> {
-        *self.idle_since.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set_idle_since(&self, since: Option<Instant>) {
-        *self.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        let is_idle = self.unsettled.load(Ordering::Relaxed) == 0;
+        is_idle.then(|| *self.last_settled.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn stop(&self, result: anyhow::Result<()>) {
@@ -83,8 +91,8 @@ impl<'a> Handler<'a> {
         self.worker.stop();
     }
 
-    /// Stops the worker at the first signal, and kills its command at the second. Returns the error to exit with if the
-    /// worker has not ended soon after that.
+    /// Stops the worker at the first signal, and at the second kills its command or gives up the pipe's reader. Returns
+    /// the error to exit with if the worker has not ended soon after that.
     pub(super) async fn obey(&self, signals: &mut ShutdownSignals) -> anyhow::Error {
         signals.next().await;
         if self.worker.is_running() {
@@ -94,10 +102,26 @@ impl<'a> Handler<'a> {
             diagnose(format_args!("notice: waiting for the command for {place}; a second signal kills it"));
         }
 
-        signals.next().await;
+        tokio::select! {
+            () = signals.next() => {}
+            () = self.explain_slow_reader() => {}
+        }
         self.kill.notify_one();
+        if let Some(pipe) = &self.pipe {
+            self.stop(Err(anyhow::anyhow!("stopped by a second signal; the unread records stay in their group")));
+            pipe.abandon();
+        }
         tokio::time::sleep(LEAVE_TIMEOUT).await;
         anyhow::anyhow!("stopped by a second signal before the last commit; some records may be delivered again")
+    }
+
+    /// Says why a signal has not ended the command yet. Never returns.
+    async fn explain_slow_reader(&self) {
+        tokio::time::sleep(READER_NOTICE_DELAY).await;
+        if self.pipe.is_some() && self.idle_since().is_none() {
+            diagnose("notice: waiting for the pipe's reader; after a second signal, its records stay in their group");
+        }
+        std::future::pending().await
     }
 
     /// The number of records that count for `--count`, or the error that stopped the worker.
@@ -121,12 +145,12 @@ impl<'a> Handler<'a> {
         });
     }
 
-    /// Prints the record or runs its command, and settles it. Returns whether the record counts for `--count`.
+    /// Settles a record by the outcome of its printing or its command. Returns whether the record counts for `--count`.
     ///
     /// A late settlement is not an error: the record is redelivered to this or another member. An error is a failure of
     /// `sub` itself, such as a closed stdout or a command that can't be started, and so uses up no delivery.
-    async fn process(&self, record: Received) -> anyhow::Result<bool> {
-        let outcome = match self.print_or_run(&record).await {
+    fn settle(&self, record: Received, outcome: anyhow::Result<Outcome>) -> anyhow::Result<bool> {
+        let outcome = match outcome {
             Ok(outcome) => outcome,
             Err(error) => {
                 // The record is delivered again even if the release is too late.
@@ -161,14 +185,24 @@ impl<'a> Handler<'a> {
         Ok(has_succeeded && settled.is_ok())
     }
 
-    async fn print_or_run(&self, record: &Received) -> anyhow::Result<Outcome> {
-        let Some(exec) = &self.exec else {
-            // A failure stops the command, because a record that was not printed must not be acknowledged.
-            let value = self.decoder.value(record).await?;
-            self.args.printing.print_decoded(record, &value, self.args.output)?;
-            return Ok(Outcome::Succeeded);
+    /// Prints the record. The returned future waits until it has left any pipe.
+    ///
+    /// A failure stops the command, because a record that was not printed must not be acknowledged.
+    async fn print(&self, record: &Received) -> anyhow::Result<Option<impl Future<Output = io::Result<()>> + use<>>> {
+        let value = self.decoder.value(record).await?;
+        let bytes = self.args.printing.render(record, &value, self.args.output)?;
+        let Some(pipe) = &self.pipe else {
+            output::bytes(&bytes)?;
+            return Ok(None);
         };
 
+        let read = pipe.write(&bytes);
+        // Otherwise the key's next record would wait for the reader, and other keys' records would overtake it.
+        record.pass_key();
+        Ok(Some(read))
+    }
+
+    async fn run(&self, exec: &Exec, record: &Received) -> anyhow::Result<Outcome> {
         let place = place_of(record);
         self.set_running(Some(place.clone()));
         let ran = tokio::select! {
@@ -187,22 +221,15 @@ impl<'a> Handler<'a> {
         Ok(outcome)
     }
 
-    fn set_running(&self, place: Option<String>) {
-        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = place;
-    }
-}
-
-impl Runner for Handler<'_> {
-    /// Takes the next record at once if none is being handled, and otherwise not yet.
-    fn wait(&self, running: usize) -> Option<Duration> {
-        (running == 0).then_some(Duration::ZERO)
+    /// Whether a record is printed without waiting for a command.
+    fn prints_at_once(&self) -> bool {
+        self.exec.is_none() && !matches!(self.decoder, Decoder::Command(_))
     }
 
-    async fn handle(&self, record: Received) {
-        self.started.notify_one();
-        self.set_idle_since(None);
-        let processed = self.process(record).await;
-        self.set_idle_since(Some(Instant::now()));
+    /// Counts a settled record, or stops the worker.
+    fn finish(&self, processed: anyhow::Result<bool>) {
+        self.unsettled.fetch_sub(1, Ordering::Relaxed);
+        *self.last_settled.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
 
         match processed {
             Ok(true) => {
@@ -213,6 +240,40 @@ impl Runner for Handler<'_> {
             }
             Ok(false) => {}
             Err(error) => self.stop(Err(error)),
+        }
+    }
+
+    fn set_running(&self, place: Option<String>) {
+        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = place;
+    }
+}
+
+impl Runner for Handler<'_> {
+    /// Takes the next record at once if there is room for it, and otherwise not yet.
+    fn wait(&self, running: usize) -> Option<Duration> {
+        let window = self.pipe.as_ref().filter(|_| self.prints_at_once()).map_or(1, Pipe::window);
+        let is_wanted =
+            self.args.count.is_none_or(|count| self.done.load(Ordering::Relaxed) + (running as u64) < count);
+        (running < window && is_wanted).then_some(Duration::ZERO)
+    }
+
+    fn handle(&self, record: Received) -> impl Future<Output = ()> + Send {
+        self.started.notify_one();
+        self.unsettled.fetch_add(1, Ordering::Relaxed);
+        // The worker may take the next record before it polls this future, so the printing can't wait for that.
+        let printed = if self.prints_at_once() { self.print(&record).now_or_never() } else { None };
+        if let Some(Err(_)) = printed {
+            // No later record may be printed in this one's place.
+            self.worker.stop();
+        }
+
+        async move {
+            let outcome = match (&self.exec, printed) {
+                (Some(exec), _) => Box::pin(self.run(exec, &record)).await,
+                (None, Some(printed)) => wait_for_reader(&record, printed).await,
+                (None, None) => wait_for_reader(&record, self.print(&record).await).await,
+            };
+            self.finish(self.settle(record, outcome));
         }
     }
 
@@ -229,6 +290,21 @@ enum Outcome {
     Rejected(String),
     /// The lease was lost through no fault of the record, which another member may have by now.
     Lost,
+}
+
+/// Renews the lease until a printed record has left the pipe, if it is in one. A record can't be taken out again, so
+/// the wait goes on if the lease is lost.
+async fn wait_for_reader(
+    record: &Received,
+    printed: anyhow::Result<Option<impl Future<Output = io::Result<()>>>>,
+) -> anyhow::Result<Outcome> {
+    if let Some(read) = printed? {
+        match futures::future::select(pin!(read), pin!(record.renew_until_settled())).await {
+            Either::Left((read, _)) => read?,
+            Either::Right((_, read)) => read.await?,
+        }
+    }
+    Ok(Outcome::Succeeded)
 }
 
 /// Runs the command, and kills it when the record's lease ends. A command that went on would run beside the next

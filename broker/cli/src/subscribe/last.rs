@@ -1,7 +1,7 @@
 //! `sub --last N`: finds the newest records of a topic.
 //!
-//! The client searches by key and filter. For a key's prefix or a text, which may need a decoding command, this module
-//! asks the client for pages of a partition's records, going backwards, and selects among them.
+//! The client searches by key and filter. For a time, a key's prefix or a text, which may need a decoding command, this
+//! module asks the client for pages of a partition's records, going backwards, and selects among them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +9,7 @@ use anyhow::{anyhow, ensure};
 use busbar_client::{Client, ConsumedRecord, LastRecords, LookupError};
 use futures::{StreamExt as _, stream};
 
-use super::{Args, selector::Selector};
+use super::{Args, selector::Selector, until::Until};
 use crate::units;
 
 /// The limit for the records that are held before they are printed.
@@ -34,7 +34,7 @@ pub(super) async fn find(
     count: usize,
 ) -> anyhow::Result<Vec<ConsumedRecord>> {
     let args = selector.args;
-    if args.key_prefix.is_none() && args.contains.is_none() {
+    if args.key_prefix.is_none() && args.contains.is_none() && !matches!(args.until, Some(Until::Time(_))) {
         return match search(client, args, args.partition, count).before(ends).read().await {
             Err(LookupError::TooLarge { .. }) => Err(too_large()),
             found => Ok(found?),

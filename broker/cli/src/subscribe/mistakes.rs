@@ -2,21 +2,17 @@
 //!
 //! A check that fails or times out gives no warning, and never fails the command.
 
-use std::{collections::BTreeMap, future::ready, ops::Range, pin::pin, time::Duration};
+use std::time::Duration;
 
-use busbar_client::{Client, ConsumedRecord, StartAt};
+use busbar_client::{Client, StartAt};
 use busbar_views::position::{future_warning, is_future, time_hint};
-use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
 
 use super::{Args, until::Until};
-use crate::{output::diagnose, record::place_of};
+use crate::output::diagnose;
 
 /// How long a check may delay the command.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many records a sample of timestamps has, and how many samples are read at a time.
-const SAMPLE_RECORDS: u64 = 100;
-const CONCURRENT_SAMPLES: usize = 8;
 
 /// Warns of the ignored flags of a group, and if no record can lie between `--from` and `--until`.
 pub(super) fn check_without_group(args: &Args) {
@@ -63,52 +59,6 @@ pub(super) fn check_positions(args: &Args) {
         }
         _ => {}
     }
-}
-
-/// Warns if `--until` leaves out records from before its time, because a record with a later timestamp precedes them.
-///
-/// Reading all that follows the `ends` could take far longer than the command. So this samples the records after each
-/// end, and the last before each `stable` offset.
-pub(super) async fn check_time_order(
-    client: &Client,
-    topic: &str,
-    time_ms: i64,
-    ends: &BTreeMap<u32, u64>,
-    stable: &BTreeMap<u32, u64>,
-) {
-    let mut samples = Vec::new();
-    for (&partition, &end) in ends {
-        let stable = stable.get(&partition).copied().unwrap_or(end);
-        let near = stable.min(end + 1 + SAMPLE_RECORDS);
-        let far = near.max(stable.saturating_sub(SAMPLE_RECORDS));
-        for (from, to) in [(end + 1, near), (far, stable)] {
-            if from < to {
-                samples.push(find_earlier(client, topic, partition, from..to, time_ms));
-            }
-        }
-    }
-
-    let mut found = pin!(stream::iter(samples).buffer_unordered(CONCURRENT_SAMPLES).filter_map(ready));
-    if let Ok(Some(record)) = timeout(CHECK_TIMEOUT, found.next()).await {
-        let place = place_of(&record);
-        diagnose(format_args!(
-            "warning: --until stops at a partition's first later timestamp, and so leaves out earlier records such as \
-             {place}; `busbar topic copy --until` takes them all"
-        ));
-    }
-}
-
-/// A record at these offsets whose timestamp is before `time_ms`.
-async fn find_earlier(
-    client: &Client,
-    topic: &str,
-    partition: u32,
-    offsets: Range<u64>,
-    time_ms: i64,
-) -> Option<ConsumedRecord> {
-    let search = client.consumer(topic).partitions([partition]).last((offsets.end - offsets.start) as usize);
-    let records = search.before(BTreeMap::from([(partition, offsets.end)])).read().await.ok()?;
-    records.into_iter().find(|record| offsets.contains(&record.offset()) && record.timestamp_ms() < time_ms)
 }
 
 /// Tells that the command reads nothing so far. The user may lack a right, or have misspelled the pattern.

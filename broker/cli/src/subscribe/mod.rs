@@ -13,6 +13,7 @@ mod last;
 mod matched;
 mod mistakes;
 mod notices;
+mod pipe;
 mod selector;
 mod until;
 
@@ -82,6 +83,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     idle: Option<Duration>,
     /// Exit with 0 at this point, which is not included: end (of what is stored now), an offset, a time or an age
+    ///
+    /// Without a group, each record's own timestamp counts, here and in --from. A group stops at a partition's first
+    /// record of that time or later, and keeps the rest for its next run.
     #[arg(long, value_name = "WHERE", value_parser = until::parse)]
     until: Option<until::Until>,
     /// Only this partition [default: all; records are ordered within a partition]

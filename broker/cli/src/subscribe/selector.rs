@@ -1,12 +1,12 @@
-//! Decides which records `sub` prints without a group: by their keys, and by the text of their decoded values.
+//! Decides which records `sub` prints without a group: by their times and keys, and by the text of their decoded values.
 
 use std::cell::Cell;
 
 use anyhow::ensure;
-use busbar_client::ConsumedRecord;
+use busbar_client::{ConsumedRecord, StartAt};
 use bytes::Bytes;
 
-use super::{Args, decoder::Decoder};
+use super::{Args, decoder::Decoder, until::Until};
 use crate::output::{self, UsageError, count, diagnose};
 
 /// How many records that can't be decoded are named.
@@ -23,8 +23,14 @@ impl<'a> Selector<'a> {
         Self { args, decoder, failures: Cell::new(0) }
     }
 
-    /// Whether the record passes `--key` and `--key-prefix`.
-    pub(super) fn matches_key(&self, record: &ConsumedRecord) -> bool {
+    /// Whether the record passes the times of `--from` and `--until`, `--key` and `--key-prefix`.
+    pub(super) fn is_candidate(&self, record: &ConsumedRecord) -> bool {
+        let is_early = matches!(self.args.from, Some(StartAt::Time(from_ms)) if record.timestamp_ms() < from_ms);
+        let is_late = matches!(self.args.until, Some(Until::Time(until_ms)) if record.timestamp_ms() >= until_ms);
+        if is_early || is_late {
+            return false;
+        }
+
         let key = record.key().map(|key| &key[..]);
         let has_prefix = |prefix: &String| key.is_some_and(|key| key.starts_with(prefix.as_bytes()));
         let is_equal = |wanted: &String| key == Some(wanted.as_bytes());
@@ -34,7 +40,7 @@ impl<'a> Selector<'a> {
     /// The decoded value, if the record is wanted. A record that can't be decoded is reported and left out, so that it
     /// does not end a search.
     pub(super) async fn select(&self, record: &ConsumedRecord) -> anyhow::Result<Option<Bytes>> {
-        if !self.matches_key(record) {
+        if !self.is_candidate(record) {
             return Ok(None);
         }
 

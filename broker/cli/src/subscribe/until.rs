@@ -1,27 +1,32 @@
 //! `--until`: where `sub` stops in each partition, and whether it has got there.
 //!
+//! Timestamps may be in any order. So without a group, a time sets no offset: `sub` reads to the end, and selects each
+//! record by its own time. A group would acknowledge the records that it left out, so it stops at the first later one.
+//!
 //! Invariants: a partition's end is exclusive, so `--until X` and `--from X` together read each record once; an end
 //! that is known never rises.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
 use anyhow::Context;
 use busbar_client::{
-    Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, GroupProgress, Reason, Staleness, StartAt, v1,
+    Client, ClientError, ConsumedRecord, Consumer, GroupBuilder, GroupProgress, Reason, Staleness, StartAt, TopicId, v1,
 };
 use busbar_proto::derived::ReplayTopic;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{Args, mistakes, start_at};
+use super::{Args, start_at};
 use crate::{availability, output::diagnose};
 
 /// How often positions are checked. They also advance without a record: past filtered, compacted or expired ones.
 pub(super) const POSITION_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay between requests to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CONCURRENT_LOOKUPS: usize = 16;
 
 /// The value of `--until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,17 +53,21 @@ pub(super) fn parse(text: &str) -> Result<Until, String> {
 #[derive(Debug, Default)]
 struct Ends {
     offsets: BTreeMap<u32, u64>,
-    /// The time of `--until` while it is in the future. Meanwhile `offsets` has only the partitions in which a record
-    /// with that timestamp or a later one was read.
+    /// The time of `--until` while it is in the future. Meanwhile `offsets` has only the partitions in which a group
+    /// has read a record with that timestamp or a later one.
     future_time_ms: Option<i64>,
 }
 
 impl Ends {
-    /// Whether a record comes before the end of its partition. A record at or after `future_time_ms` becomes that end.
-    fn includes(&mut self, partition: u32, offset: u64, timestamp_ms: i64) -> bool {
+    /// Makes a record at or after `future_time_ms` the end of its partition.
+    fn stop_at_later(&mut self, partition: u32, offset: u64, timestamp_ms: i64) {
         if self.future_time_ms.is_some_and(|time_ms| timestamp_ms >= time_ms) {
             self.lower(partition, offset);
         }
+    }
+
+    /// Whether an offset comes before the end of its partition.
+    fn includes(&self, partition: u32, offset: u64) -> bool {
         match self.offsets.get(&partition) {
             Some(end) => offset < *end,
             // While the time is in the future, the partition's end is still to come. Once all ends are known, a
@@ -84,7 +93,7 @@ pub(super) struct Limit<'a> {
     pub(super) topic: &'a str,
     /// Only a pattern selects the topic.
     is_matched: bool,
-    partition: Option<u32>,
+    args: &'a Args,
     /// `None` without `--until`. A group's readers share it.
     ends: Option<Arc<Mutex<Ends>>>,
 }
@@ -113,7 +122,7 @@ impl<'a> Limit<'a> {
 
     /// Finds the ends, unless they are in the future. Waits for partitions that have no leader.
     async fn new(client: &'a Client, args: &'a Args, topic: &'a str) -> anyhow::Result<Self> {
-        let mut limit = Self { client, topic, is_matched: false, partition: args.partition, ends: None };
+        let mut limit = Self { client, topic, is_matched: false, args, ends: None };
         let ends = match args.until {
             None => return Ok(limit),
             Some(Until::End) => Ends { offsets: limit.stable_offsets().await?, ..Ends::default() },
@@ -127,13 +136,12 @@ impl<'a> Limit<'a> {
         Ok(limit)
     }
 
-    /// The end of each partition for `--last`, which waits for no new record: the last stable offset, or `--until` if
-    /// that is earlier.
+    /// The end of each partition for `--last`, which waits for no new record: the last stable offset, or an offset in
+    /// `--until` if that is earlier.
     pub(super) async fn stored_ends(client: &'a Client, args: &'a Args) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let limit = Self { client, topic: &args.topic, is_matched: false, partition: args.partition, ends: None };
+        let limit = Self { client, topic: &args.topic, is_matched: false, args, ends: None };
         match args.until {
-            None | Some(Until::End) => limit.stable_offsets().await,
-            Some(Until::Time(time_ms)) => limit.ends_at_time(time_ms).await,
+            None | Some(Until::End | Until::Time(_)) => limit.stable_offsets().await,
             Some(Until::Offset(end)) => {
                 let stored = limit.stable_offsets().await?;
                 Ok(stored.into_iter().map(|(partition, stable)| (partition, stable.min(end))).collect())
@@ -141,9 +149,9 @@ impl<'a> Limit<'a> {
         }
     }
 
-    /// Whether the record is to be printed.
+    /// Whether the record comes before the end of its partition.
     pub(super) fn includes(&self, record: &ConsumedRecord) -> bool {
-        self.ends.as_ref().is_none_or(|ends| includes(ends, record))
+        self.ends.as_ref().is_none_or(|ends| lock(ends).includes(record.partition(), record.offset()))
     }
 
     /// Whether the consumer has returned every record before the ends.
@@ -177,7 +185,7 @@ impl<'a> Limit<'a> {
     pub(super) fn apply_all(limits: &[Self], builder: GroupBuilder) -> GroupBuilder {
         let by_topic: BTreeMap<String, Arc<Mutex<Ends>>> =
             limits.iter().filter_map(|limit| Some((limit.topic.to_owned(), limit.ends.clone()?))).collect();
-        builder.stop_before(move |record| by_topic.get(record.topic()).is_none_or(|ends| !includes(ends, record)))
+        builder.stop_before(move |record| by_topic.get(record.topic()).is_none_or(|ends| !is_for_group(ends, record)))
     }
 
     /// Waits until the group has finished every record before the ends, whichever member did. Cancel safe.
@@ -233,7 +241,7 @@ impl<'a> Limit<'a> {
                 Err(error) if error.is_retryable() => availability::outage_text(&error),
                 Err(error) => return Err(error.into()),
                 Ok((v1::DescribeTopicResponse { partitions: mut states, .. }, mut stable)) => {
-                    let is_read = |partition: u32| self.partition.is_none_or(|only| only == partition);
+                    let is_read = |partition: u32| self.args.partition.is_none_or(|only| only == partition);
                     states.retain(|state| is_read(state.partition));
                     stable.retain(|partition, _| is_read(*partition));
                     match availability::problem_in(self.client, self.topic, &states).await {
@@ -265,52 +273,32 @@ impl<'a> Limit<'a> {
         Ok(stored.into_keys().map(|partition| (partition, end)).collect())
     }
 
-    /// The offsets at which `--from` would start for a time that has passed.
-    ///
-    /// Brokers resolve a time only to a batch, so a temporary consumer starts at that time, and its first record in
-    /// each partition is the end. A partition without such a record ends at its last stable offset.
+    /// The ends for a time that has passed.
     async fn ends_at_time(&self, time_ms: i64) -> anyhow::Result<BTreeMap<u32, u64>> {
         let stable = self.stable_offsets().await?;
-        let mut ends = stable.clone();
-        let mut undecided: BTreeSet<u32> = ends.keys().copied().collect();
-        let partitions: Vec<u32> = match self.partition {
-            Some(only) => vec![only],
-            None => undecided.iter().copied().collect(),
-        };
-        let builder = self.client.consumer(self.topic).partitions(partitions).from(StartAt::Time(time_ms));
-        let mut consumer = builder.build().await?;
-
-        let mut check = tokio::time::interval(POSITION_INTERVAL);
-        while !undecided.is_empty() {
-            tokio::select! {
-                biased;
-                _ = check.tick() => {
-                    let positions = consumer.positions();
-                    // A partition that was read to its last stable offset without a record keeps that end.
-                    for (partition, end) in &ends {
-                        if positions.get(partition).is_some_and(|position| position >= end) {
-                            undecided.remove(partition);
-                        }
-                    }
-                }
-                record = consumer.next() => {
-                    let record = record?.context("the consumer was closed")?;
-                    let is_first_of_partition = undecided.remove(&record.partition());
-                    if is_first_of_partition {
-                        ends.entry(record.partition()).and_modify(|end| *end = record.offset().min(*end));
-                    }
-                }
-            }
+        if self.args.group.group.is_none() {
+            return Ok(stable);
         }
 
-        mistakes::check_time_order(self.client, self.topic, time_ms, &ends, &stable).await;
-        Ok(ends)
+        let admin = &self.client.admin();
+        let described = Staleness::allow(admin.describe_topic(self.topic)).await?;
+        let id = TopicId::from_slice(&described.id).context("the topic's description lacks its id")?;
+        let find = async |(partition, end): (u32, u64)| {
+            let offset = Staleness::allow(admin.offset_at(id, partition, time_ms)).await?;
+            anyhow::Ok((partition, offset.min(end)))
+        };
+        stream::iter(stable).map(find).buffered(CONCURRENT_LOOKUPS).try_collect().await
     }
 }
 
-fn includes(ends: &Mutex<Ends>, record: &ConsumedRecord) -> bool {
+fn is_for_group(ends: &Mutex<Ends>, record: &ConsumedRecord) -> bool {
     // A replay to the group is not in the topic's order, so no end applies to it.
-    record.is_replay() || lock(ends).includes(record.partition(), record.offset(), record.timestamp_ms())
+    if record.is_replay() {
+        return true;
+    }
+    let mut ends = lock(ends);
+    ends.stop_at_later(record.partition(), record.offset(), record.timestamp_ms());
+    ends.includes(record.partition(), record.offset())
 }
 
 fn lock(ends: &Mutex<Ends>) -> MutexGuard<'_, Ends> {
@@ -336,21 +324,24 @@ mod tests {
 
     #[test]
     fn an_end_is_exclusive_and_needs_a_position_in_every_partition() {
-        let mut ends = Ends { offsets: [(0, 5), (1, 0)].into(), future_time_ms: None };
-        assert!(ends.includes(0, 4, i64::MAX));
-        assert!(!ends.includes(0, 5, 0));
-        assert!(!ends.includes(1, 0, 0));
-        assert!(!ends.includes(2, 0, 0));
+        let ends = Ends { offsets: [(0, 5), (1, 0)].into(), future_time_ms: None };
+        assert!(ends.includes(0, 4));
+        assert!(!ends.includes(0, 5));
+        assert!(!ends.includes(1, 0));
+        assert!(!ends.includes(2, 0));
         for (positions, want) in [([Some(5), Some(0)], true), ([Some(4), Some(9)], false), ([Some(5), None], false)] {
             assert_eq!(ends.are_reached(|partition| positions[partition as usize]), want, "{positions:?}");
         }
     }
 
     #[test]
-    fn before_its_time_a_partition_ends_at_the_first_later_record() {
+    fn before_its_time_a_groups_partition_ends_at_the_first_later_record() {
         let mut ends = Ends { future_time_ms: Some(100), ..Ends::default() };
         let records = [(0, 0, 99), (0, 1, 100), (0, 2, 50), (1, 7, 50)];
-        let included = records.map(|(partition, offset, timestamp_ms)| ends.includes(partition, offset, timestamp_ms));
+        let included = records.map(|(partition, offset, timestamp_ms)| {
+            ends.stop_at_later(partition, offset, timestamp_ms);
+            ends.includes(partition, offset)
+        });
         assert_eq!(included, [true, false, false, true]);
         assert!(!ends.are_reached(|_| Some(u64::MAX)));
     }

@@ -590,6 +590,14 @@ impl<R> Window<R> {
         is_reserved.then_some(key)
     }
 
+    /// Lets the next record with a leased record's key be delivered, although this one is not done.
+    pub fn pass_key(&mut self, delivery_id: DeliveryId) {
+        if self.is_leased(delivery_id.offset, delivery_id.delivery) {
+            let key = self.entries.get_mut(&delivery_id.offset).and_then(|entry| entry.key.take());
+            self.release_key(key, delivery_id.offset);
+        }
+    }
+
     pub fn release_key(&mut self, key: Option<u64>, offset: Offset) {
         if let Some(next) = key.and_then(|key| self.key_queues.remove(key, offset)) {
             self.queue(next);

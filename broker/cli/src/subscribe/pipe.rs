@@ -1,0 +1,222 @@
+//! Writes to a pipe, and tells when its reader has taken each record out of it.
+//!
+//! A successful write only means that the kernel has buffered the bytes, which are lost if the reader exits. No event
+//! tells that they were read, so a thread asks how many the pipe still holds. Another writer's bytes count as unread
+//! too, which can only delay the news.
+//!
+//! Records in a pipe can't be taken back when their partition moves, or `sub` is stopped. So the *window*, which is how
+//! many may be unread, grows only while the reader is quick.
+
+use std::{
+    collections::VecDeque,
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread::{self, Thread},
+    time::{Duration, Instant},
+};
+
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    fs::FileType,
+    io::Errno,
+};
+use tokio::sync::oneshot;
+
+/// A record that is read within this time widens the window by one, and any other narrows it by one.
+const QUICK_READ: Duration = Duration::from_millis(100);
+const WINDOW_MAX: usize = 4096;
+/// The pause between two looks at the pipe, which doubles while the reader takes nothing.
+const PAUSE_MIN: Duration = Duration::from_micros(50);
+const PAUSE_MAX: Duration = Duration::from_millis(10);
+
+/// The writing end of a pipe.
+pub(super) struct Pipe {
+    shared: Arc<Shared>,
+    writer: Thread,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    window: AtomicUsize,
+}
+
+#[derive(Default)]
+struct State {
+    unwritten: Vec<u8>,
+    /// The bytes of all records so far.
+    total: u64,
+    unread: VecDeque<Unread>,
+    /// Why no more records will be read.
+    error: Option<Errno>,
+}
+
+struct Unread {
+    /// The value of [`State::total`] after this record.
+    end: u64,
+    since: Instant,
+    done: oneshot::Sender<()>,
+}
+
+impl Pipe {
+    /// `None` if stdout is no pipe.
+    pub(super) fn of_stdout() -> io::Result<Option<Self>> {
+        let stdout = io::stdout().as_fd().try_clone_to_owned()?;
+        let is_pipe = FileType::from_raw_mode(rustix::fs::fstat(&stdout)?.st_mode) == FileType::Fifo;
+        is_pipe.then(|| Self::new(stdout)).transpose()
+    }
+
+    fn new(pipe: OwnedFd) -> io::Result<Self> {
+        let shared = Arc::new(Shared { state: Mutex::default(), window: AtomicUsize::new(1) });
+        let of_writer = shared.clone();
+        let writer = thread::Builder::new().name("pipe".to_owned()).spawn(move || {
+            if let Err(error) = of_writer.write_and_watch(&pipe) {
+                of_writer.fail(error);
+            }
+        })?;
+        Ok(Self { shared, writer: writer.thread().clone() })
+    }
+
+    /// How many records may be unread.
+    pub(super) fn window(&self) -> usize {
+        self.shared.window.load(Ordering::Relaxed)
+    }
+
+    /// Appends a record at once. The future ends when the reader has taken all of it, or when it never will.
+    pub(super) fn write(&self, record: &[u8]) -> impl Future<Output = io::Result<()>> + Send + use<> {
+        let (done, is_done) = oneshot::channel();
+        let mut state = self.shared.lock();
+        if state.error.is_none() {
+            state.unwritten.extend_from_slice(record);
+            state.total += record.len() as u64;
+            let end = state.total;
+            state.unread.push_back(Unread { end, since: Instant::now(), done });
+        }
+        drop(state);
+        self.writer.unpark();
+
+        let shared = self.shared.clone();
+        async move { is_done.await.map_err(|_| shared.lock().error.unwrap_or(Errno::PIPE).into()) }
+    }
+
+    /// Fails the unread records, and all later ones.
+    pub(super) fn abandon(&self) {
+        self.shared.fail(Errno::CANCELED);
+        self.writer.unpark();
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        self.abandon();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn fail(&self, error: Errno) {
+        let mut state = self.lock();
+        state.error.get_or_insert(error);
+        state.unread.clear();
+    }
+
+    /// The thread's loop. A write may block, so it is not done on the task that renews the leases.
+    fn write_and_watch(&self, pipe: &OwnedFd) -> Result<(), Errno> {
+        let mut bytes = Vec::new();
+        let mut written = 0_u64;
+        let mut pause = PAUSE_MIN;
+        loop {
+            let mut state = self.lock();
+            if state.error.is_some() {
+                return Ok(());
+            }
+            bytes.clear();
+            std::mem::swap(&mut bytes, &mut state.unwritten);
+            let is_idle = state.unread.is_empty();
+            drop(state);
+
+            if is_idle {
+                thread::park();
+                continue;
+            }
+
+            // The count comes after the check for a reader, so that it includes all that a leaving reader has taken.
+            let is_open = write_all(pipe, &bytes, &mut written).and_then(|()| require_reader(pipe));
+            let has_progress = self.report(written.saturating_sub(rustix::io::ioctl_fionread(pipe)?));
+            is_open?;
+
+            if has_progress || !bytes.is_empty() {
+                pause = PAUSE_MIN;
+            } else {
+                thread::sleep(pause);
+                pause = PAUSE_MAX.min(pause * 2);
+            }
+        }
+    }
+
+    /// Ends the records within the first `read` bytes. Returns whether there was any.
+    fn report(&self, read: u64) -> bool {
+        let mut state = self.lock();
+        let count = state.unread.partition_point(|record| record.end <= read);
+        let records = Vec::from_iter(state.unread.drain(..count));
+        drop(state);
+
+        let now = Instant::now();
+        let quick = records.iter().filter(|record| now - record.since < QUICK_READ).count();
+        let window = (self.window.load(Ordering::Relaxed) + quick).saturating_sub(count - quick);
+        self.window.store(window.clamp(1, WINDOW_MAX), Ordering::Relaxed);
+
+        for record in records {
+            // Nobody waits for a record whose handler was dropped.
+            let _ = record.done.send(());
+        }
+        count > 0
+    }
+}
+
+/// Adds to `written` also if the write fails halfway.
+fn write_all(pipe: &OwnedFd, mut bytes: &[u8], written: &mut u64) -> Result<(), Errno> {
+    while !bytes.is_empty() {
+        let count = rustix::io::retry_on_intr(|| rustix::io::write(pipe, bytes))?;
+        *written += count as u64;
+        bytes = &bytes[count..];
+    }
+    Ok(())
+}
+
+fn require_reader(pipe: &OwnedFd) -> Result<(), Errno> {
+    let mut polled = [PollFd::new(pipe, PollFlags::OUT)];
+    rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())))?;
+    if polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) { Err(Errno::PIPE) } else { Ok(()) }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::Read as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_records_that_were_read_whole_succeed() {
+        // The last record may be larger than the pipe, so that its write is cut short.
+        for last in [vec![b'c'; 2], vec![b'c'; 2 << 20]] {
+            let (mut reader, writer) = io::pipe().unwrap();
+            let pipe = Pipe::new(writer.into()).unwrap();
+            let records = [&b"a\n"[..], b"b\n", &last].map(|record| pipe.write(record));
+
+            reader.read_exact(&mut [0; 3]).unwrap();
+            drop(reader);
+
+            let ends = futures::future::join_all(records).await;
+            let errors = Vec::from_iter(ends.into_iter().map(|end| end.err().map(|error| error.kind())));
+            assert_eq!(errors, [None, Some(io::ErrorKind::BrokenPipe), Some(io::ErrorKind::BrokenPipe)]);
+            assert!(pipe.write(b"d\n").await.is_err());
+        }
+    }
+}
