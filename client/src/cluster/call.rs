@@ -111,8 +111,10 @@ impl Round {
         }
 
         self.wait = self.wait.max(wait);
-        let keeps_earlier_error =
-            node_status != NodeStatus::Refused && self.last.as_ref().is_some_and(|earlier| earlier.outranks(&error));
+        // A node's own reason says more than that another node is down.
+        let hides_refusal = self.any_refused && error.has_no_side_effects();
+        let is_outranked = hides_refusal || self.last.as_ref().is_some_and(|earlier| earlier.outranks(&error));
+        let keeps_earlier_error = node_status != NodeStatus::Refused && is_outranked;
         if !keeps_earlier_error {
             self.last = Some(error);
         }

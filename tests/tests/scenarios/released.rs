@@ -91,6 +91,14 @@ async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Res
 async fn level_11_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     // The status shows pins and past moves only while healing is on.
     let nodes = ThreeNodes::start_with("level-11-cluster.tar.xz", r#"cluster.heal_after_ms = "1h""#).await?;
+    // Healing has emptied two dead nodes, which still hold the level down.
+    let busbar = Busbar::new(SERVERS.to_owned());
+    for dead in ["4", "5"] {
+        eventually(LIMIT, "the dead node is drained", || async { busbar.text(&["cluster", "drain", dead]).await })
+            .await?;
+        busbar.text(&["cluster", "remove", dead]).await?;
+    }
+
     let source = format!("file://{}", nodes.dir.path().join("source").display());
     for prefix in ["checkpoint", "journal"] {
         eventually(LIMIT, "the cluster serves its data", || check_level_11(prefix, &source)).await?;
