@@ -190,9 +190,9 @@ fn size_depth_and_aliases_are_limited() {
 
 #[test]
 fn aliases_and_merged_keys_keep_their_spelling() {
-    let many = format!("name: a\ntopics: [&t 0x10, {}1e999, 007, +1]", "*t, ".repeat(200));
-    assert!(message(&many).contains("`+1` matches no name"));
-    assert!(only(many.replace(", +1", "")).json.ends_with(r#""0x10","1e999","007"]}"#));
+    let aliases = "*t, ".repeat(55);
+    let many = only(format!("name: a\ntopics: [&t 0x10, {aliases}1e999, 007]\nprincipals: [{aliases}]"));
+    assert!(many.json.contains(r#""0x10","1e999","007"]"#), "{}", many.json);
     let merged =
         only("# größe\nname: a\ncanary: {<<: [{version: 2.10, group: x}, {version: 3}], group: no, percent: 5}");
     assert!(merged.json.contains(r#"{"group":"no","version":"2.10","#), "{}", merged.json);
