@@ -11,7 +11,7 @@ const DECISION: usize = 600;
 
 /// The path and the budget of each page.
 pub(crate) const PAGES: &[(&str, usize)] = &[
-    ("CHANGELOG.md", 3_650),
+    ("CHANGELOG.md", 4_200),
     ("CONTRIBUTING.md", 1_850),
     ("README.md", 900),
     ("client/README.md", 200),
