@@ -65,7 +65,7 @@ mapping! {
 
 impl TopicSpec {
     /// All the settings of a [resolved](Catalog::resolved) topic.
-    fn of(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
+    fn of(node: &Config, topic: &Topic) -> Self {
         let config = &topic.config;
         let mut others = other_configs(&TopicConfigs::of(node, topic));
         others.extend(config.keeps_last_record.map(|keeps| (keys::KEEP_LAST_RECORD.to_owned(), keeps.to_string())));
@@ -86,7 +86,7 @@ impl TopicSpec {
 
     /// A topic's settings without the keys that a new topic would get anyway. The retention is always included.
     fn brief(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
-        let all = Self::of(node, catalog, &catalog.resolved(topic));
+        let all = Self::of(node, &catalog.resolved(topic));
         let defaults = super::defaults::export(catalog);
         let is_remote = topic.config.remote.is_enabled;
         let has_own_size = topic.config.max_batch_bytes != limits::BATCH_BYTES_DEFAULT;
@@ -349,8 +349,8 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     }
 
     let changed = Topic { config: spec.settings(&configs)?, properties: configs.overrides().clone(), ..topic.clone() };
-    let before = TopicSpec::of(node, &plan.catalog, topic);
-    let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &plan.catalog, &changed)));
+    let before = TopicSpec::of(node, topic);
+    let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &changed)));
     if !change.differences.is_empty() {
         plan.catalog.check_reconfiguration(topic, &changed.config, &changed.properties)?;
         change.loss = loss(node, &topic.config, &changed.config);
