@@ -426,7 +426,6 @@ impl Admin {
     }
 
     /// The versions of a consumer group's members, the state of the canary that a policy sets for it, and its pause.
-    /// Brokers of the first release report none of these.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`; the group's shard has no leader.
