@@ -1,6 +1,6 @@
 //! Large backlogs, outages, retention, and what outlasts a leader.
 
-use busbar_proto::ops::{Obstacle, RecordStage};
+use busbar_proto::ops::RecordStage;
 
 use super::*;
 use crate::queue::backlog::Counts;
