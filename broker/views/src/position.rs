@@ -1,6 +1,6 @@
 //! A position in a partition, as users write it.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use busbar_client::StartAt;
 use busbar_proto::time::exact_time_text;
@@ -59,6 +59,8 @@ fn parse_relative_to(text: &str, now: SystemTime) -> Result<StartAt, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
