@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::EntityConfigs;
+use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
     Command, Edit, Group, Outcome, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
@@ -276,11 +276,14 @@ impl GroupCoordinator {
         synced_version: &mut Option<u64>,
     ) -> Result<(), Refusal> {
         // Every shard starts with the limits of the first release, because apply can't read the feature level.
-        if !shard.read().limits().has_reserves {
+        let (version, level) = self.node.catalog.read(|catalog| (catalog.version(), catalog.feature_level()));
+        let limits = shard.read().limits();
+        if level >= FeatureLevel::V14 && !limits.has_level_14 {
+            shard.propose(&Command::RaiseToLevel14).await.map(drop)?;
+        } else if !limits.has_reserves {
             shard.propose(&Command::AddReserves).await.map(drop)?;
         }
 
-        let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             self.update_topics(shard).await?;
             *synced_version = Some(version);

@@ -55,7 +55,10 @@ impl FeatureLevel {
     pub const FLOOR: Self = Self::V13;
     /// The rules that need the latest level, as `busbar cluster status` lists them while a cluster is below it. Each
     /// has a branch that keeps the previous release's behaviour until then, and that goes when the floor rises.
-    pub const RULES_OF_LATEST: &[&str] = &["a reset that goes back keeps scheduled and waiting records"];
+    pub const RULES_OF_LATEST: &[&str] = &[
+        "a reset that goes back keeps scheduled and waiting records",
+        "a Kafka group reads a new partition from its first record",
+    ];
 
     /// The highest level that this build shares with a node that supports the levels up to `number`.
     pub fn shared_with(number: u32) -> Self {

@@ -221,6 +221,8 @@ pub enum Command {
     Edit(Box<Edit>),
     /// A member with patterns joins, or its patterns match other topics. Needs feature level 13.
     Subscribe(Box<Subscribe>),
+    /// The shard takes [`ShardLimits::LEVEL_14`](super::ShardLimits::LEVEL_14). Needs feature level 14.
+    RaiseToLevel14,
 }
 
 impl Command {
@@ -294,6 +296,7 @@ impl Command {
                 subscribe.joins.put(&mut out);
                 subscribe.started.put(&mut out);
             }
+            Self::RaiseToLevel14 => out.put_u8(24),
         }
         out.freeze()
     }
@@ -361,6 +364,7 @@ impl Command {
                 joins: Field::get(&mut reader, "joins")?,
                 started: Field::get(&mut reader, "started topics")?,
             })),
+            24 => Self::RaiseToLevel14,
             other => return Err(reader.invalid("kind", other)),
         };
 

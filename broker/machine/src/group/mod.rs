@@ -232,15 +232,10 @@ impl GroupShard {
                 self.lineage.announce(announcement);
                 Ok(Outcome::Announced)
             }
-            Command::AddReserves => {
-                self.limits = ShardLimits::WITH_RESERVES;
-                Ok(Outcome::LimitsRaised)
-            }
-            Command::RaiseLimits if self.limits.has_reserves => Ok(Outcome::LimitsRaised),
-            Command::RaiseLimits => {
-                self.limits = ShardLimits::RAISED;
-                Ok(Outcome::LimitsRaised)
-            }
+            Command::RaiseLimits | Command::AddReserves if self.limits.has_reserves => Ok(Outcome::LimitsRaised),
+            Command::RaiseLimits => Ok(self.raise_limits(ShardLimits::RAISED)),
+            Command::AddReserves => Ok(self.raise_limits(ShardLimits::WITH_RESERVES)),
+            Command::RaiseToLevel14 => Ok(self.raise_limits(ShardLimits::LEVEL_14)),
             Command::Assign { group } => {
                 self.rebalance(&group);
                 Ok(Outcome::Assigned)
@@ -304,6 +299,11 @@ impl GroupShard {
     /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
         self.names_idle_before(before_ms).next().map(|_| Command::RemoveIdle { before_ms })
+    }
+
+    /// Whether the group gets offset 0 in this partition as soon as the shard learns that the topic has grown by it.
+    pub fn awaits_start(&self, group: &Group, key: PartitionKey) -> bool {
+        topic_view::awaits_start(self, group, key)
     }
 
     /// The transactions that the shard coordinates.
@@ -599,6 +599,11 @@ impl GroupShard {
         ];
         all.extend(self.transactions.usage(now_ms));
         all
+    }
+
+    fn raise_limits(&mut self, limits: ShardLimits) -> Outcome {
+        self.limits = limits;
+        Outcome::LimitsRaised
     }
 
     fn free_bytes(&self) -> usize {

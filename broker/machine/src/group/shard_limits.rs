@@ -1,4 +1,4 @@
-//! The limits that depend on the feature level. Apply checks them, so they rise by a command in the shard's own log,
+//! The limits and rules that depend on the feature level. Apply checks them, so they rise by a command in the shard's own log,
 //! and the entries before it keep their results.
 
 use busbar_proto::limits;
@@ -12,6 +12,8 @@ pub struct ShardLimits {
     pub groups: usize,
     /// Whether groups and transactional ids follow the rules of [`crate::capacity`].
     pub has_reserves: bool,
+    /// Whether the shard follows the rules of feature level 14: Kafka's groups start added partitions at offset 0.
+    pub has_level_14: bool,
     /// Members of a group.
     pub members: usize,
     /// Bytes of a group's members, with their assignments if they are Kafka clients.
@@ -28,6 +30,7 @@ impl ShardLimits {
     pub const INITIAL: Self = Self {
         groups: limits::GROUPS_PER_SHARD_MAX,
         has_reserves: false,
+        has_level_14: false,
         members: limits::GROUP_MEMBERS_MAX,
         membership_bytes: 6 << 20,
         bytes: limits::SHARD_BYTES_MAX,
@@ -46,6 +49,9 @@ impl ShardLimits {
     /// After [`Command::AddReserves`](super::Command::AddReserves).
     pub const WITH_RESERVES: Self =
         Self { groups: 50_000, has_reserves: true, bytes: with_reserve(Self::RAISED.bytes), ..Self::RAISED };
+
+    /// After [`Command::RaiseToLevel14`](super::Command::RaiseToLevel14).
+    pub const LEVEL_14: Self = Self { has_level_14: true, ..Self::WITH_RESERVES };
 
     pub(super) fn groups_with_reserve(self) -> usize {
         if self.has_reserves { with_reserve(self.groups) } else { self.groups }

@@ -18,7 +18,8 @@
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
 //! versions 4 and 5 appear only from feature level 3 on, 6 from level 5, 7 from level 6, 8 from level 7, and 9 from 9.
-//! Version 10, from level 11, stands for the limits with reserves and adds `evicted-ids`.
+//! Version 10, from level 11, stands for the limits with reserves and adds `evicted-ids`. Version 11 stands for the
+//! rules of level 14.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -50,6 +51,7 @@ const VERSION_WITH_TRANSACTIONS: u8 = 7;
 const VERSION_WITH_QUEUES: u8 = 8;
 const VERSION_WITH_LINEAGE: u8 = 9;
 const VERSION_WITH_RESERVES: u8 = 10;
+const VERSION_OF_LEVEL_14: u8 = 11;
 /// The shortest encodings. A declared count is refused if the remaining input is too short for it.
 const GROUP_BYTES_MIN: usize = 7;
 const MEMBER_BYTES_MIN: usize = 6;
@@ -115,6 +117,9 @@ pub(super) fn encode(shard: &GroupShard) -> Bytes {
 /// Replicas run below the lowest level that serves clients, so that a dead node can be drained. They must then write
 /// nothing that the old program can't read. The state that needs a newer version arises only at a level that has it.
 fn lowest_version(shard: &GroupShard) -> u8 {
+    if shard.limits.has_level_14 {
+        return VERSION_OF_LEVEL_14;
+    }
     if shard.limits.has_reserves {
         return VERSION_WITH_RESERVES;
     }
@@ -150,9 +155,9 @@ fn lowest_version(shard: &GroupShard) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
     let mut reader = Reader::new(WHAT, bytes);
     let version = reader.byte("version")?;
-    if !(VERSION..=VERSION_WITH_RESERVES).contains(&version) {
+    if !(VERSION..=VERSION_OF_LEVEL_14).contains(&version) {
         let found = version.into();
-        let known = VERSION_WITH_RESERVES.into();
+        let known = VERSION_OF_LEVEL_14.into();
         return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
     }
 
@@ -206,7 +211,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
     }
     // Reserves without the raised limits are invalid, and fail the check of the version below.
     if version >= VERSION_WITH_RESERVES && shard.limits == ShardLimits::RAISED {
-        shard.limits = ShardLimits::WITH_RESERVES;
+        shard.limits = if version >= VERSION_OF_LEVEL_14 { ShardLimits::LEVEL_14 } else { ShardLimits::WITH_RESERVES };
         shard.transactions.evicted = reader.unsigned("evicted ids")?;
     }
 

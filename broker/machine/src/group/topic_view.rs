@@ -2,14 +2,14 @@
 //! older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
 //!
 //! Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before
-//! they are assigned. So no member skips their first records, wherever it would start without a commit. Kafka
-//! groups are left out: their clients expect `auto.offset.reset` to apply.
+//! they are assigned. So no member skips their first records, wherever it would start without a commit. Below
+//! feature level 14, Kafka's groups are left out.
 
 use std::ops::Range;
 
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
-use super::{Group, GroupShard, Outcome, Topic, TopicInfo, TopicView, refusal, state::POSITION_BYTES};
+use super::{Group, GroupShard, Outcome, PartitionKey, Topic, TopicInfo, TopicView, refusal, state::POSITION_BYTES};
 
 pub(super) fn update_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<Outcome, Refusal> {
     check_view(shard, seen)?;
@@ -110,7 +110,7 @@ fn names_of_groups(shard: &GroupShard, matches: impl Fn(&Group) -> bool) -> Vec<
 /// Commits offset 0 in a topic's added partitions for the groups that refer to it. Returns false, and changes
 /// nothing, if the shard has no room for that.
 fn start_partitions(shard: &mut GroupShard, id: TopicId, name: &TopicName, added: Range<u32>) -> bool {
-    let groups = names_of_groups(shard, |group| group.kafka().is_none() && group.refers_to(id, name));
+    let groups = names_of_groups(shard, |group| starts_added_partitions(shard, group, id, name));
     let fits = groups.len() * added.len() * POSITION_BYTES <= shard.free_bytes();
     if fits {
         for group in &groups {
@@ -118,6 +118,17 @@ fn start_partitions(shard: &mut GroupShard, id: TopicId, name: &TopicName, added
         }
     }
     fits
+}
+
+fn starts_added_partitions(shard: &GroupShard, group: &Group, id: TopicId, name: &TopicName) -> bool {
+    (shard.limits.has_level_14 || group.kafka().is_none()) && group.refers_to(id, name)
+}
+
+pub(super) fn awaits_start(shard: &GroupShard, group: &Group, key: PartitionKey) -> bool {
+    let Some(topic) = shard.topics.get(&key.topic) else { return false };
+    key.partition.get() >= topic.partitions
+        && !group.partitions.contains_key(&key)
+        && starts_added_partitions(shard, group, key.topic, &topic.name)
 }
 
 fn remove_unused_topics(shard: &mut GroupShard) {

@@ -4,6 +4,7 @@ mod availability;
 mod canary;
 mod feature_level;
 mod group_init;
+mod group_offsets;
 mod handover;
 mod healing;
 mod in_sync;

@@ -102,7 +102,7 @@ pub(super) fn commit(
         added_bytes = staged.iter().map(|(_, pending)| pending.bytes()).sum();
     }
 
-    // Only a new group becomes a Kafka group. A native one stays native, and still starts new partitions at offset 0.
+    // Only a new group becomes a Kafka group. A native one stays native.
     let new_group = group.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
     check_room(shard, name, added_bytes + new_group.as_ref().map_or(0, KafkaGroup::bytes))?;
     if added_bytes > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets) {

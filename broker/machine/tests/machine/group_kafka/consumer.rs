@@ -99,7 +99,7 @@ fn targets_follow_topics_that_appear_grow_and_go() {
         let _ = world.run(Command::UpdateTopics(world.topics.clone()));
         assert_eq!(world.heartbeat(beat("a", epoch)), expected);
     }
-    assert!(world.group().unwrap().partitions().is_empty(), "auto.offset.reset decides where new partitions start");
+    assert!(world.group().unwrap().partitions().is_empty(), "below level 14, a new partition gets no offset");
     world.topics.known = vec![];
     world.topics.gone = vec![topic.id];
     let _ = world.run(Command::UpdateTopics(world.topics.clone()));

@@ -122,3 +122,36 @@ fn stored_bytes_do_not_change() {
         format!("{}\ncheckpoint {}", world.log.join("\n"), hex(&world.shard.encode()))
     });
 }
+
+#[test]
+fn from_level_14_a_group_with_offsets_in_a_topic_starts_its_added_partitions_at_0() {
+    for (raise, is_started) in [(Command::AddReserves, false), (Command::RaiseToLevel14, true)] {
+        let mut world = World::new([2, 1]);
+        assert_eq!(world.run(raise), Outcome::LimitsRaised);
+        assert_eq!(world.run(Command::AddReserves), Outcome::LimitsRaised, "a late command lowers nothing");
+        world.apply(commit_alone(key(0, 0), Some(5), "")).unwrap();
+        let awaits = [key(0, 1), key(0, 2), key(1, 1)].map(|key| world.shard.awaits_start(world.group().unwrap(), key));
+        assert_eq!(awaits, [false, is_started, false]);
+
+        // Any command may be the first to bring the growth.
+        world.topics.catalog_version += 1;
+        world.topics.known.iter_mut().for_each(|topic| topic.partitions += 1);
+        world.apply(commit_alone(key(0, 0), Some(6), "")).unwrap();
+
+        let offset = |key| Some(world.group()?.partitions().get(&key)?.committed.as_ref()?.offset.get());
+        let offsets = [key(0, 0), key(0, 1), key(0, 2), key(1, 1)].map(offset);
+        assert_eq!(offsets, [Some(6), None, is_started.then_some(0), None]);
+    }
+}
+
+#[test]
+fn level_14_has_stable_bytes() {
+    let mut world = World::new([1, 1]);
+    let _ = world.run(Command::AddReserves);
+    let before = world.shard.encode();
+    let _ = world.run(Command::RaiseToLevel14);
+    let after = world.shard.encode();
+
+    assert_eq!(world.log.last().unwrap(), "0118");
+    assert_eq!((before[0], after[0], &before[1..]), (10, 11, &after[1..]));
+}

@@ -25,7 +25,7 @@ use super::{
     led_group::{LedGroup, unexpected},
 };
 use crate::{
-    cluster::shard_topics::topic_updates,
+    cluster::{read_barrier::ReadWait, shard_topics::topic_updates},
     controller::transactions::handover,
     groups::shard::no_leader,
     service::{
@@ -276,6 +276,11 @@ pub async fn fetch(
         None => None,
     };
 
+    // The client may have learned of an added partition from a node whose catalog is ahead of this one.
+    if wanted.as_ref().is_some_and(|wanted| groups.node.catalog.read(|catalog| exceeds_a_topic(catalog, wanted))) {
+        groups.authorizer.before_read(ReadWait::WhileLed).await;
+    }
+
     led.require_coordinator()?;
     if let Some(wanted) = &wanted {
         require_restored(&led, wanted)?;
@@ -304,16 +309,26 @@ pub async fn fetch(
 
         let mut ids = topic_ids(catalog, &shard, group);
         if let Some(wanted) = wanted {
-            return Ok(wanted_offsets(wanted, group, &ids, &unstable));
+            return Ok(wanted_offsets(wanted, catalog, &shard, group, &ids, &unstable));
         }
         ids.retain(|topic, _| is_visible(&groups.authorizer, context, topic));
         Ok(all_offsets(group, &ids, &unstable))
     })
 }
 
+/// Whether a `wanted` partition is beyond the partitions of a known topic.
+fn exceeds_a_topic(catalog: &Catalog, wanted: &Results<()>) -> bool {
+    wanted.iter().any(|(name, partitions)| {
+        let Some(topic) = catalog.topics().by_name(name) else { return false };
+        partitions.iter().any(|(number, _)| i64::from(*number) >= i64::from(topic.partition_count()))
+    })
+}
+
 /// The offsets of the `wanted` partitions. An unknown group, topic or partition has no offset, which is not an error.
 fn wanted_offsets(
     wanted: Results<()>,
+    catalog: &Catalog,
+    shard: &GroupShard,
     group: Option<&Group>,
     ids: &BTreeMap<&str, TopicId>,
     unstable: &BTreeSet<PartitionKey>,
@@ -324,7 +339,11 @@ fn wanted_offsets(
             && let Some(&id) = ids.get(topic)
             && let Ok(number) = u32::try_from(partition)
         {
-            return offset_of(group, PartitionKey { topic: id, partition: PartitionId::new(number) }, unstable);
+            let key = PartitionKey { topic: id, partition: PartitionId::new(number) };
+            let stored = offset_of(group, key, unstable)?;
+            // The shard learns of a growth after the catalog, and a client that is told of no offset may skip records.
+            let is_added = shard.awaits_start(group, key) && catalog.set_of(id, key.partition).is_some();
+            return Ok(if is_added { KafkaOffset { offset: 0, ..stored } } else { stored });
         }
         Ok(KafkaOffset::of(None))
     })

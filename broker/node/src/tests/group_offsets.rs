@@ -1,0 +1,74 @@
+//! Where a group starts, and how long it keeps its offsets.
+
+use busbar_broker::service::groups::kafka::offsets;
+use busbar_machine::{
+    catalog::Growth,
+    group::{
+        self, PartitionKey, TopicInfo, TopicView,
+        kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry, OffsetMetadata},
+    },
+};
+
+use super::*;
+
+/// A node with one shard, and [`TOPIC`] with one record.
+async fn start_with(configure: fn(&mut Config)) -> Node {
+    let disk = TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) };
+    let node = start(&disk, ANY_PORTS, None).await;
+    let broker: &Broker = node.broker();
+    create(broker, TOPIC).await;
+    publish(&[broker], TOPIC, b"first").await;
+
+    eventually("the shard exists", async || broker.kafka_groups.find_coordinator(&CONTEXT, "g").await.ok()).await;
+    let is_raised = || broker.shards().first().is_some_and(|shard| shard.read().limits().has_level_14);
+    until("the shard has its level", is_raised).await;
+    node
+}
+
+fn entry(partition: u32, offset: u64, metadata: Option<OffsetMetadata>) -> OffsetEntry {
+    let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(partition) };
+    OffsetEntry { key, offset: Some(Offset::new(offset)), metadata }
+}
+
+/// Commits as a Kafka client without a member does.
+async fn commit_at(broker: &Broker, group: &str, now_ms: i64, entries: Vec<OffsetEntry>) {
+    let topic = TopicInfo { id: TOPIC, name: TOPIC.to_string().parse().unwrap(), partitions: 1 };
+    let catalog_version = broker.catalog().read(|catalog| catalog.version());
+    let topics = Some(TopicView { catalog_version, known: vec![topic], gone: Vec::new() });
+    let committer = Committer { identity: Identity::default(), generation: -1, has_epoch: false };
+    let change = Change::Commit { committer, entries };
+    let command = KafkaCommand { group: group.parse().unwrap(), now_ms, topics, change };
+
+    let outcome = broker.shards()[0].propose(&group::Command::Kafka(Box::new(command))).await.unwrap();
+    assert!(matches!(outcome, group::Outcome::Kafka(Ok(_))), "{outcome:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_group_has_offset_0_in_a_partition_as_soon_as_that_exists() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    commit_at(broker, "billing", broker.clock().unix_ms(), vec![entry(0, 1, None)]).await;
+    let fetch = async |group: &str| {
+        let wanted = vec![(TOPIC.to_string(), vec![(0, ()), (1, ()), (2, ())])];
+        let fetched = offsets::fetch(&broker.kafka_groups, &CONTEXT, group, None, Some(wanted), false).await;
+        fetched.unwrap().remove(0).1.into_iter().map(|(_, found)| found.unwrap().offset).collect::<Vec<_>>()
+    };
+    assert_eq!(fetch("billing").await, [1, -1, -1]);
+
+    let grow = async {
+        broker.topics.grow(&CONTEXT, TOPIC.to_string(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
+    };
+    // This asks before the shard has learned of the growth, or at least right after.
+    let fetch_early = async {
+        let has_grown =
+            |catalog: &busbar_machine::catalog::Catalog| catalog.set_of(TOPIC, PartitionId::new(1)).is_some();
+        assert!(broker.catalog().wait_until(TIMEOUT, has_grown).await);
+        fetch("billing").await
+    };
+    assert_eq!(tokio::join!(grow, fetch_early).1, [1, 0, -1]);
+
+    until("the shard has the growth", || broker.shards()[0].read().topics()[&TOPIC].partitions == 2).await;
+    assert_eq!(fetch("billing").await, [1, 0, -1]);
+    assert_eq!(fetch("new").await, [-1, -1, -1]);
+    node.shutdown().await;
+}
