@@ -62,6 +62,7 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
         }
     };
 
+    handler.wait_for_displaced().await;
     let nodes = handler.kafka_nodes(&call.context);
     let mut response = MetadataResponse {
         cluster_id: handler.identify().await.1,
@@ -161,8 +162,15 @@ fn broker(KafkaNode { id, address, rack }: KafkaNode) -> MetadataResponseBroker 
 
 fn topic(call: &Call, described: Described, nodes: &[KafkaNode]) -> MetadataResponseTopic {
     match described {
-        Ok(topic) => {
+        Ok(mut topic) => {
             let id: [u8; 16] = topic.id.as_ref().try_into().unwrap_or_default();
+            // Clients ignore an entry whose epoch has gone back, and would keep the former leader.
+            for leaderless in topic.partitions.iter_mut().filter(|it| it.leader == 0) {
+                let last =
+                    call.broker.metadata.last_term(TopicId::from_bytes(id), PartitionId::new(leaderless.partition));
+                leaderless.epoch = last.map_or(0, Term::get);
+            }
+
             let in_sync = |number| call.broker.metadata.in_sync(TopicId::from_bytes(id), PartitionId::new(number));
             MetadataResponseTopic {
                 topic_id: Uuid(id),

@@ -1,17 +1,22 @@
-//! Tests of what a node tells its clients in the seconds before it notices that it is cut off.
+//! Tests of what a node tells its clients in the seconds after it, or another node, is cut off.
 
 use std::time::Duration;
 
-use busbar_broker::service::Broker;
-use busbar_proto::Reason;
+use busbar_broker::{
+    config::{Config, Millis},
+    service::Broker,
+};
+use busbar_machine::catalog::TopicConfig;
+use busbar_proto::{NodeId, Reason};
 use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::join_all;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     time::{Instant, sleep, timeout},
 };
 
-use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, publish, until, wait_for_leadership};
+use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, eventually, publish, until, wait_for_leadership};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
@@ -23,12 +28,110 @@ async fn call(broker: &Broker, [api, version]: [u8; 2], head: &[u8], partition: 
     request.put_i32(1);
     request.put_i16(topic.len() as i16);
     request.extend([topic.as_bytes(), &[0, 0, 0, 1, 0, 0, 0, 0], partition].concat());
+    exchange(broker, &request).await.slice(18 + topic.len()..)
+}
+
+async fn exchange(broker: &Broker, request: &[u8]) -> Bytes {
     let mut stream = TcpStream::connect(broker.node().advertised.kafka.as_ref().unwrap()).await.unwrap();
     stream.write_u32(request.len() as u32).await.unwrap();
-    stream.write_all(&request).await.unwrap();
+    stream.write_all(request).await.unwrap();
     let mut response = vec![0_u8; stream.read_u32().await.unwrap() as usize];
     stream.read_exact(&mut response).await.unwrap();
-    Bytes::from(response).slice(18 + topic.len()..)
+    response.into()
+}
+
+/// What Metadata says of the brokers, and of the topic's partition.
+#[derive(Debug)]
+struct Listing {
+    brokers: Vec<i32>,
+    leader: i32,
+    epoch: i32,
+}
+
+async fn listing(broker: &Broker) -> Listing {
+    fn skip_text(response: &mut Bytes) {
+        let length = response.get_i16().max(0);
+        response.advance(length as usize);
+    }
+
+    // Version 7, as a producer asks.
+    let topic = TOPIC.to_string();
+    let head = [0, 3, 0, 7, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1, 0, topic.len() as u8];
+    let mut response = exchange(broker, &[&head[..], topic.as_bytes(), &[1]].concat()).await.slice(8..);
+
+    let mut brokers = Vec::new();
+    for _ in 0..response.get_i32() {
+        brokers.push(response.get_i32());
+        skip_text(&mut response); // host
+        response.advance(4); // port
+        skip_text(&mut response); // rack
+    }
+    skip_text(&mut response); // cluster id
+    response.advance(10); // controller, topic count and error code
+    skip_text(&mut response); // name
+    response.advance(11); // is_internal, partition count, error code and index
+    Listing { brokers, leader: response.get_i32(), epoch: response.get_i32() }
+}
+
+/// The listings from `first` until one names another leader. No epoch among them may go back.
+async fn listings_until_successor(broker: &Broker, first: Listing) -> Vec<Listing> {
+    let old = first.leader;
+    let mut listings = vec![first];
+    while listings.last().is_some_and(|last| [old, -1].contains(&last.leader)) {
+        sleep(Duration::from_millis(2)).await;
+        listings.push(listing(broker).await);
+    }
+    assert!(listings.is_sorted_by_key(|listing| listing.epoch), "{listings:?}");
+    listings
+}
+
+/// The first listing with all three brokers, in which `leader` leads.
+async fn whole_listing(broker: &Broker, leader: NodeId) -> Listing {
+    let is_whole = |listing: &Listing| listing.brokers.len() == 3 && listing.leader == leader.get() as i32;
+    eventually("all nodes have reported", async || Some(listing(broker).await).filter(is_whole)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_leader_leaves_the_brokers_when_its_successor_is_named() {
+    // The election must come well before the failed node's reports are overdue, and not through a short stall.
+    let configure = |config: &mut Config| {
+        config.raft.election_min_ms = Millis::new(1_200);
+        config.raft.election_max_ms = Millis::new(1_300);
+    };
+    let cluster = TestCluster::start_with(TopicConfig::default(), configure).await.with_three_voters().await;
+    let node = cluster.preferred();
+    let failed = cluster.broker(node).node().id();
+    let views = [1, 2].map(|step| whole_listing(cluster.broker((node + step) % 3), failed));
+    let views = join_all(views).await;
+
+    let others = isolate(&cluster, node);
+    let watch = async |(broker, view): (&Broker, Listing)| {
+        let listings = listings_until_successor(broker, view).await;
+        let last = listings.last().unwrap();
+        assert!(!last.brokers.contains(&(failed.get() as i32)), "{last:?}");
+        assert!(broker.metadata.kafka_node(&CONTEXT, failed).is_none(), "it is no coordinator either");
+    };
+    timeout(TIMEOUT, join_all(others.into_iter().zip(views).map(watch))).await.unwrap();
+
+    cluster.network.cut(&[]);
+    until("the node is listed again", || others[0].metadata.kafka_nodes(&CONTEXT).len() == 3).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_keeps_all_brokers_and_never_lowers_the_epoch() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let node = cluster.preferred();
+    let [successor, witness] = [1, 2].map(|step| cluster.broker((node + step) % 3));
+    let first = whole_listing(witness, cluster.broker(node).node().id()).await;
+
+    let replica = cluster.replica(node).unwrap();
+    let transfer = replica.group().transfer_leader(successor.node().id());
+    let (transferred, listings) = tokio::join!(transfer, timeout(TIMEOUT, listings_until_successor(witness, first)));
+    transferred.unwrap();
+    let listings = listings.unwrap();
+    assert!(listings.iter().all(|listing| listing.brokers.len() == 3), "{listings:?}");
+    cluster.shutdown().await;
 }
 
 /// The error code and the end offset from OffsetForLeaderEpoch.

@@ -122,7 +122,7 @@ impl Leaders {
         let has_returned = state.record_report_time(node, now);
 
         let was_their_list_complete = state.table.is_complete(node);
-        let have_leaders_changed = state.table.apply(node, report);
+        let have_leaders_changed = state.table.apply(node, report, now);
         // This node's report tells the sender whether to send its whole list or only changes.
         let has_completeness_changed = state.table.is_complete(node) != was_their_list_complete;
         drop(state);
@@ -213,7 +213,7 @@ impl Leaders {
         let mut changed = false;
         for node in last_report.keys() {
             if !is_alive(node) && expired.insert(*node) {
-                table.suspend(*node);
+                table.suspend(*node, now);
                 changed = true;
             }
         }
@@ -227,6 +227,22 @@ impl Leaders {
     /// The leader of a group and its term.
     pub(crate) fn leader(&self, group: GroupId) -> Option<(NodeId, Term)> {
         self.state.lock().table.leader(group)
+    }
+
+    /// The term of a group's leader or, while it has none, of its last one.
+    pub(crate) fn last_term(&self, group: GroupId) -> Option<Term> {
+        self.state.lock().table.last_term(group)
+    }
+
+    /// Forgets the last terms of the groups that do not exist.
+    pub(crate) fn forget_terms(&self, exists: impl Fn(GroupId) -> bool) {
+        self.state.lock().table.forget_terms(exists);
+    }
+
+    /// The nodes that have lost a group to a higher term since their last report. After a transfer, such a node
+    /// reports at once. After a failover, it does not.
+    pub(crate) fn displaced(&self) -> BTreeSet<NodeId> {
+        self.state.lock().table.displaced().clone()
     }
 
     /// The groups that a node leads.
@@ -297,7 +313,7 @@ impl Leaders {
         for node in nodes {
             expected.entry(*node).or_insert(now);
         }
-        expired.iter().filter(|node| !nodes.contains(node)).for_each(|node| table.remove(*node));
+        expired.iter().filter(|node| !nodes.contains(node)).for_each(|node| table.remove(*node, now));
     }
 
     /// The nodes for which [`Self::is_silent`] holds.
@@ -407,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_term_counts_again_only_when_its_node_reports() {
+    fn a_lower_term_counts_again_only_if_its_claim_lasts() {
         let leaders = Leaders::default();
         let now = SystemClock.now();
         let one = NodeId::new(1);
@@ -416,9 +432,47 @@ mod tests {
         leaders.receive(one, now, report(&[(group, Term::new(3))]));
         leaders.receive(two, now, report(&[(group, Term::new(4))]));
         leaders.receive(two, now, report(&[]));
+        let repeat_at = |now| leaders.receive(one, now, LeaderReport { changes_since: Some(0), ..report(&[]) });
+
+        repeat_at(now + table::STALE_CLAIM_TIME / 2);
         assert_eq!((leaders.leader(group), leaders.led_by(one)), (None, vec![]));
-        leaders.receive(one, now, LeaderReport { changes_since: Some(0), ..report(&[]) });
+        assert_eq!(leaders.last_term(group), Some(Term::new(4)));
+
+        repeat_at(now + table::STALE_CLAIM_TIME);
         assert_eq!((leaders.leader(group), leaders.led_by(one)), (Some((one, Term::new(3))), vec![group]));
+    }
+
+    #[test]
+    fn a_term_outlasts_its_leader_until_the_group_is_deleted() {
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let one = NodeId::new(1);
+        let [dropped, expired] = [7, 8].map(GroupId::new);
+        leaders.receive(one, now, report(&[(dropped, Term::new(3)), (expired, Term::new(5))]));
+        leaders.receive(one, now, report(&[(expired, Term::new(5))]));
+        leaders.expire(now + REPORT_TIMEOUT * 2);
+
+        let terms = || [dropped, expired].map(|group| leaders.last_term(group).map(Term::get));
+        assert_eq!((leaders.led_by(one), terms()), (vec![], [Some(3), Some(5)]));
+        leaders.forget_terms(|group| group == expired);
+        assert_eq!(terms(), [None, Some(5)]);
+    }
+
+    #[test]
+    fn a_replaced_leader_is_displaced_until_it_reports() {
+        let leaders = Leaders::default();
+        let now = SystemClock.now();
+        let [one, two] = [1, 2].map(NodeId::new);
+        let group = GroupId::new(7);
+        leaders.receive(one, now, report(&[(group, Term::new(3))]));
+        leaders.receive(two, now, report(&[(group, Term::new(4))]));
+        assert_eq!(leaders.displaced(), BTreeSet::from([one]));
+        leaders.receive(one, now, report(&[]));
+        assert!(leaders.displaced().is_empty());
+
+        leaders.receive(two, now, report(&[]));
+        leaders.receive(one, now, report(&[(group, Term::new(5))]));
+        assert!(leaders.displaced().is_empty(), "the old leader has reported first");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, Catalog, Topic, TopicKind};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicSelection, ops, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicSelection, ops, v1};
 use futures::Stream;
 
 use self::{pattern_watcher::PatternWatcher, watched::Watched, watcher::Watcher};
@@ -28,6 +28,8 @@ use crate::{
 
 /// How long a named listener's request for metadata waits for the addresses of a quorum.
 const ADDRESSES_WAIT: Duration = Duration::from_secs(1);
+/// How often [`MetadataHandler::wait_for_displaced`] checks the failure detector.
+const DISPLACED_POLL: Duration = Duration::from_millis(5);
 
 /// A node that serves Kafka clients.
 #[derive(Clone, Debug)]
@@ -119,9 +121,44 @@ impl MetadataHandler {
             // A deliberate bug for the simulator's self-test.
             ids = live;
         } else if self.is_quorum(|id| live.contains(&id)) {
-            ids.retain(|id| live.contains(id) || !self.is_confirmed_down(*id));
+            ids.retain(|id| live.contains(id) || !(self.has_failed_over(*id) || self.is_confirmed_down(*id)));
         }
         ids.into_iter().filter_map(|id| self.last_known_kafka_node(context, id)).collect()
+    }
+
+    /// Waits until each node that has just lost a group has either reported again or fallen silent. Call this between
+    /// reading the leaders and [`Self::kafka_nodes`]. Cancel safe.
+    ///
+    /// A response must not name a failed node's successor and still list that node. librdkafka looks up its starting
+    /// offset when the leader changes, and again when the old broker leaves the list. With `latest`, it then skips the
+    /// records in between.
+    pub async fn wait_for_displaced(&self) {
+        let leaders = &self.node.leaders;
+        let began = self.node.clock.now();
+        for id in leaders.displaced() {
+            let is_undecided = || leaders.displaced().contains(&id) && !leaders.has_reported_since(id, began);
+            while id != self.node.id() && is_undecided() && self.is_heard(id) {
+                tokio::time::sleep(DISPLACED_POLL).await;
+            }
+        }
+    }
+
+    /// Whether a node is silent, and another has taken over one of its groups. That shows a failure seconds before the
+    /// node's reports are overdue. A node that is being cut off itself hears no quorum, and concludes nothing.
+    fn has_failed_over(&self, id: NodeId) -> bool {
+        self.node.leaders.displaced().contains(&id) && !self.is_heard(id) && self.is_quorum(|peer| self.is_heard(peer))
+    }
+
+    /// Whether neither the failure detector nor the reports show a node as silent.
+    fn is_heard(&self, id: NodeId) -> bool {
+        let now = self.node.clock.now();
+        id == self.node.id() || (self.node.leaders.is_alive(id, now) && !self.node.liveness.is_suspect(id, now))
+    }
+
+    /// The term of a partition's leader or, while it has none, of its last one.
+    pub fn last_term(&self, topic: TopicId, partition: PartitionId) -> Option<Term> {
+        let group = self.node.catalog.read(|catalog| Some(catalog.set_of(topic, partition)?.group))?;
+        self.node.leaders.last_term(group)
     }
 
     /// Whether a quorum, counting this node, has still reported after the `silent` node stopped doing so.
@@ -138,7 +175,7 @@ impl MetadataHandler {
     }
 
     fn is_alive(&self, id: NodeId) -> bool {
-        id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now())
+        id == self.node.id() || (self.node.leaders.is_alive(id, self.node.clock.now()) && !self.has_failed_over(id))
     }
 
     /// Whether a quorum of the catalog's voters meets `condition`. A new node knows no voters.

@@ -86,6 +86,8 @@ impl LeaderReporter {
             let current_version = self.node.catalog.read(|catalog| catalog.version());
             if current_version != version {
                 version = current_version;
+                let node = &self.node;
+                node.catalog.read(|all| node.leaders.forget_terms(|group| all.placement().set(group).is_some()));
                 self.node.leaders.notify_watchers();
             }
         }
