@@ -6,7 +6,10 @@
 //!
 //! Apply depends on all of this, so a change needs a feature level.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use busbar_proto::{Reason, Refusal};
 
@@ -76,6 +79,14 @@ impl Usage {
 pub(crate) struct Size {
     pub(crate) entries: usize,
     pub(crate) bytes: usize,
+}
+
+impl Size {
+    /// The millionths of `limit` that this takes, by entries or by bytes, whichever is more.
+    pub(crate) fn part_of(self, limit: Self) -> u64 {
+        let part = |used: usize, limit: usize| used as u64 * 1_000_000 / limit as u64;
+        part(self.entries, limit.entries).max(part(self.bytes, limit.bytes))
+    }
 }
 
 /// What one name takes of a table.
@@ -149,6 +160,45 @@ impl<N: Name> Occupancy<N> {
         let is_large = |share: &&Share<N>| share.size.entries > used.entries / 10 || share.size.bytes > used.bytes / 10;
         let (since_ms, name) = self.families.values().filter(is_large).filter_map(|share| share.idle.first()).min()?;
         (*since_ms < before_ms).then_some(name)
+    }
+
+    /// The names that are idle since before `before_ms` and may make room: the largest family first, and its oldest
+    /// name first.
+    ///
+    /// A family with up to a tenth of the table is spared, or one application's flood of recent names would displace
+    /// the others. But if such families together outweigh the largest one, they are what fills the table.
+    pub(crate) fn evictable(&self, before_ms: i64, limit: Size) -> impl Iterator<Item = &N> {
+        let part = |share: &Share<N>| share.size.part_of(limit);
+        let is_large = |share: &Share<N>| part(share) > part(&self.all) / 10;
+        let has_old_name = |share: &&Share<N>| share.idle.first().is_some_and(|(since_ms, _)| *since_ms < before_ms);
+        let mut shares: Vec<&Share<N>> = self.families.values().filter(has_old_name).collect();
+
+        let largest = self.families.values().map(part).max().unwrap_or(0);
+        let small: u64 = shares.iter().filter(|share| !is_large(share)).map(|share| part(share)).sum();
+        if small <= largest {
+            shares.retain(|share| is_large(share));
+        }
+
+        shares.sort_by_cached_key(|&share| (Reverse(part(share)), share.idle.first()));
+        let is_old = move |(since_ms, _): &&(i64, N)| *since_ms < before_ms;
+        shares.into_iter().flat_map(move |share| share.idle.iter().take_while(is_old)).map(|(_, name)| name)
+    }
+
+    pub(crate) fn idle_count(&self) -> usize {
+        self.all.idle.len()
+    }
+
+    /// At most `max` idle names. The families get equal parts, as far as they need them, for their last used names.
+    pub(crate) fn idle_sample(&self, max: usize) -> Vec<&N> {
+        let mut families: Vec<_> = self.families.values().map(|it| &it.idle).filter(|idle| !idle.is_empty()).collect();
+        families.sort_by_cached_key(|idle| (idle.len(), Reverse(idle.last().map(|(since_ms, _)| *since_ms))));
+
+        let mut sample = Vec::new();
+        for (served, idle) in families.iter().enumerate() {
+            let part = (max - sample.len()).div_ceil(families.len() - served);
+            sample.extend(idle.iter().rev().take(part).map(|(_, name)| name));
+        }
+        sample
     }
 }
 

@@ -206,6 +206,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.group }} drops records of {{ $labels.topic }}."
+      - alert: BusbarGroupExpiredUnfinished
+        expr: sum by (job) (increase(busbar_expired_unfinished_groups_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A group has expired with unfinished records."
       - alert: BusbarSlowTransaction
         expr: max by (job, transactional_id) (busbar_transaction_age_seconds) > 120
         labels: {severity: warning}

@@ -28,6 +28,16 @@ tests:
             exp_annotations: {summary: "The table groups is at 80% of its limit."}
   - interval: 1m
     input_series:
+      - {series: 'busbar_expired_unfinished_groups_total{job="b", instance="1"}', values: 0x10 1x10}
+      - {series: 'busbar_expired_unfinished_groups_total{job="quiet", instance="1"}', values: 3x21}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: BusbarGroupExpiredUnfinished
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b}
+            exp_annotations: {summary: "A group has expired with unfinished records."}
+  - interval: 1m
+    input_series:
       - {series: 'busbar_queue_dead_letters_failing{job="b", group="stuck", topic="t"}', values: 1x20}
       - {series: 'busbar_queue_oldest_record_age_seconds{job="b", group="stuck", topic="t"}', values: 600x20}
       - {series: 'busbar_queue_waiting_records{job="b", group="stuck", topic="t"}', values: 7x20}

@@ -9,6 +9,7 @@
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `known_bounds` | the bounds of any partition, from the local replica or the leader's report |
+//! | `unfinished` | the records of a partition that a group has not finished |
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
@@ -55,6 +56,7 @@ pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod storage_quotas;
 pub(crate) mod table_usage;
+pub(crate) mod unfinished;
 pub(crate) mod uploads;
 pub(crate) mod usability;
 pub(crate) mod usage;

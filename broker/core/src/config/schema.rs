@@ -233,8 +233,9 @@ schema! {
         /// Number of shards that consumer groups are spread over. Each shard is a Raft group. Read once, when the first
         /// consumer group is created.
         shards: u32 = 8, min 1;
-        /// How long a group without members keeps its committed offsets. 0 keeps them forever.
-        offsets_retention_ms: Millis = Millis::new(7 * 24 * 3_600_000);
+        /// How long a group or queue without members keeps its offsets, even with unfinished records. 0 sets no limit,
+        /// so that only a nearly full table evicts groups.
+        offsets_retention_ms: Millis = Millis::new(0);
         /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
         /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);

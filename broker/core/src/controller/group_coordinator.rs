@@ -1,25 +1,25 @@
 //! The background work of a shard's leader. It expires member sessions, passes changes of topics and canary rules to the
-//! shard, assigns in large groups, deletes idle groups, and wakes member streams when an assignment changes.
+//! shard, assigns in large groups, and wakes member streams when an assignment changes.
 //!
 //! Each step reads the applied state and proposes a correction, so a new leader simply continues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
-    Command, Edit, Group, Outcome, TopicView,
+    Command, Group, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
     queue::{self, QueueCommand},
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
 
-use super::transactions;
+use super::{group_expiry, transactions};
 use crate::{
-    cluster::{LocalNode, floor, replay_topics, shard_topics::topic_updates},
+    cluster::{LocalNode, floor, shard_topics::topic_updates},
     env::clock::Downtime,
     groups::{Shard, canary, consumer_times::ConsumerTimes, queue_sessions::QueueSessions},
 };
@@ -39,7 +39,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// An assignment costs more than a round, and runs on every replica, so assignments are this many pauses apart.
 const PAUSES_PER_ASSIGNMENT: u32 = 5;
 /// The ids in one log line.
-const LOGGED_IDS_MAX: usize = 20;
+pub(super) const LOGGED_IDS_MAX: usize = 20;
 
 /// Members of a shard, each with its join count.
 type Joins = BTreeMap<MemberId, u64>;
@@ -66,6 +66,7 @@ impl GroupCoordinator {
                     () = transactions::coordinate(&self.node, &shard) => {}
                     () = self.run_term(&shard, term) => {}
                     () = self.expire_workers(&shard) => {}
+                    () = group_expiry::run(&self.node, &shard) => {}
                 }
 
                 shard.deliveries().lock().retain(&BTreeSet::new());
@@ -222,51 +223,6 @@ impl GroupCoordinator {
         propose_all(shard, commands).await
     }
 
-    /// Postpones the expiry of the groups for which replays wait, because those would be deleted with the group.
-    async fn keep_groups_with_replays(&self, shard: &Shard, before_ms: i64) -> Result<(), Refusal> {
-        let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
-        names.retain(|name| replay_topics::may_have_waiting(&self.node, shard, name));
-        for group in names {
-            let edit = Edit::PostponeExpiry { group: group.clone(), now_ms: self.node.clock.unix_ms() };
-            shard.propose(&Command::Edit(Box::new(edit))).await.map(drop)?;
-            tracing::warn!(%group, "an idle group does not expire while replays wait for it: run it, or delete it");
-        }
-        Ok(())
-    }
-
-    /// Deletes the groups that have been idle for the retention of offsets.
-    async fn expire_groups(&self, shard: &Shard) -> Result<(), Refusal> {
-        let retention_ms = self.node.config.groups.offsets_retention_ms.get();
-        if retention_ms == 0 {
-            return Ok(());
-        }
-
-        let before_ms = self.node.clock.older_than(retention_ms, Downtime::Ignored);
-        self.keep_groups_with_replays(shard, before_ms).await?;
-
-        let Some(command) = shard.read().idle_before(before_ms) else { return Ok(()) };
-        let mut names: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
-        let waiting = replay_topics::count_waiting(&self.node, shard, &names);
-        if let Outcome::IdleRemoved(count @ 1..) = shard.propose(&command).await? {
-            // A member may have joined meanwhile.
-            names.retain(|name| shard.read().group(name).is_none());
-            let groups: Vec<&str> = names.iter().take(LOGGED_IDS_MAX).map(GroupName::as_str).collect();
-            tracing::info!(
-                count,
-                ?groups,
-                "deleted the offsets of groups that were idle for groups.offsets_retention_ms"
-            );
-            self.node.metrics.expired_groups.fetch_add(count as u64, Relaxed);
-
-            // A deletion may wait for the bucket, and logs its own failures.
-            let node = self.node.clone();
-            self.node.tasks.spawn("delete replay topics", async move {
-                replay_topics::delete_of(&node, &names, &waiting).await.ok();
-            });
-        }
-        Ok(())
-    }
-
     /// Proposes one round's corrections. `inherited` has the canary members from the start of the term.
     /// `synced_version` is the catalog version whose topics the shard already knows.
     async fn maintain(
@@ -291,7 +247,6 @@ impl GroupCoordinator {
 
         self.expire_members(shard, inherited).await?;
         self.maintain_kafka_groups(shard).await?;
-        self.expire_groups(shard).await?;
         self.update_canary_rules(shard).await
     }
 

@@ -9,12 +9,14 @@
 //! | `placement` | moves replicas and leaderships between nodes |
 //! | `retention` | deletes and compacts records, and frees their space |
 //! | `remote` | uploads records and backups to the bucket, deletes them there, and restores from another |
-//! | `group_coordinator` | expires members and groups; one loop for each shard |
+//! | `group_coordinator` | expires members, and passes changes to the groups; one loop for each shard |
+//! | `group_expiry` | deletes a shard's idle groups |
 //! | `transactions` | coordinates transactions, and sends their markers |
 //! | `overdue_transactions` | aborts the transactions of partitions that no coordinator knows |
 
 pub mod cluster;
 mod group_coordinator;
+mod group_expiry;
 mod overdue_transactions;
 mod placement;
 pub(crate) mod remote;

@@ -38,6 +38,10 @@ pub struct Metrics {
     pub(crate) replication_duration: Histogram,
     /// The groups and queues whose offsets this node has expired.
     pub(crate) expired_groups: AtomicU64,
+    /// Those of them that a stated retention has expired with unfinished records.
+    pub(crate) expired_unfinished_groups: AtomicU64,
+    /// Those of them that a nearly full table has evicted.
+    pub(crate) evicted_groups: AtomicU64,
     /// The replays that still waited for a group which this node has deleted.
     pub(crate) deleted_replays: AtomicU64,
     /// The unfinished records that resets have skipped, in the groups that this node coordinates.
@@ -120,6 +124,8 @@ impl Metrics {
             replication_duration: Histogram::default(),
             sendfile_bytes: AtomicU64::new(0),
             expired_groups: AtomicU64::new(0),
+            expired_unfinished_groups: AtomicU64::new(0),
+            evicted_groups: AtomicU64::new(0),
             deleted_replays: AtomicU64::new(0),
             reset_skipped_records: AtomicU64::new(0),
             retention_aborts: AtomicU64::new(0),

@@ -50,6 +50,15 @@ pub enum Edit {
         /// The proposer's view of the entries' topics.
         topics: TopicView,
     },
+    /// Deletes a group, unless it was used since the proposer chose it. Needs feature level 14.
+    Expire {
+        /// The group.
+        group: GroupName,
+        /// The group must have had no member since before this time.
+        before_ms: i64,
+        /// Whether the group must have no offsets. A reset sets offsets and no time.
+        only_if_empty: bool,
+    },
 }
 
 /// The arguments of [`Edit::Replace`].
@@ -74,6 +83,7 @@ variants!(Edit {
     2 => Replace(replacement),
     3 => PostponeExpiry { group, now_ms },
     4 => Rewind { group, entries, kept, force, topics },
+    5 => Expire { group, before_ms, only_if_empty },
 });
 
 impl Committed {
@@ -95,6 +105,15 @@ pub(super) fn apply(shard: &mut GroupShard, edit: Edit) -> Result<Outcome, Refus
             shard.require(&group)?;
             shard.change(&group, |group, _| group.idle_since_ms = group.idle_since_ms.max(now_ms));
             Ok(Outcome::Edited)
+        }
+        Edit::Expire { group: name, before_ms, only_if_empty } => {
+            let is_due = shard.group(&name).is_some_and(|group| {
+                group.is_idle() && group.idle_since_ms < before_ms && (!only_if_empty || group.partitions.is_empty())
+            });
+            if is_due {
+                shard.remove_group(&name);
+            }
+            Ok(Outcome::IdleRemoved(is_due.into()))
         }
     }
 }

@@ -13,9 +13,9 @@
 //! Kafka clients have [their own protocols](kafka) for membership, on the same offsets, and so have [queues](queue).
 //! A shard also holds a [coordinator of transactions](crate::transaction).
 //!
-//! All methods of [`GroupShard`] are in this file. They call `join` for a join's checks, `offsets` for commits and
-//! resets, `pending` for the offsets of transactions, `topic_view` for topic metadata, `snapshot` for checkpoints,
-//! `restore` for backups, and `edit` for an operator's edits.
+//! The methods of [`GroupShard`] are in this file and in `idle`. They call `join` for a join's checks, `offsets` for
+//! commits and resets, `pending` for the offsets of transactions, `topic_view` for topic metadata, `snapshot` for
+//! checkpoints, `restore` for backups, and `edit` for an operator's edits.
 //!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
@@ -30,6 +30,7 @@ mod assignment;
 mod canary;
 mod command;
 mod edit;
+mod idle;
 mod indexed;
 mod join;
 pub mod kafka;
@@ -63,6 +64,7 @@ use state::OFFSETS_BYTES_MAX;
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, Subscribe, TopicInfo, TopicView};
 pub use edit::{Edit, ReplaceCommit};
+pub use idle::Sample;
 pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
 pub use pending::{Markers, PendingCommand, Staging};
@@ -646,7 +648,7 @@ impl GroupShard {
             return Err(refusal(Reason::LimitReached, message));
         }
         if self.limits.has_reserves && !self.index.occupancy.admits(name.as_str(), self.limit_without_reserve()) {
-            let advice = "reuse names, delete unused groups, or lower groups.offsets_retention_ms";
+            let advice = "reuse names, delete unused groups, or set a short groups.offsets_retention_ms";
             return Err(capacity::no_room("the groups of this shard", name.as_str(), advice));
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! The limits and rules that depend on the feature level. Apply checks them, so they rise by a command in the shard's own log,
-//! and the entries before it keep their results.
+//! The limits and rules that depend on the feature level. Apply checks them, so they rise by a command in the shard's
+//! own log, and the entries before it keep their results.
 
 use busbar_proto::limits;
 

@@ -1,10 +1,10 @@
 //! Where a group starts, and how long it keeps its offsets.
 
-use busbar_broker::service::groups::kafka::offsets;
+use busbar_broker::{service::groups::kafka::offsets, telemetry::exposition::Exposition};
 use busbar_machine::{
     catalog::Growth,
     group::{
-        self, PartitionKey, TopicInfo, TopicView,
+        self, Edit, PartitionKey, TopicInfo, TopicView,
         kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry, OffsetMetadata},
     },
 };
@@ -70,5 +70,74 @@ async fn a_kafka_group_has_offset_0_in_a_partition_as_soon_as_that_exists() {
     until("the shard has the growth", || broker.shards()[0].read().topics()[&TOPIC].partitions == 2).await;
     assert_eq!(fetch("billing").await, [1, 0, -1]);
     assert_eq!(fetch("new").await, [-1, -1, -1]);
+    node.shutdown().await;
+}
+
+fn groups(broker: &Broker) -> Vec<String> {
+    broker.shards()[0].read().groups().map(|(name, _)| name.to_string()).collect()
+}
+
+fn has_metric(broker: &Broker, line: &str) -> bool {
+    let mut metrics = Exposition::default();
+    broker.monitoring.export(&mut metrics);
+    metrics.into_text().unwrap().lines().any(|found| found == line)
+}
+
+fn month_ago(broker: &Broker) -> i64 {
+    broker.clock().unix_ms() - 30 * 24 * 3_600_000
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_an_idle_group_goes_only_if_it_has_no_offsets() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    commit_at(broker, "monthly", month_ago(broker), vec![entry(0, 0, None)]).await;
+    for (name, now_ms) in [("new", broker.clock().unix_ms()), ("unused", month_ago(broker))] {
+        let create = Edit::Create { group: name.parse().unwrap(), now_ms };
+        let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
+    }
+
+    until("a group is deleted", || has_metric(broker, "busbar_expired_groups_total 1")).await;
+    assert_eq!(groups(broker), ["monthly", "new"]);
+    let backlog = format!(r#"busbar_group_unfinished_records{{group="monthly",topic="{TOPIC}"}} 1"#);
+    until("the backlog is exported", || has_metric(broker, &backlog)).await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stated_retention_holds_and_counts_the_groups_with_unfinished_records() {
+    let node = start_with(|config| {
+        config.groups.shards = 1;
+        config.groups.offsets_retention_ms = Millis::new(3_600_000);
+    })
+    .await;
+    let broker = node.broker();
+    commit_at(broker, "recent", broker.clock().unix_ms(), vec![entry(0, 0, None)]).await;
+    commit_at(broker, "finished", month_ago(broker), vec![entry(0, 1, None)]).await;
+    until("a group expires", || has_metric(broker, "busbar_expired_groups_total 1")).await;
+    commit_at(broker, "behind", month_ago(broker), vec![entry(0, 0, None)]).await;
+
+    until("both expire", || has_metric(broker, "busbar_expired_groups_total 2")).await;
+    until("one was behind", || has_metric(broker, "busbar_expired_unfinished_groups_total 1")).await;
+    assert_eq!(groups(broker), ["recent"]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nearly_full_table_evicts_abandoned_groups() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    commit_at(broker, "monthly", month_ago(broker) - 1, vec![entry(0, 0, None)]).await;
+
+    // These take 92 of the table's 120 MiB.
+    let metadata = OffsetMetadata { text: "m".repeat(4096), ..OffsetMetadata::default() };
+    for run in 10..29 {
+        let entries = (0..1_200).map(|partition| entry(partition, 1, Some(metadata.clone()))).collect();
+        commit_at(broker, &format!("job-{run}"), month_ago(broker), entries).await;
+    }
+
+    until("groups are evicted", || has_metric(broker, "busbar_evicted_groups_total 2")).await;
+    let left = groups(broker);
+    assert_eq!((left.len(), left[0].as_str(), left[17].as_str()), (18, "job-12", "monthly"));
     node.shutdown().await;
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use busbar_delivery::state::State;
+use busbar_machine::capacity::family;
 use busbar_proto::{GroupName, Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 
@@ -145,9 +146,9 @@ impl GroupMetrics {
     }
 
     pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
-        let mut lags: Vec<(Key, Figures)> = self.lags(node, GroupFilter::All).into_iter().collect();
+        let mut lags: Vec<(Key, Figures)> = self.lags(node, GroupFilter::Exported).into_iter().collect();
         lags.retain(|(_, figures)| figures.has_known_partition);
-        let omitted = limit_series(node, &mut lags);
+        let omitted = limit_series(node, &mut lags) + unsampled_groups(node);
         export_pauses(node, &lags, out);
 
         let isolating = isolating_partitions(node);
@@ -211,13 +212,36 @@ impl GroupMetrics {
 fn limit_series(node: &LocalNode, lags: &mut Vec<(Key, Figures)>) -> usize {
     let omitted = lags.len().saturating_sub(SERIES_MAX);
     let in_use = groups_in_use(node);
-    lags.sort_by_cached_key(|((group, _), figures)| {
-        let is_abandoned = !in_use.contains(group);
-        let lag = figures.unfinished.max(figures.offset_lag.records);
-        (is_abandoned, Reverse(lag))
-    });
-    lags.truncate(SERIES_MAX);
+    let lag = |figures: &Figures| figures.unfinished.max(figures.offset_lag.records);
+    lags.sort_by_key(|(_, figures)| Reverse(lag(figures)));
+    keep_first_of_each_family(lags, |group, figures| (!in_use.contains(group), lag(figures) == 0));
     omitted
+}
+
+/// Keeps [`SERIES_MAX`] of the `series`, which are sorted by their importance. A lower `tier` comes first. Within a
+/// tier, the families of names take turns, so that one application's abandoned groups hide no other backlog.
+pub(super) fn keep_first_of_each_family<K, V, T: Ord + Copy>(
+    series: &mut Vec<((GroupName, K), V)>,
+    tier: impl Fn(&GroupName, &V) -> T,
+) {
+    let mut turns: BTreeMap<(T, String), usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for ((group, topic), value) in std::mem::take(series) {
+        let tier = tier(&group, &value);
+        let turn = turns.entry((tier, family(group.as_str()).to_owned())).or_default();
+        *turn += 1;
+        ranked.push(((tier, *turn), ((group, topic), value)));
+    }
+
+    ranked.sort_by_key(|(rank, _)| *rank);
+    series.extend(ranked.into_iter().take(SERIES_MAX).map(|(_, entry)| entry));
+}
+
+/// The idle groups that a scrape does not visit.
+fn unsampled_groups(node: &LocalNode) -> usize {
+    let mut shards = node.replicas.shards();
+    shards.retain(|shard| shard.require_leading().is_ok());
+    shards.iter().map(|shard| shard.read().sample_groups(SERIES_MAX).omitted).sum()
 }
 
 /// Exports the pauses with the labels of the lag, so that an alert can combine the two.
@@ -300,6 +324,17 @@ mod tests {
         assert_eq!(lag(&[(Some((2, 4_000)), 4, 10)]), known(6, 6.0), "retention passed the committed offset");
         assert_eq!(lag(&[(Some((12, 4_000)), 0, 10)]), known(0, 0.0), "the report is older than the commit");
         assert_eq!(lag(&[(Some((1, 99_000)), 0, 2)]), known(1, 0.0), "the producer's clock is ahead");
+    }
+
+    #[test]
+    fn abandoned_groups_with_more_lag_hide_no_other_family() {
+        let mut series: Vec<((GroupName, ()), u64)> =
+            (0..2 * SERIES_MAX).map(|run| ((format!("job-{run}").parse().unwrap(), ()), 9_000)).collect();
+        series.extend([("monthly", 1), ("done", 0)].map(|(name, lag)| ((name.parse().unwrap(), ()), lag)));
+
+        keep_first_of_each_family(&mut series, |_, lag| *lag == 0);
+        let has = |name: &str| series.iter().any(|((group, ()), _)| group.as_str() == name);
+        assert_eq!((series.len(), has("monthly"), has("done")), (SERIES_MAX, true, false));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_machine::group::{Committed, Group, GroupShard, PartitionKey};
 use busbar_proto::{GroupName, TopicId, TopicName};
 
+use super::group_metrics::SERIES_MAX;
 use crate::{
     cluster::LocalNode,
     partition::readable_end::LagBounds,
@@ -65,21 +66,24 @@ pub(super) enum GroupFilter<'a> {
     All,
     /// All active groups, and [`IDLE_TRACKED_MAX`] idle groups of each shard.
     Tracked,
+    /// All active groups, and as many idle groups of each shard as the metrics can show.
+    Exported,
     Named(&'a str),
 }
 
 impl GroupFilter<'_> {
     pub(super) fn allows_name(self, group: &GroupName) -> bool {
         match self {
-            Self::All | Self::Tracked => true,
+            Self::All | Self::Tracked | Self::Exported => true,
             Self::Named(name) => name == group.as_str(),
         }
     }
 
-    fn idle_max(self) -> usize {
+    fn select(self, machine: &GroupShard) -> Vec<(&GroupName, &Group)> {
         match self {
-            Self::All | Self::Named(_) => usize::MAX,
-            Self::Tracked => IDLE_TRACKED_MAX,
+            Self::All | Self::Named(_) => machine.groups().filter(|(name, _)| self.allows_name(name)).collect(),
+            Self::Tracked => machine.recent_groups(IDLE_TRACKED_MAX).collect(),
+            Self::Exported => machine.sample_groups(SERIES_MAX).groups,
         }
     }
 }
@@ -100,11 +104,8 @@ pub(super) fn for_each_group(
         }
 
         let machine = shard.read();
-        let groups: Vec<_> = machine
-            .recent_groups(filter.idle_max())
-            .filter(|(name, _)| filter.allows_name(name))
-            .map(|(name, group)| (name.clone(), Positions::copy(&machine, group)))
-            .collect();
+        let selected = filter.select(&machine).into_iter();
+        let groups: Vec<_> = selected.map(|(name, group)| (name.clone(), Positions::copy(&machine, group))).collect();
         drop(machine);
 
         for (name, mut positions) in groups {

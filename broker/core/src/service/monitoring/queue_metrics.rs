@@ -14,7 +14,7 @@ use busbar_proto::{GroupName, TopicName};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::group_metrics::SERIES_MAX;
+use super::group_metrics::{SERIES_MAX, keep_first_of_each_family};
 use crate::{
     cluster::LocalNode,
     service::queues::coordinator,
@@ -68,8 +68,8 @@ impl Sample {
     fn new(backlogs: BTreeMap<Key, Backlog>, time_ms: i64) -> Self {
         let omitted = backlogs.len().saturating_sub(SERIES_MAX);
         let mut series = Vec::from_iter(backlogs);
-        series.sort_by_key(|(_, backlog)| Reverse((backlog.has_failing_dead_letters, backlog.waiting)));
-        series.truncate(SERIES_MAX);
+        series.sort_by_key(|(_, backlog)| Reverse(backlog.waiting));
+        keep_first_of_each_family(&mut series, |_, it| (!it.has_failing_dead_letters, it.waiting == 0));
         Self { series, omitted, time_ms }
     }
 
@@ -113,7 +113,9 @@ impl QueueMetrics {
     pub(super) async fn refresh(self: Arc<Self>, node: Arc<LocalNode>) {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            let sample = Sample::new(backlogs(&node).await, node.clock.unix_ms());
+            let (names, unsampled) = coordinated_queues(&node);
+            let mut sample = Sample::new(backlogs(&node, names).await, node.clock.unix_ms());
+            sample.omitted += unsampled;
             *self.0.lock() = sample;
         }
     }
@@ -127,21 +129,25 @@ impl QueueMetrics {
     }
 }
 
-fn coordinated_queues(node: &LocalNode) -> Vec<GroupName> {
+/// The queues to describe, and the number of idle ones that are left out, so that abandoned queues cost nothing.
+fn coordinated_queues(node: &LocalNode) -> (Vec<GroupName>, usize) {
     let now = node.clock.now();
     let mut names = Vec::new();
+    let mut omitted = 0;
     for shard in node.replicas.shards() {
         if shard.require_leading().is_ok() && node.leaders.leads_with_quorum(shard.group(), now) {
             let machine = shard.read();
-            names.extend(machine.groups().filter(|(_, group)| group.queue().is_some()).map(|(name, _)| name.clone()));
+            let sample = machine.sample_queues(SERIES_MAX);
+            names.extend(sample.groups.into_iter().map(|(name, _)| name.clone()));
+            omitted += sample.omitted;
         }
     }
-    names
+    (names, omitted)
 }
 
-async fn backlogs(node: &LocalNode) -> BTreeMap<Key, Backlog> {
+async fn backlogs(node: &LocalNode, names: Vec<GroupName>) -> BTreeMap<Key, Backlog> {
     let describe = |name: GroupName| async move { (coordinator::describe(node, &name).await, name) };
-    let mut descriptions = stream::iter(coordinated_queues(node)).map(describe).buffered(DESCRIPTIONS_MAX);
+    let mut descriptions = stream::iter(names).map(describe).buffered(DESCRIPTIONS_MAX);
 
     let mut backlogs: BTreeMap<Key, Backlog> = BTreeMap::new();
     while let Some((description, name)) = descriptions.next().await {

@@ -29,6 +29,10 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     let expired = node.metrics.expired_groups.load(Relaxed);
     let help = "Groups and queues whose offsets this node has expired. The log names them.";
     out.counter("busbar_expired_groups_total", help, expired);
+    let help = "Groups and queues that the retention of offsets has expired with unfinished records.";
+    out.counter("busbar_expired_unfinished_groups_total", help, node.metrics.expired_unfinished_groups.load(Relaxed));
+    let help = "Groups and queues that a nearly full table has evicted after an idle week.";
+    out.counter("busbar_evicted_groups_total", help, node.metrics.evicted_groups.load(Relaxed));
     let replays = node.metrics.deleted_replays.load(Relaxed);
     out.counter("busbar_deleted_replays_total", "Replays that still waited when their group was deleted.", replays);
 }

@@ -4,12 +4,12 @@ use busbar_machine::{
     capacity::family,
     catalog::{Command, SweepCommand},
     group::{
-        GroupShard, PartitionKey, ShardLimits,
+        self, Edit, GroupShard, PartitionKey, ShardLimits,
         kafka::{OffsetEntry, OffsetMetadata},
     },
     transaction::{ALL_ID_BYTES_MAX, ID_BYTES_MAX, IDS_MAX, TransactionalId, UNFINISHED_MAX},
 };
-use busbar_proto::{Offset, PartitionId, limits};
+use busbar_proto::{GroupName, Offset, PartitionId, limits};
 
 use super::{HOUR_MS, KEY, WEEK_MS, World};
 
@@ -52,6 +52,83 @@ fn abandoned_groups_keep_their_offsets_and_leave_room_for_others() {
     world.shard = GroupShard::new();
     assert_eq!(flood("app", |name| world.commit(name)), limits::GROUPS_PER_SHARD_MAX);
     assert!(!world.commit("billing"), "older entries keep their results");
+}
+
+/// Adds groups until the table is just over three quarters full.
+fn nearly_fill(world: &mut World, name: impl Fn(usize) -> String) {
+    for number in world.shard.groups().len()..=ShardLimits::WITH_RESERVES.groups * 3 / 4 {
+        world.now_ms += 1;
+        assert!(world.commit(&name(number)));
+    }
+}
+
+fn is_job(name: &GroupName) -> bool {
+    family(name.as_str()) == "job-"
+}
+
+#[test]
+fn a_nearly_full_table_evicts_the_old_groups_of_its_largest_family() {
+    let mut world = World::new();
+    world.propose(group::Command::RaiseToLevel14);
+    assert!(world.commit("monthly"));
+    (0..5_000).for_each(|number| assert!(world.commit(&format!("tenant-{number}"))));
+    assert!(world.shard.surplus_before(i64::MAX).is_empty(), "the table has room");
+
+    nearly_fill(&mut world, |number| format!("job-{number}"));
+    assert_eq!(world.alerts(), ["groups"]);
+    let sample = world.shard.sample_groups(101);
+    let jobs = sample.groups.iter().filter(|(name, _)| is_job(name)).count();
+    assert_eq!((sample.groups.len(), jobs, sample.omitted), (101, 50, 37_400));
+    assert!(sample.groups.iter().any(|(name, _)| name.as_str() == "monthly"));
+
+    let before_ms = world.now_ms - 100;
+    let surplus = world.shard.surplus_before(before_ms);
+    assert_eq!((surplus.len(), surplus[0].as_str()), (2_501, "job-5001"));
+    assert!(surplus.iter().all(is_job));
+
+    assert!(world.commit("job-5001"));
+    for group in surplus {
+        world.propose(group::Command::Edit(Box::new(Edit::Expire { group, before_ms, only_if_empty: false })));
+    }
+    assert_eq!(world.shard.groups().len(), 35_001, "the group that has returned meanwhile stays");
+    assert!(world.alerts().is_empty());
+    world.assert_survives_a_restart();
+}
+
+#[test]
+fn small_families_are_evicted_only_if_they_fill_the_table() {
+    let mut world = World::new();
+    assert!(world.commit("monthly"));
+    let before_ms = world.now_ms + 1;
+    nearly_fill(&mut world, |number| format!("job-{number}"));
+    assert!(world.shard.surplus_before(before_ms).is_empty(), "the flood is recent");
+
+    // Names such as `run-jkl` do not look generated.
+    let word =
+        |number: usize| number.to_string().bytes().map(|digit| char::from(digit - b'0' + b'j')).collect::<String>();
+    let mut world = World::new();
+    nearly_fill(&mut world, |number| format!("run-{}", word(number)));
+    let surplus = world.shard.surplus_before(world.now_ms);
+    assert_eq!((surplus.len(), surplus[0].as_str()), (2_501, "run-j"));
+}
+
+#[test]
+fn a_group_is_empty_once_its_topics_are_gone_and_until_it_gets_offsets() {
+    let mut world = World::new();
+    assert!(world.commit("g"));
+    let expire = Edit::Expire { group: "g".parse().unwrap(), before_ms: 2, only_if_empty: true };
+    let expire = group::Command::Edit(Box::new(expire));
+    assert_eq!(expire.encode(), &b"\x01\x16\x05\x01g\x04\x01"[..]);
+    assert_eq!(group::Command::decode(&expire.encode()).as_ref(), Ok(&expire));
+    assert_eq!(world.shard.empty_before(2).count(), 0);
+    assert_eq!(world.shard.apply(expire.clone()), group::Outcome::IdleRemoved(0));
+
+    let gone = group::TopicView { catalog_version: 2, known: Vec::new(), gone: vec![KEY.topic] };
+    world.propose(group::Command::UpdateTopics(gone));
+    assert_eq!([1, 2].map(|before_ms| world.shard.empty_before(before_ms).count()), [0, 1]);
+    world.assert_survives_a_restart();
+    assert_eq!(world.shard.apply(expire), group::Outcome::IdleRemoved(1));
+    assert_eq!(world.shard.empty_before(2).count(), 0);
 }
 
 #[test]
