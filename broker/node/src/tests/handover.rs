@@ -13,7 +13,7 @@ use busbar_machine::{
 use busbar_proto::{GroupName, NodeId};
 
 use super::{
-    CONTEXT, TIMEOUT, TOPIC, TestCluster,
+    CONTEXT, TOPIC, TestCluster,
     transactions::{Writer, retry, running},
     until,
 };

@@ -2,7 +2,7 @@
 
 use busbar_broker::{config::InitialNode, service::settings};
 use busbar_env::bucket::MemoryBuckets;
-use busbar_machine::catalog::{ConfigChange, FeatureLevel, Growth};
+use busbar_machine::catalog::{ConfigChange, Growth};
 use busbar_proto::NodeId;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
