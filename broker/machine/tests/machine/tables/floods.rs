@@ -56,7 +56,8 @@ fn abandoned_groups_keep_their_offsets_and_leave_room_for_others() {
 
 /// Adds groups until the table is just over three quarters full.
 fn nearly_fill(world: &mut World, name: impl Fn(usize) -> String) {
-    for number in world.shard.groups().len()..=ShardLimits::WITH_RESERVES.groups * 3 / 4 {
+    let present = world.shard.groups().len();
+    for number in present..=ShardLimits::WITH_RESERVES.groups * 3 / 4 {
         world.now_ms += 1;
         assert!(world.commit(&name(number)));
     }
