@@ -98,6 +98,11 @@ async fn a_held_cluster_serves_nobody_but_replaces_a_dead_node() -> anyhow::Resu
     let refused = error_of(&["check-config", "--skip-files", "--node.data_dir", "none"]).await?;
     ensure!(refused.contains("the running cluster is at feature level 4"), "from elsewhere: {refused}");
 
+    // A topic without a quorum would hold up the drain, so a deletion must reach the catalog.
+    let refused = error_of(&["topic", "delete", "absent"]).await?;
+    ensure!(refused.contains("absent"), "{refused}");
+    ensure!(!refused.contains("feature level"), "{refused}");
+
     let spare = join(&cluster, 4, KEEP_LEVEL).await?;
     cluster.nodes.push(spare);
     // The drain is refused until the others have heard from the spare.

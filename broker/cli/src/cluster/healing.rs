@@ -87,7 +87,7 @@ impl From<ops::HealingStatus> for Healing {
 impl Healing {
     pub(super) fn text(&self) -> String {
         if !self.active {
-            return "healing waits for feature level 11".to_owned();
+            return "healing waits for a higher feature level".to_owned();
         }
 
         let after = humantime::format_duration(Duration::from_millis(self.after_ms));

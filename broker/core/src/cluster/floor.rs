@@ -4,15 +4,19 @@
 //! the floor, a node therefore runs only what leads to the rise: the catalog, the status, joins, and the removal of a
 //! dead node. A node that replays its catalog passes through the old levels too, so it waits, and never exits.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::NodeId;
 
 use super::LocalNode;
+use crate::telemetry::VERSION;
 
 /// The lowest level at which a node serves clients.
 pub const LEVEL: FeatureLevel = FeatureLevel::FLOOR;
+
+/// How often a node below the floor looks for moves.
+const MOVES_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether the local catalog has reached the floor. The level never falls.
 pub fn is_reached(node: &LocalNode) -> bool {
@@ -21,28 +25,28 @@ pub fn is_reached(node: &LocalNode) -> bool {
 
 /// Waits for [`is_reached`]. Cancel safe.
 pub(crate) async fn wait_reached(node: &LocalNode) {
-    wait_for(node, |catalog| catalog.feature_level() >= FeatureLevel::FLOOR).await;
+    let mut applied = node.catalog.group().machine().watch();
+    // This can't fail, because `node` owns the sender.
+    let _ = applied.wait_for(|_| is_reached(node)).await;
 }
 
-/// Waits until this node must run its replicas. Below the floor, only a move needs them, as off a dead node. Otherwise
-/// they stay closed: beside nodes of the earlier release, they would win elections, and then serve nobody.
+/// Waits until this node must run its replicas. Below the floor, only a move needs them, as off a dead node.
 pub(crate) async fn wait_replicas_needed(node: &LocalNode) {
-    let has_move = async {
+    while tokio::time::timeout(MOVES_INTERVAL, wait_reached(node)).await.is_err() {
         // A replay shows moves that are long finished.
-        node.catalog.trust.wait_usable().await;
-        wait_for(node, |catalog| catalog.placement().sets().any(|set| set.moving_to.is_some())).await;
-    };
-    tokio::select! {
-        biased;
-        () = wait_reached(node) => {}
-        () = has_move => {}
+        let has_move = node.catalog.read(|catalog| catalog.placement().sets().any(|set| set.moving_to.is_some()));
+        if has_move && is_level_current(node) && !may_have_earlier_peers(node) {
+            return;
+        }
     }
 }
 
-async fn wait_for(node: &LocalNode, condition: impl Fn(&Catalog) -> bool) {
-    let mut applied = node.catalog.group().machine().watch();
-    // This can't fail, because `node` owns the sender.
-    let _ = applied.wait_for(|_| node.catalog.read(&condition)).await;
+/// Whether a node of another release may be running. It still serves clients, and this node's replicas would take
+/// leaderships from it, and then serve nobody.
+fn may_have_earlier_peers(node: &LocalNode) -> bool {
+    let now = node.clock.now();
+    let has_this_version = |peer| node.leaders.build_of(peer).is_some_and(|(version, _)| version == VERSION);
+    deciding_nodes(node).into_iter().any(|peer| !node.leaders.is_silent(peer, now) && !has_this_version(peer))
 }
 
 /// Why the node serves no clients, if it is below the floor.

@@ -3,7 +3,7 @@
 //! Topics and partitions are counted in the catalog. Bytes are measured by `controller/cluster/storage_quotas.rs`, and
 //! [`crate::admission::storage`] refuses the publishes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command, DerivedTopic, PlacedSet, RestoreCommand, Topic, TopicKind};
 use busbar_proto::{
@@ -14,6 +14,9 @@ use parking_lot::Mutex;
 
 use super::{LocalNode, usage};
 use crate::admission::storage::{Account, describe_bytes, rounded};
+
+/// A quota may stay full for long. With a delay above their timeout, clients report the cause at once, and do not retry.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// This node's view of the storage quotas.
 #[derive(Default)]
@@ -197,7 +200,7 @@ pub(crate) fn is_running(node: &LocalNode, id: NodeId) -> bool {
 }
 
 fn exceeded(cause: String) -> Refusal {
-    ErrorCode::Throttled.refusal(format!("{cause}: free some of the quota, or raise it"))
+    ErrorCode::Throttled.refusal(format!("{cause}: free some of the quota, or raise it")).retry_after(RETRY_DELAY)
 }
 
 /// Puts `context` before the cause of a refused change. A quota's error code stays in front, where clients look for it.

@@ -5,9 +5,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{
-    Access, Catalog, Command, FeatureLevel, HealingCommand, Outcome, PlannedMove, RebalanceState,
-};
+use busbar_machine::catalog::{Access, Catalog, Command, HealingCommand, Outcome, PlannedMove, RebalanceState};
 use busbar_macros::boxed;
 use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
@@ -192,7 +190,7 @@ impl PlacementHandler {
             let message = "this node can't read the latest catalog: is a quorum of the cluster's nodes running?";
             return Err(Refusal::new(Reason::NoLeader, message));
         }
-        self.node.catalog.require_level(FeatureLevel::V2).await
+        Ok(())
     }
 }
 

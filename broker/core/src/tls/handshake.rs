@@ -33,7 +33,7 @@ const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Why a handshake failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The connection ended without a reason. A node of release 0.1.0 responds to TLS like this.
+    /// The connection ended without a reason.
     #[error("the connection ended during the TLS handshake: {0}")]
     Closed(io::ErrorKind),
     #[error("the port does not use TLS")]

@@ -50,7 +50,7 @@ pub struct ConnectionSecurity {
 pub struct ClientCertificate {
     /// The certificate's SPIFFE URI, otherwise the common name of its subject, otherwise its first DNS name.
     pub name: Arc<str>,
-    /// The whole subject, as Kafka's ACLs spell it; `None` if an older node has verified the certificate.
+    /// The whole subject, as Kafka's ACLs spell it, if it is known.
     pub subject: Option<Arc<str>>,
     /// When the certificate expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: i64,

@@ -22,10 +22,12 @@ use tonic::service::Routes;
 use crate::authenticate;
 
 /// The calls that a node handles below the floor of feature levels: those of the status, and of a dead node's removal.
-const AT_ANY_LEVEL: [&str; 10] = [
+const AT_ANY_LEVEL: [&str; 11] = [
     "/busbar.v1.Broker/Metadata",
     "/busbar.v1.Admin/DescribeCluster",
     "/busbar.v1.Admin/ListTopics",
+    // A topic that has lost its quorum with the node holds up the drain.
+    "/busbar.v1.Admin/DeleteTopic",
     "/busbar.v1.Admin/MovePartition",
     "/busbar.v1.Admin/DrainNode",
     "/busbar.v1.Admin/RemoveNode",

@@ -269,6 +269,7 @@ impl Command {
             // These replace a dead node below the floor, so every release must be able to read them.
             Self::InitCluster { .. }
             | Self::RegisterNode { .. }
+            | Self::DeleteTopic { .. }
             | Self::MovePartition { .. }
             | Self::FinishMove { .. }
             | Self::DrainNode { .. }
@@ -278,7 +279,6 @@ impl Command {
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,
             Self::CreateTopic { .. }
             | Self::CreateGroupShards { .. }
-            | Self::DeleteTopic { .. }
             | Self::AlterTopic { .. }
             | Self::ReconfigureTopic(_)
             | Self::GrowTopic { .. }

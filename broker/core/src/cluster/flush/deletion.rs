@@ -23,7 +23,7 @@ use busbar_peer::FlushOrder;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, backoff::Backoff};
 
 use super::{Closure, Flush, Limits, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, survey::Survey};
-use crate::cluster::{LocalNode, LocalReplica, quorum};
+use crate::cluster::{LocalNode, LocalReplica, floor, quorum};
 
 /// A topic can be deleted while the bucket is down, so the upload has a limit.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,9 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 #[boxed]
 pub(crate) async fn upload_and_delete(node: &Arc<LocalNode>, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
     let command = Command::DeleteTopic { name: name.to_owned(), id };
-    let Some(topic) = node.catalog.read(|catalog| find_restorable(catalog, id?)) else {
+    // Nothing is uploaded below the floor, so a restore will say that the topic may be incomplete.
+    let restorable = node.catalog.read(|catalog| find_restorable(catalog, id?)).filter(|_| floor::is_reached(node));
+    let Some(topic) = restorable else {
         return node.catalog.submit(command).await.map(drop);
     };
     // Publishes need no quorum of the catalog, so a deletion that can't succeed must not hold them up.

@@ -4,6 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_machine::catalog::PlacedSet;
 use busbar_proto::{NodeId, backoff::Backoff};
 use futures::future::join_all;
 
@@ -60,11 +61,14 @@ async fn step(local: &LocalNode, dead: NodeId) -> Result<(), String> {
     }
 
     // A leader reports its group only while it has a quorum. Below the floor, no group runs before the drain.
-    let without_quorum = local.catalog.read(|catalog| {
-        let mut groups = catalog.placement().sets_on(dead).map(|set| set.group);
-        groups.find(|group| local.leaders.leader(*group).is_none())
-    });
-    if let Some(group) = without_quorum.filter(|_| floor::is_reached(local)) {
+    let has_leaders = floor::is_reached(local);
+    let has_quorum = |set: &&PlacedSet| {
+        let running = set.replicas.iter().filter(|node| local.is_in_contact(**node));
+        if has_leaders { local.leaders.leader(set.group).is_some() } else { running.count() * 2 > set.replicas.len() }
+    };
+    let without_quorum =
+        local.catalog.read(|catalog| Some(catalog.placement().sets_on(dead).find(|set| !has_quorum(set))?.group));
+    if let Some(group) = without_quorum {
         return Err(format!("{} has no quorum without it: see docs/operating/RECOVERY.md", local.display_name(group)));
     }
 
