@@ -129,8 +129,6 @@ impl Machine {
         config.retention.after_transaction_ms = Millis::new(2_000);
         config.retention.check_interval_ms = Millis::new(job_intervals.retention.as_millis() as u64);
         config.scrub.every_ms = Millis::new(job_intervals.scrub.as_millis() as u64);
-        // Keep committed offsets even when wall clocks skip a week.
-        config.groups.offsets_retention_ms = Millis::new(0);
         Self {
             machine_id,
             disk,

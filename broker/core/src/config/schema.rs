@@ -233,9 +233,9 @@ schema! {
         /// Number of shards that consumer groups are spread over. Each shard is a Raft group. Read once, when the first
         /// consumer group is created.
         shards: u32 = 8, min 1;
-        /// How long a group or queue without members keeps its offsets, even with unfinished records. 0 sets no limit,
-        /// so that only a nearly full table evicts groups.
-        offsets_retention_ms: Millis = Millis::new(0);
+        /// How long a group or queue without members keeps its offsets, even with unfinished records. 0 keeps them
+        /// forever. If not set, they are kept unless a nearly full table needs the room.
+        offsets_retention_ms: Option<Millis> = None;
         /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
         /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);

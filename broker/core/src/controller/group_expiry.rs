@@ -2,7 +2,8 @@
 //!
 //! | `groups.offsets_retention_ms` | what is deleted |
 //! |---|---|
-//! | 0, the default | after a week, a group without offsets, and the surplus of a nearly full table |
+//! | not set | after a week, a group without offsets, and the surplus of a nearly full table |
+//! | 0 | nothing |
 //! | any other | every group that was idle for that long |
 //!
 //! A group that returns after its deletion repeats or skips records, so the deletion of offsets that matter is logged
@@ -20,6 +21,7 @@ use futures::future::join_all;
 use super::group_coordinator::LOGGED_IDS_MAX;
 use crate::{
     cluster::{LocalNode, known_bounds::bounds, replay_topics, unfinished::Unfinished},
+    config::Millis,
     env::clock::Downtime,
     groups::Shard,
 };
@@ -35,10 +37,11 @@ const PROPOSALS_MAX: usize = 256;
 pub(super) async fn run(node: &Arc<LocalNode>, shard: &Shard) {
     for tick in 0_usize.. {
         tokio::time::sleep(TICK).await;
-        let result = match node.config.groups.offsets_retention_ms.get() {
-            0 if tick.is_multiple_of(TICKS_PER_EVICTION) => evict_surplus(node, shard).await,
-            0 => delete_empty(node, shard).await,
-            retention_ms => expire(node, shard, retention_ms).await,
+        let result = match node.config.groups.offsets_retention_ms.map(Millis::get) {
+            None if tick.is_multiple_of(TICKS_PER_EVICTION) => evict_surplus(node, shard).await,
+            None => delete_empty(node, shard).await,
+            Some(0) => Ok(()),
+            Some(retention_ms) => expire(node, shard, retention_ms).await,
         };
         if let Err(refusal) = result {
             tracing::debug!(shard = %shard.partition(), %refusal, "idle groups stay until the next check");
@@ -72,7 +75,7 @@ async fn expire(node: &Arc<LocalNode>, shard: &Shard, retention_ms: u64) -> Resu
             count,
             ?groups,
             "groups have expired with unfinished records, and will repeat or skip records if they return: reset them \
-             first, and raise groups.offsets_retention_ms or set it to 0"
+             first, and raise groups.offsets_retention_ms or remove it"
         );
     }
     result

@@ -105,10 +105,28 @@ async fn by_default_an_idle_group_goes_only_if_it_has_no_offsets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stated_retention_of_zero_deletes_no_group() {
+    let node = start_with(|config| {
+        config.groups.shards = 1;
+        config.groups.offsets_retention_ms = Some(Millis::new(0));
+    })
+    .await;
+    let broker = node.broker();
+    commit_at(broker, "monthly", month_ago(broker), vec![entry(0, 0, None)]).await;
+    let create = Edit::Create { group: "unused".parse().unwrap(), now_ms: month_ago(broker) };
+    let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
+
+    // Several rounds of the expiry.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(groups(broker), ["monthly", "unused"]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stated_retention_holds_and_counts_the_groups_with_unfinished_records() {
     let node = start_with(|config| {
         config.groups.shards = 1;
-        config.groups.offsets_retention_ms = Millis::new(3_600_000);
+        config.groups.offsets_retention_ms = Some(Millis::new(3_600_000));
     })
     .await;
     let broker = node.broker();

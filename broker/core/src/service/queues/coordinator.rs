@@ -327,9 +327,9 @@ async fn commit(
 ) -> Result<Reply, Refusal> {
     let Some(first) = updates.first() else { return Ok(Reply::Committed(Vec::new())) };
     let shard = shard_of(node, &first.commit.group)?;
-    let touch_interval_ms = match node.config.groups.offsets_retention_ms.get() {
-        0 => TOUCH_INTERVAL_MS,
-        retention_ms => TOUCH_INTERVAL_MS.min(retention_ms / 4),
+    let touch_interval_ms = match node.config.groups.offsets_retention_ms.map(|retention| retention.get()) {
+        None | Some(0) => TOUCH_INTERVAL_MS,
+        Some(retention_ms) => TOUCH_INTERVAL_MS.min(retention_ms / 4),
     };
     let touch_before_ms = node.clock.unix_ms().saturating_sub_unsigned(touch_interval_ms);
 
