@@ -179,7 +179,9 @@ impl<N: Name> Occupancy<N> {
             shares.retain(|share| is_large(share));
         }
 
-        shares.sort_by_cached_key(|&share| (Reverse(part(share)), share.idle.first()));
+        // Among small families, bytes say nothing about abandonment: a group in use may just have many partitions.
+        let weight = |share: &Share<N>| (if is_large(share) { part(share) } else { 0 }, share.size.entries);
+        shares.sort_by_cached_key(|&share| (Reverse(weight(share)), share.idle.first()));
         let is_old = move |(since_ms, _): &&(i64, N)| *since_ms < before_ms;
         shares.into_iter().flat_map(move |share| share.idle.iter().take_while(is_old)).map(|(_, name)| name)
     }

@@ -269,7 +269,7 @@ impl Node {
         } else if self.stalled {
             problems.push(problem("critical", "stalled", "responds, but its disk completes no syncs"));
         } else if self.ready.is_none() {
-            problems.push(problem("warning", "not_reporting", "reports nothing: it is slow, or too old"));
+            problems.push(problem("warning", "not_reporting", "reports nothing: it is slow"));
         } else if self.ready == Some(false) {
             problems.push(problem("warning", "not_ready", &format!("is not ready: {}", self.not_ready.join("; "))));
         }

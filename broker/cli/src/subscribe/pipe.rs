@@ -29,6 +29,9 @@ use tokio::sync::oneshot;
 /// A record that is read within this time widens the window by one, and any other narrows it by one.
 const QUICK_READ: Duration = Duration::from_millis(100);
 const WINDOW_MAX: usize = 4096;
+/// Linux's `PIPE_BUF`. A write up to this size is not mixed with another writer's. And while a write waits for room, no
+/// record is reported as read.
+const PIECE_BYTES: usize = 4096;
 /// The pause between two looks at the pipe, which doubles while the reader takes nothing.
 const PAUSE_MIN: Duration = Duration::from_micros(50);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
@@ -46,7 +49,8 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    unwritten: Vec<u8>,
+    /// Whole records, in pieces of at most [`PIECE_BYTES`], or one larger record.
+    unwritten: VecDeque<Vec<u8>>,
     /// The bytes of all records so far.
     total: u64,
     unread: VecDeque<Unread>,
@@ -90,7 +94,10 @@ impl Pipe {
         let (done, is_done) = oneshot::channel();
         let mut state = self.shared.lock();
         if state.error.is_none() {
-            state.unwritten.extend_from_slice(record);
+            match state.unwritten.back_mut() {
+                Some(piece) if piece.len() + record.len() <= PIECE_BYTES => piece.extend_from_slice(record),
+                _ => state.unwritten.push_back(record.to_vec()),
+            }
             state.total += record.len() as u64;
             let end = state.total;
             state.unread.push_back(Unread { end, since: Instant::now(), done });
@@ -128,7 +135,6 @@ impl Shared {
 
     /// The thread's loop. A write may block, so it is not done on the task that renews the leases.
     fn write_and_watch(&self, pipe: &OwnedFd) -> Result<(), Errno> {
-        let mut bytes = Vec::new();
         let mut written = 0_u64;
         let mut pause = PAUSE_MIN;
         loop {
@@ -136,8 +142,7 @@ impl Shared {
             if state.error.is_some() {
                 return Ok(());
             }
-            bytes.clear();
-            std::mem::swap(&mut bytes, &mut state.unwritten);
+            let bytes = state.unwritten.pop_front().unwrap_or_default();
             let is_idle = state.unread.is_empty();
             drop(state);
 
@@ -201,6 +206,18 @@ mod tests {
     use std::io::Read as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_record_that_was_read_succeeds_while_later_ones_wait_for_room() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let pipe = Pipe::new(writer.into()).unwrap();
+        // This record fills the pipe, so that the others gather behind it.
+        drop(pipe.write(&vec![b'a'; 2 << 20]));
+        let mut records = Vec::from_iter((0..2_000).map(|_| pipe.write(&[b'b'; 1_000])));
+
+        reader.read_exact(&mut vec![0; (2 << 20) + 100_000]).unwrap();
+        tokio::time::timeout(Duration::from_secs(60), records.swap_remove(0)).await.unwrap().unwrap();
+    }
 
     #[tokio::test]
     async fn only_the_records_that_were_read_whole_succeed() {

@@ -1,7 +1,5 @@
-//! Warns of the groups that may skip the first records of a topic's new partitions.
-//!
-//! Native groups and queues start a new partition at offset 0. A Kafka consumer starts where its `auto.offset.reset`
-//! says, and the default is the end.
+//! Below feature level 14, warns of the Kafka groups that may skip the first records of a topic's new partitions: their
+//! consumers start where `auto.offset.reset` says, and the default is the end.
 
 use busbar_client::{Client, ClientError};
 use busbar_views::groups::GroupSummary;
@@ -12,6 +10,10 @@ const GROUPS_NAMED_MAX: usize = 20;
 
 /// Names the Kafka groups that read `topic`, whose partitions from `first_added` on are new.
 pub(super) async fn warn_of_groups_at_risk(client: &Client, topic: &str, first_added: usize) {
+    if client.monitoring().versions().await.is_ok_and(|versions| versions.feature_level >= 14) {
+        return;
+    }
+
     match kafka_groups(client, topic).await {
         Ok(groups) if groups.is_empty() => {}
         Ok(groups) => diagnose(warning(topic, groups, first_added)),

@@ -89,7 +89,6 @@ impl Topics for Service {
     }
 }
 
-/// Unlike a broker, the fake keeps the whole batch in which a time falls.
 fn trim(state: &mut State, request: &TrimTopicRequest) -> Result<TrimTopicResponse, Refusal> {
     let topic = state.topics.values().find(|topic| topic.id == request.topic_id);
     if topic.is_some_and(|topic| topic.config().cleanup() == v1::Cleanup::Compact) {
