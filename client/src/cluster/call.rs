@@ -199,10 +199,11 @@ impl Cluster {
             let resume = self.env.now() + backoff.next_jittered(self.env.random(), round.wait);
 
             // A change that the deadline cuts short has an unknown outcome, which would hide why the nodes refuse it.
-            // So another round starts only if there is time for twice the last round, up to `RESPONSE_TIMEOUT`.
+            // So another round starts only if it may take as long again as the last one, up to `RESPONSE_TIMEOUT` more.
             let needed = match call.repeat {
                 Repeat::Unsent if round.any_refused => {
-                    (self.env.now().saturating_duration_since(started) * 2).min(RESPONSE_TIMEOUT)
+                    let last_round = self.env.now().saturating_duration_since(started);
+                    last_round + last_round.min(RESPONSE_TIMEOUT)
                 }
                 _ => Duration::ZERO,
             };
