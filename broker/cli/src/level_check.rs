@@ -21,7 +21,7 @@ pub(crate) fn check_limit(config: &Config) -> anyhow::Result<()> {
     let limit = u32::from(config.cluster.level_limit());
     ensure!(
         limit >= FLOOR,
-        "cluster.feature_level_max is {limit}, and this version serves from level {FLOOR} on. Set it to {FLOOR} on \
+        "cluster.feature_level_max is {limit}, and this version serves from level {FLOOR} on. Raise or remove it on \
          every node; a cluster of 0.6.0 must reach that level before its upgrade (docs/operating/UPGRADING.md)"
     );
     Ok(())

@@ -105,7 +105,9 @@ async fn a_held_cluster_serves_nobody_but_replaces_a_dead_node() -> anyhow::Resu
 
     let spare = join(&cluster, 4, KEEP_LEVEL).await?;
     cluster.nodes.push(spare);
-    // The drain is refused until the others have heard from the spare.
+    // A move is refused until the others have heard from the spare.
+    let to_survivors = ["cluster", "move", "jobs/0", "--to", "1,2,4", "--yes", "--wait"];
+    eventually(LIMIT, "a partition is moved", || async { run(SERVERS, &to_survivors).await }).await?;
     eventually(LIMIT, "the dead node is drained", || async {
         run(SERVERS, &["cluster", "drain", "3", "--wait"]).await
     })

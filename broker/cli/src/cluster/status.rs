@@ -203,7 +203,7 @@ impl Status {
     fn level_text(&self) -> String {
         let mut text = String::new();
         if self.below_floor {
-            text += "\nThe feature level is too low for this version, so the partitions stay closed, and no client is served.";
+            text += "\nThe feature level is too low for this version, whose nodes keep their replicas closed, and serve no clients.";
         } else if !self.waiting_rules.is_empty() {
             text += "\nThese rules wait for a higher feature level:";
             text.extend(self.waiting_rules.iter().map(|rule| format!("\n  {rule}")));

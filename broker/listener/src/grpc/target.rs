@@ -22,9 +22,10 @@ use tonic::service::Routes;
 use crate::authenticate;
 
 /// The calls that a node handles below the floor of feature levels: those of the status, and of a dead node's removal.
-const AT_ANY_LEVEL: [&str; 11] = [
+const AT_ANY_LEVEL: [&str; 13] = [
     "/busbar.v1.Broker/Metadata",
     "/busbar.v1.Admin/DescribeCluster",
+    "/busbar.v1.Admin/DescribeTopic",
     "/busbar.v1.Admin/ListTopics",
     // A topic that has lost its quorum with the node holds up the drain.
     "/busbar.v1.Admin/DeleteTopic",
@@ -34,6 +35,7 @@ const AT_ANY_LEVEL: [&str; 11] = [
     "/busbar.ops.v1.Monitoring/GetReadiness",
     "/busbar.ops.v1.Monitoring/GetVersions",
     "/busbar.ops.v1.Placement/DescribePlacement",
+    "/busbar.ops.v1.Topics/ListPartitionSets",
     "/busbar.ops.v1.Traffic/GetTraffic",
 ];
 
