@@ -93,8 +93,9 @@ mod tests {
 
     /// 10 and 40 wait for a retry, and three records among 20..30 for their time. The rest below 50 is done.
     fn commit() -> Bytes {
-        let mut state =
-            State { seen: vec![7], history: [(at(10), FAILED), (at(40), FAILED)].into(), ..State::fresh(at(90)) };
+        // The counts differ, or a queue's state would merge the two histories.
+        let history = [(at(10), FAILED), (at(40), DeliveryHistory { deliveries: 4, ..FAILED })].into();
+        let mut state = State { seen: vec![7], history, ..State::fresh(at(90)) };
         state.done.insert(at(11), at(40));
         state.done.insert(at(41), at(50));
         state.delayed.push(DelayedRange { start: at(20), end: at(30), released_before_ms: 0, due_ms: 9, waiting: 3 });
@@ -111,7 +112,7 @@ mod tests {
                 assert_eq!(state.unfinished_within(at(10), at(to)), unfinished, "{to}");
                 assert_eq!(state.done.missing_within(at(to), at(60)), 60 - to, "{to}");
                 assert!(state.delayed.iter().all(|range| range.end <= at(to) && range.due_ms == 9), "{to}");
-                assert_eq!(Vec::from_iter(state.history.values().map(|it| it.deliveries)), vec![3; retried], "{to}");
+                assert_eq!(Vec::from_iter(state.history.values().map(|it| it.deliveries)), [3, 4][..retried], "{to}");
                 assert!(state.seen.is_empty(), "{to}");
             }
         }

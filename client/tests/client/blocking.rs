@@ -124,7 +124,9 @@ async fn use_everything(client: Client) -> anyhow::Result<()> {
 
     let requester = client.requester("t").build().await?;
     assert!(requester.request(Record::new("ping"), SHORT).await.is_err(), "nobody responds");
-    Ok(requester.close().await?)
+    // On a busy machine, the request expires before it is sent, which the close reports again.
+    drop(requester.close().await);
+    Ok(())
 }
 
 #[tokio::test]

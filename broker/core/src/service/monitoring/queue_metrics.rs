@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn the_limit_leaves_out_the_shortest_backlogs_but_no_failing_dead_letters() {
         let series = |waiting: u64| {
-            let key: Key = (format!("q{waiting}").parse().unwrap(), "t".parse().unwrap());
+            let key: Key = (format!("q-{waiting}").parse().unwrap(), "t".parse().unwrap());
             (key, Backlog { waiting, has_failing_dead_letters: waiting == 0, ..Backlog::default() })
         };
         let sample = Sample::new((0..SERIES_MAX as u64 + 2).map(series).collect(), 0);

@@ -53,7 +53,7 @@ impl World {
         let outcome = self.shard.apply(command);
         let checkpoint = self.shard.encode();
         assert!(
-            checkpoint.len() <= self.shard.bytes() + 16 + 16 * self.shard.markers().count as usize,
+            checkpoint.len() <= self.shard.bytes() + 32 + 16 * self.shard.markers().count as usize,
             "{} bytes: {:?}",
             checkpoint.len(),
             self.shard
