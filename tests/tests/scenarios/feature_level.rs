@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use anyhow::ensure;
 use busbar_tests::{
     cli::Busbar,
-    node::{ServerNode, free_address},
+    node::{ServerNode, free_addresses},
     wait::eventually,
 };
 use rustix::process::Signal;
@@ -53,7 +53,7 @@ async fn wait_until_ready(nodes: &[ServerNode]) -> anyhow::Result<()> {
 
 /// Starts an empty node that joins the fixture's cluster.
 async fn join(nodes: &ThreeNodes, id: u64, settings: &str) -> anyhow::Result<ServerNode> {
-    let [address, peer_address] = [free_address()?, free_address()?];
+    let [address, peer_address] = free_addresses()?;
     let configuration = format!(
         r#"
         node = {{ id = {id}, data_dir = {data:?} }}

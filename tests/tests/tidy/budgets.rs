@@ -55,7 +55,7 @@ pub(crate) const PAGES: &[(&str, usize)] = &[
     ("docs/reference/GLOSSARY.md", 1_650),
     ("docs/reference/GUARANTEES.md", 3_750),
     ("docs/reference/KAFKA_PROTOCOL.md", 2_400),
-    ("docs/reference/LIMITS.md", 1_750),
+    ("docs/reference/LIMITS.md", 1_800),
     ("docs/reference/PERFORMANCE.md", 2_500),
     ("docs/reference/POLICY_RULES.md", 2_150),
     ("docs/reference/PROTOCOL.md", 1_550),

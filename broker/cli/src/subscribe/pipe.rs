@@ -159,7 +159,7 @@ impl Shared {
             if has_progress || !bytes.is_empty() {
                 pause = PAUSE_MIN;
             } else {
-                thread::sleep(pause);
+                thread::park_timeout(pause);
                 pause = PAUSE_MAX.min(pause * 2);
             }
         }
