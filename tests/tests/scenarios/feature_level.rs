@@ -95,7 +95,9 @@ async fn a_held_cluster_serves_nobody_but_replaces_a_dead_node() -> anyhow::Resu
     let refused = error_of(&["check-config", "--config", &config.to_string_lossy()]).await?;
     ensure!(refused.contains("the running cluster is at feature level 4"), "{refused}");
     // The Helm chart's Job has neither the node's files nor its data.
-    let refused = error_of(&["check-config", "--skip-files", "--node.data_dir", "none"]).await?;
+    let refused =
+        error_of(&["check-config", "--skip-files", "--node.data_dir", "none", "--cluster.keep_feature_level", "true"])
+            .await?;
     ensure!(refused.contains("the running cluster is at feature level 4"), "from elsewhere: {refused}");
 
     // A topic without a quorum would hold up the drain, so a deletion must reach the catalog.
