@@ -28,9 +28,7 @@ const LOGGED_GROUPS_MAX: usize = 100;
 /// until the replicas have stopped.
 #[boxed]
 pub async fn upload(node: &Arc<LocalNode>) -> Option<Closure> {
-    if node.config.remote.url.is_none() {
-        return None;
-    }
+    node.config.remote.url.as_ref()?;
 
     // The flag is set before the others are asked. Of two nodes that stop together, at least one then sees the other.
     node.serving.set_leaving(true);
