@@ -16,6 +16,8 @@ use crate::Node;
 /// Many rounds of the controller that raises the level.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1_500);
 
+type Configure = fn(&mut Config);
+
 fn keep_level(config: &mut Config) {
     config.cluster.keep_feature_level = true;
 }
@@ -24,7 +26,7 @@ fn hold_at<const LEVEL: u32>(config: &mut Config) {
     config.cluster.feature_level_max = Some(LEVEL);
 }
 
-fn disk_with(configure: fn(&mut Config)) -> TestDisk {
+fn disk_with(configure: Configure) -> TestDisk {
     TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) }
 }
 
@@ -132,7 +134,7 @@ async fn a_cluster_below_the_floor_writes_nothing_and_names_the_key_that_holds_i
     node.shutdown().await;
 
     // A limit between the level and the floor must not raise the level either.
-    let holds: [(fn(&mut Config), &str); 2] =
+    let holds: [(Configure, &str); 2] =
         [(hold_at::<12>, "remove cluster.feature_level_max"), (keep_level, "turn off cluster.keep_feature_level")];
     for (configure, advice) in holds {
         disk.configure = configure;
