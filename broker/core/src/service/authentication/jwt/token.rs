@@ -2,7 +2,7 @@
 //! or points to (`jwk`, `jku`, `x5c`, `x5u`) are ignored. Pure: the caller supplies the keys and the time.
 //!
 //! The `jsonwebtoken` crate would leave each of these checks to be done again: it reads the system's clock, knows only
-//! `aud` as the audience, and accepts a list as `iss`, and `crit` with `b64`.
+//! `aud` as the audience, and accepts a list as `iss`.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_proto::{ErrorCode, Refusal};
