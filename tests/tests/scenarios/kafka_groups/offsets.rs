@@ -15,11 +15,12 @@ use busbar_tests::{
     groups::Member,
     http::Scrape,
     kafka::KafkaClient,
+    process::ProcessCluster,
     wait::{eventually, within},
 };
 use serde_json::json;
 
-use super::{Group, LIMIT, classic, consumer, fill, start};
+use super::{Group, LIMIT, SETTINGS, classic, consumer, create_topic, fill, start};
 
 const NO_MEMBER: (&str, i32) = ("", -1);
 
@@ -86,8 +87,10 @@ async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Re
 }
 
 #[tokio::test]
-async fn added_partitions_count_as_lag_and_their_groups_are_named() -> anyhow::Result<()> {
-    let (cluster, client) = start(1).await?;
+async fn at_level_13_added_partitions_count_as_lag_and_their_groups_are_named() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, &[SETTINGS, &[("cluster.feature_level_max", "13")]].concat()).await?;
+    let client = cluster.client().await?;
+    create_topic(&cluster, "orders", 4).await?;
     let busbar = Busbar::new(cluster.servers());
     ensure!(Group::new(&cluster, "billing").commit(NO_MEMBER, 0).await?.is_ok());
 
