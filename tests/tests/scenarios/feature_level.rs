@@ -57,7 +57,7 @@ async fn join(nodes: &ThreeNodes, id: u64, settings: &str) -> anyhow::Result<Ser
     let configuration = format!(
         r#"
         node = {{ id = {id}, data_dir = {data:?} }}
-        listen = {{ address = {address:?}, peer_address = {peer_address:?} }}
+        listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = "127.0.0.1:2780{id}" }}
         log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
         groups = {{ offsets_retention_ms = 0 }}
         cluster.name = "released"
