@@ -172,7 +172,7 @@ pub async fn read_replica(
         from: Some(subscribe_request::open::From::Earliest(true)),
         credit: 1 << 40,
         any_replica: true,
-        filter: String::new(),
+        ..Default::default()
     };
     let mut subscription = subscribe_on(connect_as(credentials, address).await?, open).await?;
     let mut next = None;

@@ -56,7 +56,7 @@ impl HostileClients {
                 from: Some(From::Earliest(true)),
                 credit: 1 << 40,
                 any_replica: true,
-                filter: String::new(),
+                ..Default::default()
             };
             let address = &nodes[number as usize % nodes.len()];
             async move { StalledSubscriber::subscribe(address, open).await }

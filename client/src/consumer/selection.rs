@@ -46,6 +46,8 @@ pub(crate) struct Selection {
     pub(crate) filter: Option<Arc<Filter>>,
     /// Only records with this key are wanted.
     pub(super) key: Option<Bytes>,
+    /// The number of records that are wanted of each partition; 0 for all. A broker may stop after them.
+    pub(super) limit: u32,
     pub(super) check: Arc<FilterCheck>,
     pub(crate) read_from: ReadFrom,
     /// Whether a replica in the client's rack comes before `read_from`.

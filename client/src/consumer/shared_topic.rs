@@ -16,6 +16,9 @@ use parking_lot::Mutex;
 use super::{Consumer, ConsumerBuilder, Streams, subscription::Subscription};
 use crate::{cluster::watch::TopicWatch, error::ClientError, runtime::task::Tasks};
 
+/// The credit for each wanted record. Larger records take further round trips.
+const RECORD_BYTES_ESTIMATE: u64 = 512;
+
 /// Builds the consumers of one client for one topic name.
 #[derive(Debug, Default)]
 pub struct SharedTopic(Mutex<Option<Arc<Shared>>>);
@@ -32,23 +35,26 @@ struct Shared {
 #[derive(Debug)]
 pub struct SharedConsumer {
     consumer: Consumer,
-    _shared: Arc<Shared>,
+    shared: Arc<Shared>,
 }
 
 impl SharedTopic {
     /// Like [`ConsumerBuilder::build`], for a caller that has just found the topic under `id`.
     ///
-    /// `wanted_bytes` is about how much the caller will read. If that is less than a batch, it is each partition's
-    /// credit, so the brokers send little ahead.
+    /// The caller reads at most `records` of each partition. If they are few, the brokers send little else.
     pub fn consumer(
         &self,
         mut builder: ConsumerBuilder,
         id: TopicId,
-        wanted_bytes: u64,
+        records: u64,
     ) -> BoxFuture<'_, Result<SharedConsumer, ClientError>> {
         Box::pin(async move {
+            let wanted_bytes = records.saturating_mul(RECORD_BYTES_ESTIMATE);
             let is_small = wanted_bytes < u64::from(BATCH_BYTES_DEFAULT);
-            builder.window_bytes = is_small.then_some(wanted_bytes.max(1));
+            if is_small {
+                builder.window_bytes = Some(wanted_bytes.max(1));
+                builder.selection.limit = records as u32;
+            }
             let builder = builder.complete()?;
             let shared = self.find_or_open(&builder, id).await?;
 
@@ -58,7 +64,7 @@ impl SharedTopic {
             builder.confirm_partitions(&shared.watch).await;
             let consumer = builder.subscribe(shared.watch.clone(), streams)?;
 
-            let consumer = SharedConsumer { consumer, _shared: shared };
+            let consumer = SharedConsumer { consumer, shared };
             consumer.consumer.wait_for_ends().await?;
             Ok(consumer)
         })
@@ -93,6 +99,11 @@ impl Drop for Shared {
 }
 
 impl SharedConsumer {
+    /// Whether the consumer reads the topic with this id, and not a later one of its name.
+    pub fn follows(&self, id: TopicId) -> bool {
+        self.shared.follows(id)
+    }
+
     /// Waits, without a time limit, until a broker has opened one of the subscriptions. Cancel safe.
     ///
     /// # Errors

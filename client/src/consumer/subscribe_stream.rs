@@ -186,7 +186,8 @@ impl SubscribeStream {
 
         let topic_id = Bytes::copy_from_slice(core.topic.view().id.as_bytes());
         let filter = core.selection.filter.as_ref().map(|filter| filter.as_str().to_owned()).unwrap_or_default();
-        let open = Open { topic_id, partition: partition.get(), from: Some(from), credit, any_replica, filter };
+        let limit = core.selection.limit;
+        let open = Open { topic_id, partition: partition.get(), from: Some(from), credit, any_replica, filter, limit };
 
         // Locked until the target is known, because the response may come at once.
         let mut locked = self.targets.lock();

@@ -342,7 +342,7 @@ async fn a_stalled_consumer_does_not_block_others() -> anyhow::Result<()> {
         from: Some(From::Earliest(true)),
         credit: 1 << 40,
         any_replica: true,
-        filter: String::new(),
+        ..Default::default()
     };
     let mut subscribers = Vec::new();
     for _ in 0..20 {

@@ -197,7 +197,7 @@ async fn subscriptions_end_when_the_leader_loses_its_quorum() -> anyhow::Result<
         from: Some(From::Earliest(true)),
         credit: 1 << 20,
         any_replica: false,
-        filter: String::new(),
+        ..Default::default()
     };
     let mut subscription = wire::subscribe(&cluster.node(leader)?.address, open).await?;
     ensure!(matches!(subscription.next().await?, Event::Opened(_)), "the subscription did not open");

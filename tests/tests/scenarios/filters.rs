@@ -122,8 +122,8 @@ async fn batches_without_a_match_are_not_sent() -> anyhow::Result<()> {
         partition: 0,
         from: Some(From::Earliest(true)),
         credit,
-        any_replica: false,
         filter: filter.to_owned(),
+        ..Open::default()
     };
     let mut subscription = wire::subscribe(&address, open(EU, 1 << 20)).await?;
     let mut offsets = Vec::new();

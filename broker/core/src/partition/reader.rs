@@ -8,7 +8,7 @@
 //! Transactions are filtered here for all protocols, so no client needs to know of them. Records below the replica's
 //! local start come from the bucket, which has no aborted records.
 
-use std::sync::Arc;
+use std::{num::NonZeroU32, sync::Arc};
 
 use busbar_machine::{partition::BatchSummary, transaction::Outcome};
 use busbar_planted::{Bug, planted};
@@ -17,7 +17,7 @@ use futures::FutureExt as _;
 
 pub(crate) use super::log::out_of_range;
 use super::{
-    Replica, dense,
+    Replica, dense, excerpt,
     log::{Cursor, Listing, Outcomes, PinLimits, Read, Selection, Watch, without},
     remote::RemoteReader,
 };
@@ -44,6 +44,9 @@ pub struct Reader {
     cursor: Cursor,
     filter: Option<Filter>,
     support: BatchSupport,
+    limit: Option<NonZeroU32>,
+    /// The end of the last read that had `limit` records.
+    limit_end: Option<Offset>,
     isolation: Isolation,
     outcomes: Outcomes,
     remote: RemoteReader,
@@ -55,16 +58,21 @@ pub struct Reader {
 
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
-        let watch = replica.log().watch();
-        // A follower learns each new commit index at once only while it has a registered reader.
-        let guard = replica.group().register_reader();
-        let cursor = Cursor::at(from);
-        let support = BatchSupport { thinned: true, large: true };
-        let isolation = Isolation::Uncommitted;
-        let outcomes = Outcomes::default();
-        let filter = None;
-        let remote = RemoteReader::default();
-        Self { replica, cursor, filter, support, isolation, outcomes, remote, history_bytes: 0, watch, _guard: guard }
+        Self {
+            cursor: Cursor::at(from),
+            filter: None,
+            support: BatchSupport { thinned: true, large: true },
+            limit: None,
+            limit_end: None,
+            isolation: Isolation::Uncommitted,
+            outcomes: Outcomes::default(),
+            remote: RemoteReader::default(),
+            history_bytes: 0,
+            watch: replica.log().watch(),
+            // A follower learns each new commit index at once only while it has a registered reader.
+            _guard: replica.group().register_reader(),
+            replica,
+        }
     }
 
     /// Sets what the reader sees of transactions. The default is [`Isolation::Uncommitted`].
@@ -93,6 +101,17 @@ impl Reader {
     #[must_use]
     pub fn reading_large(self, reads_large: bool) -> Self {
         Self { support: BatchSupport { large: reads_large, ..self.support }, ..self }
+    }
+
+    /// Makes each read return only about `limit` records, if the client reads thinned batches.
+    #[must_use]
+    pub fn limited(self, limit: Option<NonZeroU32>) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Whether the reader has returned at least its limit of records. Those that a rewind has taken back don't count.
+    pub fn has_reached_limit(&self) -> bool {
+        self.limit_end.is_some_and(|end| self.next_offset() >= end)
     }
 
     pub(crate) fn replica(&self) -> &Replica {
@@ -150,6 +169,13 @@ impl Reader {
             runs = dense;
             if let Some(rest) = rest {
                 next = next.moved_to(rest);
+            }
+        }
+
+        if let Some(limit) = self.limit.filter(|_| self.support.thinned) {
+            self.limit_end = excerpt::keep_first(&mut runs, self.cursor.offset(), limit.get());
+            if let Some(end) = self.limit_end {
+                next = next.moved_to(end);
             }
         }
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `params` | the query and event ids (pure) |
 //! | `plan` | where to start and to stop in each partition |
+//! | `start` | the checks before the response, and when a read needs a new description of the topic |
 //! | `topic` | what a caller's reads of one topic share |
 //! | `pass` | which partitions one consumer reads, and how much it fetches |
 //! | `reader` | reading within bounded memory |
@@ -16,6 +17,7 @@ mod pass;
 mod plan;
 mod reader;
 mod reconnect;
+mod start;
 mod topic;
 
 use std::{io, sync::Arc, time::Duration};
@@ -37,7 +39,7 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use self::{
     output::{Framing, Output, RecordPage},
     params::{PageQuery, ReadQuery},
-    plan::{Plan, Source},
+    plan::{Source, Wanted},
     reader::Reader,
 };
 pub(crate) use self::{
@@ -60,8 +62,8 @@ pub(crate) const PASSES_MAX: usize = 16;
 const PASS_PARTITIONS: usize = 8;
 /// How often positions are checked while no record arrives.
 const POSITION_INTERVAL: Duration = Duration::from_millis(20);
-/// An event's id names all partitions, and must fit into a request's head.
-const STREAM_PARTITIONS_MAX: usize = 1024;
+/// How long a response's head waits for the first records. A short read then leaves in one packet.
+const FIRST_CHUNK_WAIT: Duration = Duration::from_millis(20);
 /// Keeps proxies from closing a silent stream, and finds clients that are gone. Well below 5 s, after which Python's
 /// httpx gives up.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -145,7 +147,6 @@ async fn respond(
     coding: Option<Coding>,
 ) -> Result<Response, Problem> {
     let Read { topic, query, last_event_id, framing } = read;
-    let is_event_stream = framing == Framing::ServerSentEvents;
     let chosen = query.partition.as_deref().map(params::partitions).transpose()?;
     let cache_key = (caller.key(), topic);
     let open = || std::future::ready(Ok(ReadTopic::new(caller.client().clone(), cache_key.1.clone())));
@@ -156,17 +157,10 @@ async fn respond(
         _ => None,
     };
 
-    let plan = Plan::new(&gateway, source, &query, framing, last_event_id).await?;
-    let is_stream = is_event_stream || plan.ends.is_none();
-    if (is_stream || framing == Framing::Page) && plan.positions.len() > STREAM_PARTITIONS_MAX {
-        let detail = format!(
-            "a page or a stream has at most {STREAM_PARTITIONS_MAX} partitions: choose some with partition=0-999"
-        );
-        return Err(Problem::invalid(detail));
-    }
-
-    let left = query.limit.unwrap_or(u64::MAX);
-    let first_pass = plan.check_readable(&gateway, framing, left).await?;
+    let wanted = Wanted::new(&query, framing, last_event_id)?;
+    let left = wanted.limit();
+    let (plan, first_pass) = start::start(&gateway, source, &wanted).await?;
+    let is_stream = framing == Framing::ServerSentEvents || plan.ends.is_none();
 
     // A stream would keep its encoder for ever. Without a free encoder, the response is not compressed.
     let coding = coding.filter(|_| !is_stream);
@@ -191,7 +185,10 @@ async fn respond(
         (HeaderName::from_static("x-accel-buffering"), "no"),
         (VARY, "accept, accept-encoding"),
     ];
-    let body = body(written, reader, framing);
+    let mut body = Box::pin(body(written, reader, framing).peekable());
+    if !is_stream {
+        let _first = tokio::time::timeout(FIRST_CHUNK_WAIT, body.as_mut().peek()).await;
+    }
     let Some((coding, turn)) = encoder else { return Ok((headers, skipped, Body::from_stream(body)).into_response()) };
 
     let body = coding.encode(body, turn).map_err(|error| Problem::new(Reason::Internal, error))?;

@@ -13,8 +13,6 @@ use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 use super::{PASS_PARTITIONS, output::Framing, params::Offsets, plan::Plan};
 use crate::{problem::Problem, state::Gateway};
 
-/// The credit for each wanted record. Larger records take further round trips.
-const RECORD_BYTES_ESTIMATE: u64 = 512;
 /// How long the first pass may take to open before the response starts. It holds one of the node's turns meanwhile.
 const FIRST_PASS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -41,7 +39,8 @@ impl Plan {
 
     /// Like [`Self::next_pass`], but a page starts with one partition. The choice varies with the cursor, or a reader
     /// that is slower than the producers would never get beyond the first partitions.
-    pub(super) fn first_pass(&self, ends: &Offsets, framing: Framing, left: u64) -> Offsets {
+    pub(super) fn first_ends(&self, framing: Framing, left: u64) -> Offsets {
+        let Some(ends) = &self.ends else { return Offsets::new() };
         if framing != Framing::Page {
             return self.next_pass(ends, left);
         }
@@ -75,31 +74,38 @@ impl Plan {
         end.saturating_sub(self.positions.get(&partition).copied().unwrap_or(0))
     }
 
-    /// Checks the filter and the right to read, so that the response's status tells of a denial. If the first pass can
-    /// start at once, opening it is the check. Otherwise a consumer at the end of a partition is.
-    pub(super) async fn check_readable(
+    /// Whether the first pass has one partition, with more offsets than the read takes.
+    pub(super) fn ends_within_first_pass(&self, framing: Framing, left: u64) -> bool {
+        let ends = self.first_ends(framing, left);
+        let has_enough = |(&partition, &end)| self.distance_to(partition, end) > self.offsets_to_read(left);
+        ends.len() == 1 && ends.iter().all(has_enough)
+    }
+
+    /// Opens the first pass, if it can start at once. A broker has then checked the filter, the right to read and the
+    /// position.
+    pub(super) async fn open_first_pass(
         &self,
         gateway: &Gateway,
         framing: Framing,
         left: u64,
     ) -> Result<Option<Pass>, Problem> {
-        let ends = self.ends.as_ref().map(|ends| self.first_pass(ends, framing, left)).unwrap_or_default();
-        if !ends.is_empty()
-            && left > 0
-            && let Ok(turn) = gateway.reads.clone().try_acquire_owned()
-        {
-            let pass = self.open_pass(gateway, ends, left, Some(turn)).await?;
-            let opening = pass.consumer.opened();
-            if let Ok(opened) = timeout(FIRST_PASS_TIMEOUT, opening).await {
-                opened?;
-                return Ok(Some(pass));
-            }
+        let ends = self.first_ends(framing, left);
+        if ends.is_empty() || left == 0 {
+            return Ok(None);
         }
 
+        let Ok(turn) = gateway.reads.clone().try_acquire_owned() else { return Ok(None) };
+        let pass = self.open_pass(gateway, ends, left, Some(turn)).await?;
+        let Ok(opened) = timeout(FIRST_PASS_TIMEOUT, pass.consumer.opened()).await else { return Ok(None) };
+        opened?;
+        Ok(Some(pass))
+    }
+
+    /// Checks the filter and the right to read without a pass, by a consumer at the end of a partition.
+    pub(super) async fn check_readable(&self, gateway: &Gateway) -> Result<(), Problem> {
         let first_partition = Vec::from_iter(self.positions.keys().copied().take(1));
         let builder = self.builder().partitions(first_partition).from(StartAt::Latest);
-        drop(self.build(gateway, builder, 0).await?);
-        Ok(None)
+        self.build(gateway, builder, 0).await.map(drop)
     }
 
     /// Opens a pass that reads up to `ends`, and returns at most `left` records.
@@ -117,7 +123,7 @@ impl Plan {
         Ok(Pass { consumer, ends, turn })
     }
 
-    /// A consumer at the plan's positions, for about this many `records` of each partition. `None` means all partitions.
+    /// A consumer at the plan's positions, for at most this many `records` of each partition. `None` means all partitions.
     pub(super) async fn open_consumer(
         &self,
         gateway: &Gateway,
@@ -153,8 +159,7 @@ impl Plan {
         builder: ConsumerBuilder,
         records: u64,
     ) -> Result<SharedConsumer, Problem> {
-        let wanted_bytes = records.saturating_mul(RECORD_BYTES_ESTIMATE);
-        let building = self.source.topic.consumers.consumer(builder, self.topic_id, wanted_bytes);
+        let building = self.source.topic.consumers.consumer(builder, self.topic_id, records);
         Ok(gateway.read_batches.scope(building).await?)
     }
 }

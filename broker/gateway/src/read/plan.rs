@@ -1,4 +1,4 @@
-//! Turns a read's query into offsets. The checks here and in `pass` come before the response starts.
+//! Turns a read's query into offsets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use super::{
     PASS_PARTITIONS,
     output::Framing,
     params::{self, Offsets, Point, ReadQuery},
-    topic::ReadTopic,
+    topic::{Description, ReadTopic},
 };
 use crate::{problem::Problem, state::Gateway};
 
@@ -23,7 +23,20 @@ use crate::{problem::Problem, state::Gateway};
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A request's query, checked.
+pub(super) struct Wanted<'a> {
+    pub(super) query: &'a ReadQuery,
+    pub(super) framing: Framing,
+    /// From a stream that resumes, or a page's cursor. It replaces `from`.
+    last_event_id: Option<&'a str>,
+    from: Point,
+    /// `None` to follow the topic.
+    until: Option<Point>,
+    skips_removed: bool,
+}
+
 /// The partitions that a request reads.
+#[derive(Clone)]
 pub(super) struct Source {
     pub(super) topic: ReadTopic,
     /// The chosen partitions; `None` for all.
@@ -52,8 +65,38 @@ pub(super) struct Plan {
     pub(super) skips_removed: bool,
     /// The exclusive end offset of each partition; `None` for a read that follows the topic.
     pub(super) ends: Option<Offsets>,
+    /// Whether `ends` were the topic's ends before the request came. The read must ask again before it ends there.
+    pub(super) has_old_ends: bool,
     /// The wanted timestamps, which may be in any order within the offsets.
     pub(super) times: (Bound<i64>, Bound<i64>),
+}
+
+impl<'a> Wanted<'a> {
+    pub(super) fn new(query: &'a ReadQuery, framing: Framing, last_event_id: Option<&'a str>) -> Result<Self, Problem> {
+        let from = Point::parse("from", query.from.as_deref().unwrap_or("earliest"))?;
+        let follows_by_default = framing == Framing::ServerSentEvents;
+        let until = query.until.as_deref().unwrap_or(if follows_by_default { "never" } else { "end" });
+        let until = if until == "never" { None } else { Some(Point::parse("until", until)?) };
+        // A batch of CloudEvents has no place to report a gap.
+        let can_report = framing != Framing::Batch;
+        let follows_end = matches!(from, Point::End) && until.is_none();
+        let skips_removed = query.skip_removed.unwrap_or(follows_end && can_report);
+        if skips_removed && !can_report {
+            return Err(Problem::invalid("a batch of CloudEvents can't have skip_removed: ask for JSON lines"));
+        }
+        Ok(Self { query, framing, last_event_id, from, until, skips_removed })
+    }
+
+    /// The most records.
+    pub(super) fn limit(&self) -> u64 {
+        self.query.limit.unwrap_or(u64::MAX)
+    }
+
+    /// Whether the read starts at offsets that the request names, and stops only at its limit or the topic's end.
+    pub(super) fn goes_from_offsets_to_end(&self) -> bool {
+        let names_offsets = self.last_event_id.is_some() || matches!(self.from, Point::Offset(_));
+        names_offsets && matches!(self.until, Some(Point::End))
+    }
 }
 
 impl Source {
@@ -87,31 +130,34 @@ impl Source {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let description = self.topic.describe().await?;
-            let (described, stable) = &*description;
-            let mut states: Vec<_> = described.partitions.iter().collect();
-            let topic = &self.topic.name;
-            if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
-                let detail =
-                    format!("topic {topic:?} has {} partitions, from 0, and no partition {unknown}", states.len());
-                return Err(Problem::new(Reason::UnknownPartition, detail));
-            }
-
-            states.retain(|state| self.chosen.as_ref().is_none_or(|chosen| chosen.contains(&state.partition)));
-            let Some(leaderless) = states.iter().find(|state| state.leader == 0) else {
-                let topic_id = TopicId::from_slice(&described.id);
-                let topic_id = topic_id.ok_or_else(|| Problem::new(Reason::Internal, "the topic has no valid id"))?;
-                let stored =
-                    states.iter().filter_map(|it| Some((it.partition, it.log_start..*stable.get(&it.partition)?)));
-                let high_watermarks = states.iter().map(|state| (state.partition, state.high_watermark)).collect();
-                return Ok(Bounds { topic_id, stored: stored.collect(), high_watermarks });
-            };
-
-            if Instant::now() >= deadline {
-                let detail = format!("partition {} of {topic:?} has no leader", leaderless.partition);
-                return Err(Problem::new(Reason::NoLeader, detail));
+            match self.bounds_in(&description) {
+                Err(problem) if problem.reason() == Reason::NoLeader && Instant::now() < deadline => {}
+                bounds => return bounds,
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
+    }
+
+    /// Fails with `NO_LEADER` if a chosen partition has none.
+    pub(super) fn bounds_in(&self, (described, stable): &Description) -> Result<Bounds, Problem> {
+        let mut states: Vec<_> = described.partitions.iter().collect();
+        let topic = &self.topic.name;
+        if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
+            let detail = format!("topic {topic:?} has {} partitions, from 0, and no partition {unknown}", states.len());
+            return Err(Problem::new(Reason::UnknownPartition, detail));
+        }
+
+        states.retain(|state| self.chosen.as_ref().is_none_or(|chosen| chosen.contains(&state.partition)));
+        if let Some(leaderless) = states.iter().find(|state| state.leader == 0) {
+            let detail = format!("partition {} of {topic:?} has no leader", leaderless.partition);
+            return Err(Problem::new(Reason::NoLeader, detail));
+        }
+
+        let topic_id = TopicId::from_slice(&described.id);
+        let topic_id = topic_id.ok_or_else(|| Problem::new(Reason::Internal, "the topic has no valid id"))?;
+        let stored = states.iter().filter_map(|it| Some((it.partition, it.log_start..*stable.get(&it.partition)?)));
+        let high_watermarks = states.iter().map(|state| (state.partition, state.high_watermark)).collect();
+        Ok(Bounds { topic_id, stored: stored.collect(), high_watermarks })
     }
 
     /// The offset of `point` in each partition of `bounds`. Only a stated offset can be below the log start.
@@ -152,28 +198,14 @@ impl Source {
 }
 
 impl Plan {
-    /// Resolves where the read starts and ends in each partition. `last_event_id`, from a stream that resumes, replaces
-    /// the query's `from`.
+    /// Resolves where the read starts and ends in each partition of `bounds`.
     pub(super) async fn new(
         gateway: &Gateway,
         source: Source,
-        query: &ReadQuery,
-        framing: Framing,
-        last_event_id: Option<&str>,
+        bounds: &Bounds,
+        wanted: &Wanted<'_>,
     ) -> Result<Self, Problem> {
-        let from = Point::parse("from", query.from.as_deref().unwrap_or("earliest"))?;
-        let follows_by_default = framing == Framing::ServerSentEvents;
-        let until = query.until.as_deref().unwrap_or(if follows_by_default { "never" } else { "end" });
-        let until = if until == "never" { None } else { Some(Point::parse("until", until)?) };
-        // A batch of CloudEvents has no place to report a gap.
-        let can_report = framing != Framing::Batch;
-        let follows_end = matches!(from, Point::End) && until.is_none();
-        let skips_removed = query.skip_removed.unwrap_or(follows_end && can_report);
-        if skips_removed && !can_report {
-            return Err(Problem::invalid("a batch of CloudEvents can't have skip_removed: ask for JSON lines"));
-        }
-
-        let bounds = source.bounds().await?;
+        let &Wanted { query, framing, last_event_id, from, until, skips_removed } = wanted;
         let mut positions = Offsets::new();
         let mut unstarted = Offsets::new();
         if let Some(id) = last_event_id {
@@ -188,7 +220,7 @@ impl Plan {
                 }
             }
         } else {
-            positions = source.resolve(gateway, from, &bounds).await?;
+            positions = source.resolve(gateway, from, bounds).await?;
             let is_exact = matches!(from, Point::Offset(_) | Point::End);
             for (&partition, stored) in &bounds.stored {
                 if !is_exact && positions.get(&partition) == Some(&stored.start) {
@@ -216,15 +248,16 @@ impl Plan {
             }
 
             // A read with an end waits for no new record.
-            let mut offsets = source.resolve(gateway, until, &bounds).await?;
+            let mut offsets = source.resolve(gateway, until, bounds).await?;
             for (partition, end) in &mut offsets {
                 *end = bounds.stored[partition].end.min(*end);
             }
             ends = Some(offsets);
         }
 
-        let plan = Self { source, topic_id: bounds.topic_id, positions, unstarted, skips_removed, ends, times };
-        plan.check_positions(&bounds)?;
+        let topic_id = bounds.topic_id;
+        let plan = Self { source, topic_id, positions, unstarted, skips_removed, ends, has_old_ends: false, times };
+        plan.check_positions(bounds)?;
         Ok(plan)
     }
 

@@ -75,33 +75,44 @@ impl Reader {
     /// Reads up to the plan's ends. Without ends, catches up until that takes less than `PATIENCE`, and then follows
     /// the topic.
     async fn read(&mut self, first_pass: Option<Pass>) -> Result<(), Problem> {
-        if let Some(ends) = self.plan.ends.clone() {
-            let first_ends = self.plan.first_pass(&ends, self.output.framing, self.left);
+        if let Some(mut ends) = self.plan.ends.clone() {
+            let first_ends = self.plan.first_ends(self.output.framing, self.left);
             if let Some(pass) = first_pass {
                 self.read_stored(pass, None, &mut Instant::now()).await?;
             }
             self.catch_up(&first_ends).await?;
+
+            // Offsets without records can lead a read to the old ends after all.
+            let stops_before_ends = self.left == 0 && self.plan.unfinished(&ends).next().is_some();
+            if self.plan.has_old_ends && !stops_before_ends {
+                ends = self.current_ends().await?;
+                self.plan.ends = Some(ends.clone());
+            }
             return self.catch_up(&ends).await;
         }
 
         while self.left > 0 {
             let started = Instant::now();
-            let stored = self.bounds().await?.stored;
-            // Partitions that were added to the topic start at their oldest record.
-            for (&partition, stored) in &stored {
-                self.plan.positions.entry(partition).or_insert_with(|| {
-                    self.plan.unstarted.insert(partition, stored.end);
-                    stored.start
-                });
-            }
-
-            self.catch_up(&stored.into_iter().map(|(partition, stored)| (partition, stored.end)).collect()).await?;
+            let ends = self.current_ends().await?;
+            self.catch_up(&ends).await?;
             self.flush().await;
             if self.left > 0 && started.elapsed() < PATIENCE {
                 self.follow().await?;
             }
         }
         Ok(())
+    }
+
+    /// The partitions' ends now. Partitions that were added to the topic start at their oldest record.
+    async fn current_ends(&mut self) -> Result<Offsets, Problem> {
+        let stored = self.bounds().await?.stored;
+        for (&partition, stored) in &stored {
+            self.plan.positions.entry(partition).or_insert_with(|| {
+                self.plan.unstarted.insert(partition, stored.end);
+                stored.start
+            });
+        }
+        Ok(stored.into_iter().map(|(partition, stored)| (partition, stored.end)).collect())
     }
 
     async fn bounds(&mut self) -> Result<Bounds, Problem> {

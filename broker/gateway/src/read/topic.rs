@@ -1,7 +1,7 @@
 //! What one caller's reads of one topic share, so that a short read costs little more than its records.
 //!
-//! Invariant: a read uses only a description that was requested after the read arrived. So it sees every earlier
-//! publish, trim and revocation, as if it had asked by itself.
+//! Invariant: [`ReadTopic::describe`] returns a description that was requested after the call. So a read sees every
+//! earlier publish, trim and revocation, as if it had asked by itself.
 
 use std::{
     sync::{
@@ -12,16 +12,22 @@ use std::{
 };
 
 use busbar_client::{Client, ClientError, Reason, Staleness, internal::SharedTopic, v1};
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
 
 use super::params::Offsets;
 use crate::problem::Problem;
 
 /// After this time a read asks by itself. Otherwise the timeouts of a slow cluster would add up.
 const SHARE_WAIT_MAX: Duration = Duration::from_millis(50);
+/// How long a description counts as recent. For that long, a reader of a backlog may pass over a partition that had no
+/// records.
+const RECENT_FOR: Duration = Duration::from_secs(1);
 
 /// A topic, and the last stable offsets of its partitions.
-type Description = (v1::DescribeTopicResponse, Offsets);
+pub(super) type Description = (v1::DescribeTopicResponse, Offsets);
 
 /// Cheap to clone. A read holds a clone, and not the cache's value, so that long streams can't fill the cache.
 #[derive(Clone)]
@@ -30,6 +36,13 @@ pub(crate) struct ReadTopic {
     pub(super) name: String,
     pub(super) consumers: Arc<SharedTopic>,
     descriptions: Arc<SharedCalls<Arc<Description>>>,
+    /// `None` if the last request for a description has failed.
+    last_described: Arc<parking_lot::Mutex<Option<Described>>>,
+}
+
+struct Described {
+    at: Instant,
+    description: Arc<Description>,
 }
 
 /// Runs one call at a time. The callers that arrive meanwhile share the result of the next.
@@ -41,11 +54,21 @@ struct SharedCalls<T> {
 
 impl ReadTopic {
     pub(super) fn new(client: Client, name: String) -> Self {
-        Self { client, name, consumers: Arc::default(), descriptions: Arc::new(SharedCalls::new()) }
+        let descriptions = Arc::new(SharedCalls::new());
+        Self { client, name, consumers: Arc::default(), descriptions, last_described: Arc::default() }
     }
 
     pub(super) async fn describe(&self) -> Result<Arc<Description>, Problem> {
-        self.descriptions.run(self.request_description()).await
+        let at = Instant::now();
+        let described = self.descriptions.run(self.request_description()).await;
+        *self.last_described.lock() = described.as_ref().ok().map(|it| Described { at, description: it.clone() });
+        described
+    }
+
+    /// The description that an earlier read has got. The topic may have changed in any way since.
+    pub(super) fn recent_description(&self) -> Option<Arc<Description>> {
+        let last = self.last_described.lock();
+        last.as_ref().filter(|last| last.at.elapsed() < RECENT_FOR).map(|last| last.description.clone())
     }
 
     /// Records stay readable while the catalog (the metadata Raft group) has no quorum, so a stale answer is accepted,

@@ -1,5 +1,7 @@
 //! Translation between `busbar.v1` messages and the domain types of [`busbar_broker::service`].
 
+use std::num::NonZeroU32;
+
 use busbar_broker::service::{
     ClientProtocol, RequestContext,
     fetch::{ClientSupport, FetchEvent, FetchRequest, StartAt},
@@ -108,7 +110,8 @@ pub(super) fn fetch_request(open: &Open, support: ClientSupport) -> Result<Fetch
 
     let topic = topic_id(&open.topic_id)?;
     let partition = PartitionId::new(open.partition);
-    Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica, support })
+    let limit = NonZeroU32::new(open.limit);
+    Ok(FetchRequest { topic, partition, from, filter, limit, any_replica: open.any_replica, support })
 }
 
 pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {

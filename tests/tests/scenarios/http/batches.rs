@@ -3,11 +3,11 @@
 use std::io::Read as _;
 
 use anyhow::Context as _;
-use busbar_client::Record;
+use busbar_client::{Record, StartAt, TopicOptions};
 use busbar_tests::{
     http::{HTTP_PORT, Scrape},
     process::ProcessCluster,
-    wait::within,
+    wait::{eventually, within},
 };
 use flate2::read::{GzDecoder, GzEncoder};
 use serde_json::{Value, json};
@@ -73,21 +73,63 @@ async fn pages_have_each_record_once_and_a_limited_size() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl"]
-async fn a_read_of_one_record_fetches_only_its_batch() -> anyhow::Result<()> {
+async fn a_read_of_one_record_fetches_no_other() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, nodes) = prepare(&cluster, 4).await?;
     let producer = client.producer("t").build().await?;
-    for number in 0..20 {
-        producer.send_and_wait(Record::new("v".repeat(1000)).partition(number % 4)).await?;
+    for partition in 0..4 {
+        // The records of an idempotent list are one batch.
+        let records = vec![json!({"value": "v".repeat(1000), "partition": partition}); 20];
+        nodes[0].post(BATCH, &[&format!("Idempotency-Key: {partition}")], json!(records).to_string()).await?.json()?;
+        producer.send_and_wait(Record::new("v").partition(partition)).await?;
     }
 
-    assert_eq!(nodes[0].get(&format!("{RECORDS}?limit=1"), &[]).await?.lines()?.len(), 1);
+    assert_eq!(nodes[0].get(&format!("{RECORDS}?limit=1&from=7"), &[]).await?.lines()?[0]["offset"], 7);
     let page = nodes[0].get(&format!("{BATCH}?limit=1"), &[]).await?.json()?;
     assert_eq!(page["records"].as_array().map(Vec::len), Some(1));
     let scrape = Scrape::of(&cluster.http_addresses()).await?;
-    // On a busy machine a read gives up its first pass, and fetches the batch again. A partition has five records.
+    // On a busy machine a read gives up its first pass, and fetches the record again.
     let fetched = scrape.sum("busbar_read_records_total");
-    assert!((2.0..=4.0).contains(&fetched), "{fetched}");
+    assert!((2.0..=6.0).contains(&fetched), "{fetched}");
+    cluster.finish().await
+}
+
+/// Each read here follows another at once, so the node has a recent description of the topic, which is out of date.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
+async fn a_page_sees_what_has_changed_since_the_previous_one() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let (client, nodes) = prepare(&cluster, 1).await?;
+    let node = &nodes[0];
+    let page = async |query: &str| node.get(&format!("{BATCH}?{query}"), &[]).await;
+    let values = |page: &Value| numbers(page["records"].as_array().into_iter().flatten());
+
+    // The marker of each transaction takes an offset, so the old end seems to leave enough for the second page.
+    for number in 0..3 {
+        node.post(&format!("{RECORDS}?atomic=true"), &[JSON_LINES], numbered(number..number + 1)).await?.json()?;
+    }
+    let all_readable = || async {
+        anyhow::ensure!(values(&page("").await?.json()?) == [0, 1, 2], "a transaction is still open");
+        Ok(())
+    };
+    eventually(LIMIT, "the transactions have ended", all_readable).await?;
+    let first = page("limit=1").await?.json()?;
+    let cursor = first["cursor"].as_str().context("no cursor")?;
+    node.post(RECORDS, &[JSON_LINES], numbered(3..9)).await?.json()?;
+    let second = page(&format!("limit=3&cursor={cursor}")).await?.json()?;
+    assert_eq!(values(&second), [1, 2, 3]);
+    assert_eq!(second["more"], true);
+
+    client.admin().trim_topic("t", StartAt::Offset(4)).run().await?;
+    page(&format!("limit=1&cursor={cursor}")).await?.problem(409, "OFFSET_OUT_OF_RANGE")?;
+
+    let cursor = second["cursor"].as_str().context("no cursor")?;
+    assert_eq!(values(&page(&format!("limit=1&cursor={cursor}")).await?.json()?), [4]);
+    client.admin().delete_topic("t").await?;
+    client.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    node.post(RECORDS, &[JSON_LINES], numbered(20..40)).await?.json()?;
+    page(&format!("limit=1&cursor={cursor}")).await?.problem(409, "OFFSET_OUT_OF_RANGE")?;
+    assert_eq!(values(&page("limit=1&from=7").await?.json()?), [27]);
     cluster.finish().await
 }
 

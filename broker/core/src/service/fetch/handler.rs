@@ -1,6 +1,6 @@
 //! The handler of fetch requests: opens readers and owns the node-wide limits of subscriptions.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{num::NonZeroU32, ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::{Access, Catalog},
@@ -67,6 +67,8 @@ pub struct FetchRequest {
     pub partition: PartitionId,
     pub from: StartAt,
     pub filter: Option<Filter>,
+    /// The number of records that the client wants, if it does not want all.
+    pub limit: Option<NonZeroU32>,
     /// Whether a follower may serve the subscription.
     pub any_replica: bool,
     pub support: ClientSupport,
@@ -217,7 +219,7 @@ impl FetchHandler {
         credit: &Credit,
         sink: &impl FetchSink,
     ) -> Result<(), Refusal> {
-        let FetchRequest { topic, partition, from, filter, any_replica, support } = request;
+        let FetchRequest { topic, partition, from, filter, limit, any_replica, support } = request;
         // The client may come from a replica that is slightly ahead, so a follower gets time to reach the offset.
         if any_replica && let StartAt::Offset(offset) = from {
             let replica = self.node.replica(topic, partition)?;
@@ -234,7 +236,7 @@ impl FetchHandler {
             Subscription { node, context, throttle, read_ahead, contacts, credit, sink, counters, any_replica };
         let reader =
             reader.filtered(filter).reading_thinned(support.batches.thinned).reading_large(support.batches.large);
-        subscription.run(reader, &replica, support.log_starts).await
+        subscription.run(reader.limited(limit), &replica, support.log_starts).await
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.

@@ -133,6 +133,11 @@ impl<S: FetchSink> Subscription<'_, S> {
         let mut awaited_turn: Option<S::Turn> = None;
         let contact = self.contacts.watch(reader.replica().group().watch_leadership());
         loop {
+            if reader.has_reached_limit() {
+                // The client closes the subscription. If the broker did, the client would open it again.
+                return std::future::pending().await;
+            }
+
             let (bytes, slot) = self.ready(pacer).await?;
             // A download from the object store may take long, so the slot is given back meanwhile.
             let slot = if reader.is_downloaded() {

@@ -3,7 +3,7 @@
 //! A *thinned* batch is what compaction stores. It has the header of the original, except for the length, the checksum
 //! and the record count. So it still spans the same offsets and sequences, and its maximum timestamp is an upper bound.
 //! *Dense* batches have no gaps, and hold an append time like a producer's. They are made for a subscriber that reads no
-//! other, and are never stored.
+//! other, and are never stored. Nor is an *excerpt*, which is a thinned batch that may end earlier.
 
 use std::{io::Write as _, ops::Range};
 
@@ -15,7 +15,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
 
-use super::{OpenBatch, RawRecord};
+use super::{OpenBatch, RawRecord, nullable, read_record};
 
 /// The leading bytes of a batch that its length does not count.
 const LENGTH_END: usize = 12;
@@ -119,6 +119,40 @@ impl OpenBatch {
         header.attributes = Attributes::published(compression);
         Some(DenseBatch { offsets: base_offset..header.next_offset(), batch: assemble(header, &section)? })
     }
+}
+
+/// An excerpt with the first `count` records from offset `from` on, and its header without length and checksum. `None` if
+/// the batch is compressed or malformed, or has no such record. The batch must be verified already.
+pub fn excerpt(header: &BatchHeader, batch: &[u8], from: Offset, count: u32) -> Option<(BatchHeader, Bytes)> {
+    if header.compression() != Ok(Compression::None) {
+        return None;
+    }
+
+    // These records are below `from` wherever the batch's gaps are, so only their lengths are read.
+    let gaps = (u64::from(header.last_offset_delta) + 1).checked_sub(header.record_count.into())?;
+    let mut rest = batch.get(HEADER_BYTES..)?;
+    for _ in 0..from.distance_from(header.base_offset).saturating_sub(gaps) {
+        nullable(&mut rest)??;
+    }
+
+    let mut wanted = rest;
+    let mut thinned = BatchHeader { record_count: 0, ..*header };
+    while thinned.record_count < count && !rest.is_empty() {
+        let offset = read_record(header, &mut rest).ok()?.offset;
+        if offset < from {
+            wanted = rest;
+            continue;
+        }
+        thinned.record_count += 1;
+        thinned.last_offset_delta = offset.distance_from(header.base_offset) as u32;
+    }
+
+    // With its last record, the excerpt also takes the batch's remaining offsets.
+    if rest.is_empty() {
+        thinned.last_offset_delta = header.last_offset_delta;
+    }
+    let section = wanted.get(..wanted.len() - rest.len()).filter(|_| thinned.record_count > 0)?;
+    Some((thinned, assemble(thinned, section)?))
 }
 
 /// An uncompressed batch with one record, from its [`RawRecord::content`]. It names no producer and no leader. `None` if
