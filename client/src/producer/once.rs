@@ -25,7 +25,7 @@ use busbar_proto::{
     v1::{self, publish_response::Acknowledged},
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, future::BoxFuture, stream};
+use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use super::{
@@ -86,8 +86,8 @@ struct Pass<'a> {
     deadline: Instant,
     earlier_counts: Vec<u32>,
     count: u32,
-    /// By the record's index. The other records are still to be found or stored.
-    stored: BTreeMap<usize, Outcome>,
+    /// For each record; `None` while it is still to be found or stored.
+    stored: Vec<Option<Outcome>>,
 }
 
 pub(super) async fn send_one(core: &Core, key: &[u8], record: Record) -> Outcome {
@@ -157,7 +157,8 @@ async fn store(core: &Core, key: &[u8], content_id: ProducerId, records: &[Recor
         let view = core.topic.view();
         let earlier_counts = view.earlier_counts.clone();
         let count = view.partitions();
-        Pass { core, key, content_id, records, is_list, deadline, earlier_counts, count, stored: BTreeMap::new() }
+        let stored = vec![None; records.len()];
+        Pass { core, key, content_id, records, is_list, deadline, earlier_counts, count, stored }
     };
 
     let mut pass = new_pass();
@@ -201,7 +202,7 @@ impl Pass<'_> {
     async fn run(&mut self) -> Result<Vec<Outcome>, Refusal> {
         for count in self.earlier_counts.clone().into_iter().chain([self.count]) {
             let batches = self.batches(self.content_routes(count), count, |_| Vec::new())?;
-            self.exchange(batches).await;
+            self.exchange(&batches).await;
 
             let mut routes = self.routes(count);
             if count < self.count {
@@ -212,11 +213,11 @@ impl Pass<'_> {
                 routes.retain(|partition, _| self.without_older_ids_at(*partition).is_none());
             }
             let batches = self.batches(routes, count, |records| self.key_ids(records, count))?;
-            self.exchange(batches).await;
+            self.exchange(&batches).await;
         }
 
         let no_outcome = || Err(Refusal::new(Reason::OutcomeUnknown, "a broker has taken a publish for a lookup"));
-        Ok((0..self.records.len()).map(|index| self.stored.remove(&index).unwrap_or_else(no_outcome)).collect())
+        Ok(self.stored.drain(..).map(|outcome| outcome.unwrap_or_else(no_outcome)).collect())
     }
 
     /// Where the remaining records go among `count` partitions. The idempotency key stands for a missing record key.
@@ -226,6 +227,10 @@ impl Pass<'_> {
 
     /// Where else they are stored if they have their content id, which then stands for a missing record key.
     fn content_routes(&self, count: u32) -> Routes {
+        if self.records.iter().all(|record| record.key.is_some()) {
+            return Routes::new();
+        }
+
         let mut routes = self.routes_with(&self.content_id.get().to_be_bytes(), count);
         if routes == self.routes(count) {
             return Routes::new();
@@ -246,7 +251,7 @@ impl Pass<'_> {
 
     fn routes_with(&self, default_key: &[u8], count: u32) -> Routes {
         let mut routes = Routes::new();
-        for (index, record) in self.records.iter().enumerate().filter(|(index, _)| !self.stored.contains_key(index)) {
+        for (index, record) in self.records.iter().enumerate().filter(|(index, _)| self.stored[*index].is_none()) {
             let key = record.key.as_deref().unwrap_or(default_key);
             let partition = record.partition.unwrap_or_else(|| partition_of_key(key, count).get());
             routes.entry(partition).or_default().push(index);
@@ -294,35 +299,43 @@ impl Pass<'_> {
     }
 
     /// Sends the batches, and notes the outcomes. If one fails, so do all records that have none yet.
-    async fn exchange(&mut self, batches: Vec<Batch>) {
+    async fn exchange(&mut self, batches: &[Batch]) {
         let core = self.core;
         let growths = self.earlier_counts.len();
-        let sent = stream::iter(batches).map(|batch| deliver(core, batch, growths)).buffered(IN_FLIGHT_MAX);
-
         let mut failure = None;
-        for (Batch { request, indexes, .. }, response) in sent.collect::<Vec<_>>().await {
-            let partition = request.partition;
-            match response {
-                Ok(Acknowledged { is_absent: true, has_older_ids: true, .. }) => {}
-                Ok(Acknowledged { is_absent: true, .. }) => {
-                    core.without_older_ids.lock().insert(partition, (core.cluster.env.now(), growths));
-                }
-                Ok(Acknowledged { base_offset, duplicate, differs, .. }) => {
-                    for (position, index) in indexes.into_iter().enumerate() {
-                        let offset = if differs { base_offset } else { base_offset + position as u64 };
-                        self.stored.insert(index, Ok(StoredOnce { partition, offset, duplicate, differs }));
+        for together in batches.chunks(IN_FLIGHT_MAX) {
+            let sent = together.iter().map(|batch| retry(core, &batch.request, batch.deadline, growths));
+            for (batch, response) in together.iter().zip(join_all(sent).await) {
+                match response {
+                    Ok(acknowledged) => self.note(batch, acknowledged),
+                    Err(refusal) => {
+                        batch.indexes.iter().for_each(|&index| self.stored[index] = Some(Err(refusal.clone())));
+                        failure = Some(refusal);
                     }
-                }
-                Err(refusal) => {
-                    self.stored.extend(indexes.into_iter().map(|index| (index, Err(refusal.clone()))));
-                    failure = Some(refusal);
                 }
             }
         }
 
         if let Some(refusal) = failure {
-            for index in 0..self.records.len() {
-                self.stored.entry(index).or_insert_with(|| Err(refusal.clone()));
+            for outcome in &mut self.stored {
+                outcome.get_or_insert_with(|| Err(refusal.clone()));
+            }
+        }
+    }
+
+    fn note(&mut self, batch: &Batch, acknowledged: Acknowledged) {
+        let partition = batch.request.partition;
+        match acknowledged {
+            Acknowledged { is_absent: true, has_older_ids: true, .. } => {}
+            Acknowledged { is_absent: true, .. } => {
+                let said = (self.core.cluster.env.now(), self.earlier_counts.len());
+                self.core.without_older_ids.lock().insert(partition, said);
+            }
+            Acknowledged { base_offset, duplicate, differs, .. } => {
+                for (position, &index) in (0..).zip(&batch.indexes) {
+                    let offset = if differs { base_offset } else { base_offset + position };
+                    self.stored[index] = Some(Ok(StoredOnce { partition, offset, duplicate, differs }));
+                }
             }
         }
     }
@@ -340,11 +353,6 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
     let producer = ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) };
     let (batch, envelope) = whole.build(records.iter().copied(), producer, core.cluster.env.unix_ms())?;
     Ok(v1::PublishRequest { topic_id, partition, batch, envelope: Some(envelope), ..v1::PublishRequest::default() })
-}
-
-async fn deliver(core: &Core, batch: Batch, growths: usize) -> (Batch, Result<Acknowledged, Refusal>) {
-    let response = retry(core, &batch.request, batch.deadline, growths).await;
-    (batch, response)
 }
 
 /// Retries until the deadline, or until the topic has grown. The error is `OUTCOME_UNKNOWN` if any attempt may have

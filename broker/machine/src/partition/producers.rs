@@ -25,7 +25,7 @@
 //! A publish with an idempotency key is a producer of its own, with a *derived* id. There can be very many, so a
 //! full table evicts from the kind that has more than half of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence, once::DERIVED_ID_MIN};
@@ -284,7 +284,9 @@ pub(super) struct ProducerTable {
     limits: ProducerLimits,
     /// The largest leader timestamp so far. It is monotonic although the leaders' clocks differ.
     log_time_ms: i64,
-    producers: BTreeMap<ProducerId, Producer>,
+    /// Boxed, because derived ids are random: a tree of whole producers would miss the CPU's cache at each level, and
+    /// move a kilobyte for each insertion.
+    producers: BTreeMap<ProducerId, Box<Producer>>,
     /// The allocated ids and the derived ones, each by the offset of its last batch.
     by_age: [BTreeMap<Offset, ProducerId>; 2],
     fences: Fences,
@@ -308,11 +310,11 @@ impl ProducerTable {
 
     /// Every producer, by id.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (ProducerId, &Producer)> {
-        self.producers.iter().map(|(&id, producer)| (id, producer))
+        self.producers.iter().map(|(&id, producer)| (id, &**producer))
     }
 
     pub(super) fn get(&self, id: ProducerId) -> Option<&Producer> {
-        self.producers.get(&id)
+        self.producers.get(&id).map(|producer| &**producer)
     }
 
     /// Whether an allocated id that has written within the last `time_ms` of log time may be evicted, or soon will be.
@@ -334,7 +336,7 @@ impl ProducerTable {
         let age = producer.last().base_offset;
         let is_new_age = self.by_age.iter().all(|ages| !ages.contains_key(&age));
         self.ages_of(id).insert(age, id);
-        self.producers.insert(id, producer).is_none() && is_new_age
+        self.producers.insert(id, Box::new(producer)).is_none() && is_new_age
     }
 
     /// Every fence, by producer.
@@ -384,8 +386,12 @@ impl ProducerTable {
         for (id, mut producer) in draft.first.into_iter().chain(draft.others) {
             producer.last_ms = self.log_time_ms;
             self.ages_of(id).insert(producer.last().base_offset, id);
-            if let Some(before) = self.producers.insert(id, producer) {
-                self.ages_of(id).remove(&before.last().base_offset);
+            match self.producers.entry(id) {
+                Entry::Vacant(entry) => _ = entry.insert(Box::new(producer)),
+                Entry::Occupied(entry) => {
+                    let before = std::mem::replace(&mut **entry.into_mut(), producer);
+                    self.ages_of(id).remove(&before.last().base_offset);
+                }
             }
             self.fences.remove(id);
         }
@@ -393,7 +399,7 @@ impl ProducerTable {
         while let Some((age, id)) = self.next_to_evict() {
             self.ages_of(id).remove(&age);
             if let Some(producer) = self.producers.remove(&id) {
-                self.expired.add(id, producer, self.limits, before_ms, self.log_time_ms);
+                self.expired.add(id, *producer, self.limits, before_ms, self.log_time_ms);
             }
         }
 
