@@ -28,12 +28,12 @@ pub(super) async fn topics(client: &Client, args: &Args) -> anyhow::Result<Vec<S
         return Ok(Vec::new());
     }
 
-    let matched = client.matching_topics(args.selection()).await?;
+    let matching = client.matching_topics(args.selection());
+    let (matched, hidden) = tokio::try_join!(matching, client.hidden_topics(args.selection()))?;
     if matched.is_empty() {
         mistakes::report_no_match(args);
     }
 
-    let hidden = client.hidden_topics(args.selection()).await?;
     if !hidden.is_empty() {
         let hidden = list(&hidden);
         diagnose(format_args!("note: patterns leave out dead letters and replies; to read these, name them: {hidden}"));
@@ -45,11 +45,13 @@ pub(super) async fn topics(client: &Client, args: &Args) -> anyhow::Result<Vec<S
 pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow::Result<()> {
     let args = printer.args;
     let matched = topics(client, args).await?;
-    let limits = Limit::of_topics(client, args, &matched).await?;
+    // Each takes several round trips, and neither needs the other's result.
+    let (limits, opened) = tokio::join!(Limit::of_topics(client, args, &matched), open(client, args));
+    let limits = limits?;
     let by_topic: BTreeMap<&str, &Limit<'_>> = limits.iter().map(|limit| (limit.topic, limit)).collect();
 
     let names: Vec<&str> = by_topic.keys().copied().collect();
-    let consumer = availability::diagnosed(client, &names, open(client, args).await).await?;
+    let consumer = availability::diagnosed(client, &names, opened).await?;
     let mut reader = Reader { consumer, reported_skipped: 0, unreadable_checks: 0 };
     let mut resolving = pin!(Limit::resolve_all(&limits).fuse());
     let mut check = tokio::time::interval(REPORT_INTERVAL);
