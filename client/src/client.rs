@@ -393,7 +393,8 @@ impl ClientBuilder {
         self
     }
 
-    /// The timeout for any request other than a producer's, retries included. Default 15 s.
+    /// The timeout of a request, retries included. Default 15 s. A producer has its own, and an administrative change
+    /// may take 30 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
         self

@@ -309,7 +309,7 @@ impl Report {
         let policies = if self.policies == 1 { "1 policy".to_owned() } else { format!("{} policies", self.policies) };
         let users = count(self.users, "user");
         let rules = count(self.acl_rules, "ACL rule");
-        let configs = count(self.configs, "quota or group config");
+        let configs = count(self.configs, "quota or config");
         format!("added: the offsets of {groups}, {policies}, {users}, {rules}, {configs}")
     }
 
