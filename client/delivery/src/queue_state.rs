@@ -119,16 +119,23 @@ impl SavedQueue {
 
     /// The whole state, in version 5.
     pub fn encode(&self) -> Bytes {
+        self.encode_with(self.jobs.iter().map(|(offset, job)| (*offset, job.clone())))
+    }
+
+    /// The whole state, with these jobs in place of its own. They are in offset order. A leader saves each job at least
+    /// once, and building a map of them would cost more than encoding them.
+    pub fn encode_with(&self, jobs: impl IntoIterator<Item = (Offset, SavedJob)>) -> Bytes {
         let mut out = vec![VERSION];
         let has_tables = true;
-        self.put_frame(&mut out, has_tables);
+        self.put_frame(&mut out, &runs_of(jobs), has_tables);
         out.into()
     }
 
-    /// A frame to append. Without `has_tables`, `delayed` and `removed` stay as they are.
-    pub fn encode_changes(&self, has_tables: bool) -> Bytes {
+    /// A frame to append, with `jobs` as in [`Self::encode_with`]. Without `has_tables`, `delayed` and `removed` stay as
+    /// they are.
+    pub fn encode_changes(&self, jobs: impl IntoIterator<Item = (Offset, SavedJob)>, has_tables: bool) -> Bytes {
         let mut out = Vec::new();
-        self.put_frame(&mut out, has_tables);
+        self.put_frame(&mut out, &runs_of(jobs), has_tables);
         out.into()
     }
 
@@ -165,19 +172,26 @@ impl SavedQueue {
         self.jobs.retain(|offset, _| (start..end).contains(offset));
     }
 
-    fn put_frame(&self, out: &mut Vec<u8>, has_tables: bool) {
+    fn put_frame(&self, out: &mut Vec<u8>, runs: &[JobRun], has_tables: bool) {
         let saved_ms = self.saved_ms.max(0);
         put_unsigned(out, saved_ms as u64);
         put_ranges(out, &self.done);
 
-        put_unsigned(out, self.jobs.len() as u64);
-        let given_up = self.jobs.values().filter(|job| matches!(job.stage, SavedStage::GivenUp { .. })).count();
+        put_unsigned(out, runs.iter().map(|run| run.count as u64).sum());
+        let given_up = runs.iter().filter(|run| matches!(run.job.stage, SavedStage::GivenUp { .. }));
+        let given_up: usize = given_up.map(|run| run.count).sum();
         let reason_bytes = (REASONS_BYTES_MAX / given_up.max(1)).min(REASON_BYTES_MAX);
         let mut at = Offset::ZERO;
-        for (&offset, job) in &self.jobs {
-            put_unsigned(out, offset.distance_from(at));
-            put_job(out, job, saved_ms, reason_bytes);
-            at = offset;
+        for run in runs {
+            put_unsigned(out, run.first.distance_from(at));
+            let job_start = out.len();
+            put_job(out, &run.job, saved_ms, reason_bytes);
+            let job_bytes = job_start..out.len();
+            for _ in 1..run.count {
+                put_unsigned(out, 1);
+                out.extend_from_within(job_bytes.clone());
+            }
+            at = run.last();
         }
 
         out.push(has_tables.into());
@@ -292,6 +306,29 @@ impl SavedQueue {
         add_runs(&mut whole, waiting);
         if whole.encode(offset).len() <= STATE_BYTES_MAX { whole } else { state }
     }
+}
+
+/// Equal jobs at consecutive offsets, such as those of one lease. They have the same bytes.
+struct JobRun {
+    first: Offset,
+    count: usize,
+    job: SavedJob,
+}
+
+impl JobRun {
+    fn last(&self) -> Offset {
+        self.first.advance(self.count as u64 - 1)
+    }
+}
+
+fn runs_of(jobs: impl IntoIterator<Item = (Offset, SavedJob)>) -> Vec<JobRun> {
+    let mut runs: Vec<JobRun> = Vec::new();
+    // `for_each` is much faster than a loop over nested iterators.
+    jobs.into_iter().for_each(|(offset, job)| match runs.last_mut() {
+        Some(run) if offset.distance_from(run.last()) == 1 && run.job == job => run.count += 1,
+        _ => runs.push(JobRun { first: offset, count: 1, job }),
+    });
+    runs
 }
 
 fn add_lease(leases: &mut Vec<LeaseRun>, start: Offset, holder: u64, wait: Duration) {

@@ -20,7 +20,15 @@ impl Ranges {
             return;
         }
 
-        // Join the touched ranges from the last to the first. Offsets mostly come in order, and then take one search.
+        // Offsets mostly come in order, and then take no search.
+        if let Some(mut last) = self.0.last_entry()
+            && (*last.key()..=*last.get()).contains(&start)
+        {
+            last.insert(end.max(*last.get()));
+            return;
+        }
+
+        // Join the touched ranges from the last to the first.
         while let Some((&touched_start, touched_end)) = self.0.range_mut(..=end).next_back()
             && *touched_end >= start
         {

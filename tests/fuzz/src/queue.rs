@@ -53,7 +53,8 @@ fn save_again(offset: Offset, saved: &SavedQueue) {
     assert_eq!((&next.done, &next.delayed, &next.removed), (&saved.done, &saved.delayed, &saved.removed));
     assert_eq!(attempts(&next), attempts(saved));
     assert_eq!(decode(&next.encode()), next);
-    assert_eq!(decode(&[next.encode(), next.encode_changes(false)].concat()), next, "a repeated frame changes nothing");
+    let repeated = next.encode_changes(next.jobs.clone(), false);
+    assert_eq!(decode(&[next.encode(), repeated].concat()), next, "a repeated frame changes nothing");
 
     // The older versions store the offset after the last job, which must have a successor too.
     if saved.jobs.keys().all(|at| at.get() < u64::MAX - 1) {

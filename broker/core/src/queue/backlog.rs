@@ -169,6 +169,11 @@ impl Backlog {
         self.jobs.suspend_below(Offset::ZERO);
     }
 
+    /// Notes how many records a request has leased, so that the next one can get more.
+    pub(super) fn read_ahead_for(&mut self, leased: usize) {
+        self.intake.read_ahead_for(leased);
+    }
+
     /// How many records the next read should take.
     pub(crate) fn read_limit(&self) -> usize {
         let adds_jobs = self.jobs.index().unread.is_empty() && self.recheck_from.is_none();
@@ -213,7 +218,8 @@ impl Backlog {
                 }
                 // A cancelled timer must not become a dead letter, so its check comes before its expiry.
                 None if job.unchecked_timer().is_some() => {}
-                None => _ = self.expire(offset, clock),
+                None if job.is_expired(clock) => _ = self.expire(offset, clock),
+                None => {}
             }
         }
     }
@@ -228,7 +234,7 @@ impl Backlog {
         });
         let index = self.jobs.index();
         let rechecked = index.new.iter().take(if is_first_due { RECHECKED_JOBS } else { 0 });
-        rechecked.chain(&index.unchecked).filter_map(|&offset| Some((offset, self.jobs.get(offset)?.timer()?)))
+        rechecked.chain(index.unchecked.iter()).filter_map(|offset| Some((offset, self.jobs.get(offset)?.timer()?)))
     }
 
     /// The next new job and the time of its last check, if it is a timer.
@@ -250,7 +256,7 @@ impl Backlog {
     /// Lets a timer be leased if it `is_last` of its key, and otherwise finishes it. Returns whether it is finished.
     pub(crate) fn timer_checked(&mut self, offset: Offset, is_last: bool, now: Instant) -> bool {
         let index = self.jobs.index();
-        if !index.unchecked.contains(&offset) && !index.new.contains(&offset) {
+        if !index.unchecked.contains(offset) && !index.new.contains(offset) {
             return false;
         }
 
@@ -280,7 +286,7 @@ impl Backlog {
     /// When [`Self::tick`] or [`Self::next_read`] has something to do, or a lease ends.
     pub(super) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let index = self.jobs.index();
-        let timers = [&index.leases, &index.backoffs].map(|timers| timers.first().map(|(at, _)| *at));
+        let timers = [index.leases.first(), index.backoffs.first().copied()].map(|first| first.map(|(at, _)| at));
         let due_at = index.not_due.first().map(|(due_ms, _)| clock.at_shared_ms(*due_ms));
         let rescan_at = self.intake.rescan_at(clock).filter(|at| *at > clock.now);
         let probe_at = self.jobs.unavailable.wake_at(clock.now);
@@ -291,7 +297,7 @@ impl Backlog {
     pub(super) fn first(&self, pick: Pick) -> Option<Offset> {
         let has_place = self.jobs.index().leases.len() < self.settings.leases_max();
         let offset = self.jobs.first(pick).filter(|_| has_place)?;
-        let is_untried = pick == Pick::New && !self.jobs.is_handed_back(offset);
+        let is_untried = pick == Pick::New && !self.jobs.has_handed_back();
         self.saver.has_room_for_lease(&self.jobs, is_untried).then_some(offset)
     }
 

@@ -296,13 +296,17 @@ fn take_below<'a>(offsets: &mut &'a [Offset], end: Offset) -> &'a [Offset] {
 fn select(open: &OpenBatch, offsets: &[Offset]) -> Result<(Option<Bytes>, Vec<Offset>), Refusal> {
     let first = offsets.first().copied().unwrap_or_default();
     let last = offsets.last().copied().unwrap_or_default();
-    let within = open.records_from(first).take_while(|record| record.offset <= last);
-    let found: Vec<_> = within.filter(|record| offsets.binary_search(&record.offset).is_ok()).collect();
-    let is_missing = |offset: &Offset| found.binary_search_by_key(offset, |record| record.offset).is_err();
-    let missing = offsets.iter().copied().filter(is_missing).collect();
+    let mut wanted = offsets.iter().copied().peekable();
+    let mut missing = Vec::new();
+    let found = open.records_from(first).take_while(|record| record.offset <= last).filter(|record| {
+        missing.extend(std::iter::from_fn(|| wanted.next_if(|offset| *offset < record.offset)));
+        wanted.next_if_eq(&record.offset).is_some()
+    });
+
     let failed = || Refusal::new(Reason::Internal, format!("the records from offset {first} can't be compressed"));
-    let part = if found.is_empty() { None } else { Some(open.thinned_to(found).ok_or_else(failed)?) };
-    Ok((part, missing))
+    let part = open.thinned_to(found).ok_or_else(failed)?;
+    missing.extend(wanted);
+    Ok(((missing.len() < offsets.len()).then_some(part), missing))
 }
 
 fn scanned(raw: RawRecord<'_>, has_timers: bool) -> Scanned {

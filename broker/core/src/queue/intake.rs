@@ -22,8 +22,9 @@ use super::{
     jobs::Jobs,
 };
 
-/// New records are read while fewer than this wait for their first lease.
-const READ_AHEAD: usize = 500;
+/// The bounds of [`Intake::read_ahead`].
+const READ_AHEAD_MIN: usize = 500;
+const READ_AHEAD_MAX: usize = 5_000;
 /// The pause after a rescan grows with the records that it has read in vain, so that rescans take little CPU time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(10);
@@ -68,6 +69,8 @@ pub(super) struct Intake {
     next: Offset,
     /// An earlier leader has read up to here.
     inherited_end: Offset,
+    /// New records are read while fewer than this wait for their first lease.
+    read_ahead: usize,
     ranges: DelayedRanges,
     /// Whether the ranges differ from the last snapshot.
     pub(super) has_changed: bool,
@@ -84,6 +87,7 @@ impl Intake {
         Self {
             next: jobs.first_unknown(Offset::ZERO),
             inherited_end: jobs.done().end().max(jobs_end).max(ranges.end()),
+            read_ahead: READ_AHEAD_MIN,
             ranges,
             has_changed: false,
             rescan: None,
@@ -94,6 +98,11 @@ impl Intake {
 
     pub(super) fn delayed(&self) -> &[DelayedRange] {
         self.ranges.as_slice()
+    }
+
+    /// A lease has only records that are read, and each lease costs a commit. So large leases get room to grow.
+    pub(super) fn read_ahead_for(&mut self, leased: usize) {
+        self.read_ahead = (2 * leased).clamp(READ_AHEAD_MIN, READ_AHEAD_MAX);
     }
 
     /// The offset within `readable` to read next, or at its end to wait at. `room` is how many jobs may be added.
@@ -117,7 +126,7 @@ impl Intake {
         }
 
         self.next = jobs.first_unknown(self.next);
-        let wants_new = jobs.index().new.len() + jobs.index().unchecked.len() < READ_AHEAD && self.next >= start;
+        let wants_new = jobs.index().new.len() + jobs.index().unchecked.len() < self.read_ahead && self.next >= start;
         let new = wants_new.then_some(self.next);
         let rescan = self.rescan_position(clock).filter(|position| *position >= start);
         // The two take turns, but a rescan does not wait for records that are yet to be published.

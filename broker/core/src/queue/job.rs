@@ -66,7 +66,8 @@ pub(super) enum Phase {
     Due {
         turn: u64,
     },
-    Leased(Box<Lease>),
+    /// The jobs of one response share their lease, until it changes for one of them.
+    Leased(Arc<Lease>),
     Backoff {
         until: Instant,
         cause: Pause,
@@ -186,7 +187,7 @@ impl Job {
                 let cause = if is_postponed { Pause::Postponed } else { Pause::Retry };
                 Phase::Backoff { until: end(until_ms, Duration::ZERO), cause }
             }
-            SavedStage::Leased { until_ms, is_alone, deliveries_max } => Phase::Leased(Box::new(Lease {
+            SavedStage::Leased { until_ms, is_alone, deliveries_max } => Phase::Leased(Arc::new(Lease {
                 until: end(until_ms, CLOCK_MARGIN),
                 is_committed: true,
                 is_alone,
@@ -267,6 +268,10 @@ impl Job {
 
     pub(super) fn lease(&self) -> Option<&Lease> {
         if let Phase::Leased(lease) = &self.phase { Some(lease) } else { None }
+    }
+
+    pub(super) fn lease_mut(&mut self) -> Option<&mut Lease> {
+        if let Phase::Leased(lease) = &mut self.phase { Some(Arc::make_mut(lease)) } else { None }
     }
 
     /// Whether the job was lost at least twice. A worker holds only a few such jobs at a time.

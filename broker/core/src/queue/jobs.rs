@@ -9,16 +9,16 @@
 //! - an offset is done, is a job, or has not been read. Only an injected duplicate is both done and a job;
 //! - under key order, all jobs of a key but the first have `is_behind_key` set.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::{collections::BTreeSet, ops::Range};
 
 use busbar_delivery::{dependency::Unavailable, ranges::Ranges, window::Clock};
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::job::{Job, Pause, Phase, Record};
+use super::{
+    dense::{DenseMap, DenseSet},
+    job::{Job, Pause, Phase, Record},
+};
 
 const LEASES_EXAMINED_MAX: usize = 64;
 /// The ranks of inherited jobs, which sort before all others. Such a job was the first of its key under the earlier
@@ -45,15 +45,15 @@ pub(super) enum Pick {
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    pub(super) new: BTreeSet<Offset>,
+    pub(super) new: DenseSet<Offset>,
     /// The timers that wait only for their first check.
-    pub(super) unchecked: BTreeSet<Offset>,
+    pub(super) unchecked: DenseSet<Offset>,
     handed_back: BTreeSet<Offset>,
     redeliveries: BTreeSet<(u64, Offset)>,
     /// The redeliveries of risky jobs, which `redeliveries` does not have.
     risky: BTreeSet<(u64, Offset)>,
     suspects: BTreeSet<Offset>,
-    pub(super) leases: BTreeSet<(Instant, Offset)>,
+    pub(super) leases: DenseSet<(Instant, Offset)>,
     pub(super) backoffs: BTreeSet<(Instant, Offset)>,
     pub(super) not_due: BTreeSet<(i64, Offset)>,
     /// The given-up jobs whose dead letters can be made.
@@ -62,6 +62,8 @@ pub(super) struct Index {
     pub(super) unread: BTreeSet<Offset>,
     pub(super) given_up: usize,
     pub(super) tried: usize,
+    /// The number of jobs that keep the reason for a failure.
+    pub(super) failed: usize,
     /// The number of jobs that don't count against the queue's window, which is the user's limit on jobs.
     pub(super) parked: usize,
     /// The jobs below this offset are not leased, because their records are in a bucket that does not respond.
@@ -85,7 +87,7 @@ impl Index {
         match &job.phase {
             Phase::NotDue { due_ms } => set(&mut self.not_due, (*due_ms, offset), is_present),
             Phase::Backoff { until, .. } => set(&mut self.backoffs, (*until, offset), is_present),
-            Phase::Leased(lease) => set(&mut self.leases, (lease.until, offset), is_present),
+            Phase::Leased(lease) => self.leases.set((lease.until, offset), is_present),
             Phase::GivenUp { .. } | Phase::Due { .. } if !is_read => set(&mut self.unread, offset, is_present),
             Phase::GivenUp { .. } => set(&mut self.letters, offset, is_present),
             Phase::Due { turn } => self.set_due(offset, job, *turn, is_present),
@@ -110,6 +112,9 @@ impl Index {
         if job.is_tried {
             self.tried = adjust(self.tried);
         }
+        if job.failure.is_some() {
+            self.failed = adjust(self.failed);
+        }
         if is_parked {
             self.parked = adjust(self.parked);
         }
@@ -122,7 +127,7 @@ impl Index {
         }
 
         if job.unchecked_timer().is_some() {
-            set(&mut self.unchecked, offset, is_present);
+            self.unchecked.set(offset, is_present);
         } else if job.is_suspect {
             set(&mut self.suspects, offset, is_present);
         } else if job.is_risky() {
@@ -132,7 +137,7 @@ impl Index {
         } else if job.is_tried {
             set(&mut self.redeliveries, (turn, offset), is_present);
         } else {
-            set(&mut self.new, offset, is_present);
+            self.new.set(offset, is_present);
         }
     }
 }
@@ -147,7 +152,7 @@ fn set<T: Ord>(set: &mut BTreeSet<T>, item: T, is_present: bool) {
 
 #[derive(Debug)]
 pub(super) struct Jobs {
-    by_offset: BTreeMap<Offset, Job>,
+    by_offset: DenseMap<Job>,
     index: Index,
     /// From offset 0 on. Delayed records count as done while they wait in the log.
     done: Ranges,
@@ -155,7 +160,7 @@ pub(super) struct Jobs {
     changed: Ranges,
     /// The jobs that [have a history](Job::has_history). A whole state lists only these, and so costs no more beside
     /// 250,000 jobs that wait for their first lease.
-    with_history: BTreeSet<Offset>,
+    with_history: DenseSet<Offset>,
     by_key: bool,
     /// Each key's jobs, by rank.
     keys: BTreeSet<(u64, i64, Offset)>,
@@ -168,13 +173,14 @@ pub(super) struct Jobs {
 
 impl Jobs {
     pub(super) fn new(done: Ranges, inherited: impl Iterator<Item = (Offset, Job)>, by_key: bool) -> Self {
-        let by_offset: BTreeMap<Offset, Job> = inherited.collect();
+        let mut by_offset = DenseMap::default();
         let mut index = Index::default();
-        for (&offset, job) in &by_offset {
-            index.add(offset, job, by_key);
+        let mut with_history = DenseSet::default();
+        for (offset, job) in inherited {
+            index.add(offset, &job, by_key);
+            with_history.set(offset, job.has_history());
+            by_offset.insert(offset, job);
         }
-
-        let with_history = by_offset.iter().filter(|(_, job)| job.has_history()).map(|(offset, _)| *offset).collect();
 
         Self {
             by_offset,
@@ -203,20 +209,20 @@ impl Jobs {
     }
 
     pub(super) fn get(&self, offset: Offset) -> Option<&Job> {
-        self.by_offset.get(&offset)
+        self.by_offset.get(offset)
     }
 
-    pub(super) fn within(&self, offsets: Range<Offset>) -> impl DoubleEndedIterator<Item = (Offset, &Job)> {
-        self.by_offset.range(offsets.start..offsets.end.max(offsets.start)).map(|(offset, job)| (*offset, job))
+    pub(super) fn within(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Offset, &Job)> {
+        self.by_offset.within(offsets)
     }
 
     pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = (Offset, &Job)> {
-        self.by_offset.iter().map(|(offset, job)| (*offset, job))
+        self.by_offset.iter()
     }
 
     /// The jobs that have a history, by offset.
     pub(super) fn with_history(&self) -> impl Iterator<Item = (Offset, &Job)> {
-        self.with_history.iter().filter_map(|&offset| Some((offset, self.get(offset)?)))
+        self.with_history.iter().filter_map(|offset| Some((offset, self.get(offset)?)))
     }
 
     /// The job of that kind which is leased next.
@@ -227,7 +233,7 @@ impl Jobs {
         }
 
         match pick {
-            Pick::New => self.index.handed_back.first().or(self.index.new.first()).copied(),
+            Pick::New => self.index.handed_back.first().copied().or_else(|| self.index.new.first()),
             Pick::Redelivery => {
                 let oldest = self.index.redeliveries.first().into_iter().chain(self.index.risky.first()).min();
                 oldest.map(|(_, offset)| *offset)
@@ -240,13 +246,13 @@ impl Jobs {
     /// Sets [`Index::suspended_below`]. A suspended job keeps its turn and its key.
     pub(super) fn suspend_below(&mut self, end: Offset) {
         let before = self.index.suspended_below;
-        let affected = self.by_offset.range(before.min(end)..before.max(end));
+        let affected = before.min(end)..before.max(end);
 
-        for (&offset, job) in affected.clone() {
+        for (offset, job) in self.by_offset.within(affected.clone()) {
             self.index.remove(offset, job, self.by_key);
         }
         self.index.suspended_below = end;
-        for (&offset, job) in affected {
+        for (offset, job) in self.by_offset.within(affected) {
             self.index.add(offset, job, self.by_key);
         }
     }
@@ -278,7 +284,7 @@ impl Jobs {
     /// The first offset from `from` on that is neither done nor a job.
     pub(super) fn first_unknown(&self, from: Offset) -> Offset {
         let mut offset = self.done.first_missing(from);
-        while self.by_offset.contains_key(&offset) {
+        while self.get(offset).is_some() {
             offset = self.done.first_missing(offset.advance(1));
         }
         offset
@@ -286,13 +292,13 @@ impl Jobs {
 
     /// Changes a job and its index entries without causing a commit. Use it for what the next leader need not know.
     pub(super) fn update<T>(&mut self, offset: Offset, change: impl FnOnce(&mut Job) -> T) -> Option<T> {
-        let job = self.by_offset.get_mut(&offset)?;
+        let job = self.by_offset.get_mut(offset)?;
         self.index.remove(offset, job, self.by_key);
         let had_history = job.has_history();
         let result = change(job);
         self.index.add(offset, job, self.by_key);
         if job.has_history() != had_history {
-            set(&mut self.with_history, offset, !had_history);
+            self.with_history.set(offset, !had_history);
         }
         Some(result)
     }
@@ -361,17 +367,19 @@ impl Jobs {
         });
     }
 
-    pub(super) fn is_handed_back(&self, offset: Offset) -> bool {
-        self.get(offset).is_some_and(|job| matches!(job.phase, Phase::Due { turn: TURN_HANDED_BACK }))
+    /// Whether the first job for [`Pick::New`] is one that was handed back.
+    pub(super) fn has_handed_back(&self) -> bool {
+        !self.index.handed_back.is_empty()
     }
 
     /// Marks a job as done.
     pub(super) fn finish(&mut self, offset: Offset) {
         self.leave_key(offset);
         self.unavailable.forget(offset);
-        let Some(job) = self.by_offset.remove(&offset) else { return };
+        let Some(job) = self.by_offset.remove(offset) else { return };
         self.index.remove(offset, &job, self.by_key);
-        self.with_history.remove(&offset);
+        let has_history = false;
+        self.with_history.set(offset, has_history);
         self.newest_ms = self.newest_ms.max(job.record.map_or(0, |record| record.timestamp_ms));
         self.mark_done(offset, offset.advance(1));
     }
@@ -427,7 +435,7 @@ impl Jobs {
     }
 
     fn key_of(&self, offset: Offset) -> Option<u64> {
-        self.get(offset)?.record.as_ref()?.key.filter(|_| self.by_key)
+        if self.by_key { self.get(offset)?.record.as_ref()?.key } else { None }
     }
 
     /// Puts a job in line with the other jobs of its key. Without a `rank`, the job comes last.

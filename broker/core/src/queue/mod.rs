@@ -6,6 +6,7 @@
 //! | `settings` | a queue's settings, and the rules of a lease under the policies (pure) |
 //! | `request` | what workers ask for, and get |
 //! | `job`, `jobs` | one job; a partition's jobs, by what they wait for (pure) |
+//! | `dense` | the sets and the map that hold them (pure) |
 //! | `intake` | which records to read next, and the delayed ones that wait in the log (pure) |
 //! | `saver` | turns the jobs into commits, and back (pure) |
 //! | `backlog` | those three together: all that outlasts a leader (pure) |
@@ -23,6 +24,7 @@
 
 mod backlog;
 mod batches;
+mod dense;
 mod gate;
 mod inspection;
 mod intake;

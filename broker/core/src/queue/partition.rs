@@ -41,7 +41,7 @@ use crate::admission::quotas::{Account, Charge, Cost};
 const LOSSES_MAX: u8 = 3;
 /// The most jobs that are leased or have failed, while the Raft group that stores the queue's state is full.
 const TRIED_WHEN_FULL: usize = 16;
-/// Beyond this many tried jobs, a job keeps only the start of the reason for its failure.
+/// Beyond this many failed jobs, a job keeps only the start of the reason for its failure.
 const WHOLE_REASONS_MAX: usize = 2_000;
 const SHORT_REASON_BYTES: usize = 64;
 /// How long a job that a canary may not give up waits for its next delivery.
@@ -109,7 +109,7 @@ impl QueuePartition {
 
     /// Ends the leases and delays that are over.
     pub(super) fn tick(&mut self, workers: &mut Workers, clock: &Clock) {
-        while let Some(&(_, offset)) = self.backlog.jobs.index().leases.first().filter(|(until, _)| *until <= clock.now)
+        while let Some((_, offset)) = self.backlog.jobs.index().leases.first().filter(|(until, _)| *until <= clock.now)
         {
             self.lose(offset, Loss::Crash, LEASE_EXPIRED.into(), workers, clock);
         }
@@ -130,7 +130,7 @@ impl QueuePartition {
 
         let may_grow = !self.is_shard_full || self.backlog.jobs.index().tried < TRIED_WHEN_FULL;
         Offer {
-            new: self.backlog.first(Pick::New).is_some_and(|job| may_grow || self.backlog.jobs.is_handed_back(job)),
+            new: self.backlog.first(Pick::New).is_some() && (may_grow || self.backlog.jobs.has_handed_back()),
             redelivery: self.backlog.first(redelivery).is_some(),
             suspect: self.backlog.first(Pick::Suspect).is_some(),
         }
@@ -161,6 +161,7 @@ impl QueuePartition {
         let mut leases = Leases::default();
         let risky_max = workers.room_for_risky(want.worker);
         let mut risky = 0;
+        let mut shared_lease = None;
 
         while leases.records.len() < room.records && leases.isolation.is_none() {
             let redelivery_kind = if risky < risky_max { Pick::Redelivery } else { Pick::SafeRedelivery };
@@ -172,19 +173,19 @@ impl QueuePartition {
             let Some(pick) = self.gate.pick(offer, want, workers, clock.now) else { break };
             let job_kind = if pick == Pick::Redelivery { redelivery_kind } else { pick };
             let Some(offset) = self.backlog.first(job_kind) else { break };
+            let Some(job) = self.backlog.jobs.get(offset) else { break };
 
             // An expiry or a fault takes the job out of line or closes the gate, so the job is not picked again.
-            let has_expired = self.backlog.expire(offset, clock);
-            if has_expired {
+            if job.is_expired(clock) {
+                self.backlog.expire(offset, clock);
                 continue;
             }
-            let is_held_by_fault = self.inject_fault(offset, clock);
-            if is_held_by_fault {
+            if let Some(injected) = self.gate.inject(offset, job, clock) {
+                self.hold_back(offset, injected, clock);
                 continue;
             }
 
-            let record = self.backlog.jobs.get(offset).and_then(|job| job.record.as_ref());
-            let bytes = leases.bytes + record.map_or(0, |record| record.bytes as usize);
+            let bytes = leases.bytes + job.record.as_ref().map_or(0, |record| record.bytes as usize);
             let is_first_of_response = room.is_empty_response && leases.records.is_empty();
             if bytes > room.bytes && !is_first_of_response {
                 break;
@@ -193,17 +194,18 @@ impl QueuePartition {
             let is_only_job = self.backlog.jobs.deliverable() <= 1;
             self.gate.leased(offset, offer, pick, want, is_only_job, clock.now);
             // The budget has earned its share at the first lease of a job that was handed back.
-            let is_first_lease = pick == Pick::New && !self.backlog.jobs.is_handed_back(offset);
+            let is_first_lease = pick == Pick::New && !self.backlog.jobs.has_handed_back();
             self.gate.count_for_budget(is_first_lease, clock.now);
 
             leases.bytes = bytes;
-            risky += usize::from(self.backlog.jobs.get(offset).is_some_and(Job::is_risky));
+            risky += usize::from(job.is_risky());
             let is_alone = pick == Pick::Suspect;
             if is_alone {
                 // The random token identifies the suspect's delivery, and ends the loop.
                 leases.isolation = Some(clock.random);
             }
-            leases.records.extend(self.start_lease(offset, want, is_alone, clock));
+            let lease = shared_lease.get_or_insert_with(|| self.new_lease(want, is_alone, clock)).clone();
+            leases.records.extend(self.start_lease(offset, lease, want.lease_id, clock));
         }
 
         if leases.records.is_empty() {
@@ -219,23 +221,19 @@ impl QueuePartition {
         Some(leases)
     }
 
-    /// Returns whether a fault policy keeps the job from being leased now.
-    fn inject_fault(&mut self, offset: Offset, clock: &Clock) -> bool {
-        let Some(injected) = self.backlog.jobs.get(offset).and_then(|job| self.gate.inject(offset, job, clock)) else {
-            return false;
-        };
+    /// Applies the fault that keeps a job from being leased now.
+    fn hold_back(&mut self, offset: Offset, injected: Injected, clock: &Clock) {
         self.backlog.jobs.update(offset, |job| {
             job.is_delay_drawn = true;
             if let Injected::Delay(delay) = injected {
                 job.phase = Phase::Backoff { until: clock.now + delay.min(WAIT_MAX), cause: Pause::InjectedDelay };
             }
         });
-        true
     }
 
-    fn start_lease(&mut self, offset: Offset, want: &Want, is_alone: bool, clock: &Clock) -> Option<LeasedRecord> {
+    fn new_lease(&self, want: &Want, is_alone: bool, clock: &Clock) -> Arc<Lease> {
         let rules = &self.gate.rules;
-        let lease = Lease {
+        Arc::new(Lease {
             until: clock.now + rules.lease,
             // A Kafka worker can't settle at the next leader. Under key order it may still be at work, though.
             is_committed: want.kind == WorkerKind::Native || self.backlog.settings.by_key,
@@ -251,11 +249,13 @@ impl QueuePartition {
             backoff: Some(rules.backoff),
             worker: Some(want.worker),
             charges: Vec::new(),
-        };
+        })
+    }
 
+    fn start_lease(&mut self, offset: Offset, lease: Arc<Lease>, lease_id: u64, clock: &Clock) -> Option<LeasedRecord> {
         self.backlog.jobs.change(offset, |job| {
-            job.phase = Phase::Leased(Box::new(lease));
-            job.holder = Some(want.lease_id);
+            job.phase = Phase::Leased(lease);
+            job.holder = Some(lease_id);
             job.attempts = job.attempts.saturating_add(1);
             job.deliveries = job.deliveries.saturating_add(1);
             job.is_tried = true;
@@ -276,8 +276,8 @@ impl QueuePartition {
                     records: total.records / leases.records.len() as u64,
                     bytes: total.bytes * size / leases.bytes.max(1) as u64,
                 };
-                if let Phase::Leased(lease) = &mut job.phase
-                    && job.holder == Some(lease_id)
+                if job.holder == Some(lease_id)
+                    && let Some(lease) = job.lease_mut()
                 {
                     lease.charges.push(Charge { account: account.clone(), cost });
                 }
@@ -302,13 +302,17 @@ impl QueuePartition {
         workers: &mut Workers,
         clock: &Clock,
     ) -> Vec<Settled> {
+        let mut held = Vec::new();
         // A Kafka worker's settlements apply all or none.
-        if kind == WorkerKind::Kafka && settlements.iter().any(|it| self.held(it, own_id, kind).is_none()) {
+        if kind == WorkerKind::Kafka && !settlements.iter().all(|it| self.find_held(it, own_id, kind, &mut held)) {
             return vec![Settled::NotHeld; settlements.len()];
         }
         let apply = |settlement: &Settlement| {
-            let Some(offsets) = self.held(settlement, own_id, kind) else { return self.refusal(settlement) };
-            for offset in offsets {
+            let may_apply = self.find_held(settlement, own_id, kind, &mut held);
+            if !may_apply {
+                return self.refusal(settlement);
+            }
+            for &offset in &held {
                 self.apply(offset, &settlement.action, workers, clock);
             }
             Settled::Applied
@@ -316,8 +320,8 @@ impl QueuePartition {
         settlements.iter().map(apply).collect()
     }
 
-    /// The records of a settlement, if its worker holds them all.
-    fn held(&self, settlement: &Settlement, own_id: u64, kind: WorkerKind) -> Option<Vec<Offset>> {
+    /// Sets `held` to the records of a settlement, and returns whether its worker holds them all.
+    fn find_held(&self, settlement: &Settlement, own_id: u64, kind: WorkerKind, held: &mut Vec<Offset>) -> bool {
         let Settlement { offsets, lease_id, action } = settlement;
         // A native worker may ack or reject after its lease has ended, unless the job was leased again or given up. The
         // work is done, so repeating it would be a waste.
@@ -327,10 +331,17 @@ impl QueuePartition {
                 && (job.lease().is_some() || may_be_late && !job.is_given_up())
                 && !(is_evicted(job) && matches!(action, Action::Extend { .. }))
         };
-        let held = self.backlog.jobs.within(offsets.clone()).filter(|(_, job)| is_held(job));
-        let held: Vec<Offset> = held.map(|(offset, _)| offset).collect();
-        let is_whole = held.len() as u64 == offsets.end.distance_from(offsets.start);
-        (is_whole || matches!(action, Action::Gap)).then_some(held)
+
+        let jobs = &self.backlog.jobs;
+        held.clear();
+        if matches!(action, Action::Gap) {
+            held.extend(jobs.within(offsets.clone()).filter(|(_, job)| is_held(job)).map(|(offset, _)| offset));
+            return true;
+        }
+
+        let all = (offsets.start.get()..offsets.end.get()).map(Offset::new);
+        held.extend(all.take_while(|offset| jobs.get(*offset).is_some_and(is_held)));
+        held.len() as u64 == offsets.end.distance_from(offsets.start)
     }
 
     /// The result for a settlement whose worker does not hold all the records.
@@ -357,7 +368,7 @@ impl QueuePartition {
             Action::Extend { by } => {
                 let until = clock.now + by.unwrap_or(self.gate.rules.lease).min(WAIT_MAX);
                 self.backlog.jobs.change(offset, |job| {
-                    if let Phase::Leased(lease) = &mut job.phase {
+                    if let Some(lease) = job.lease_mut() {
                         lease.until = lease.until.max(until);
                     }
                 });
@@ -532,7 +543,7 @@ impl QueuePartition {
         reason: Option<Arc<str>>,
         clock: &Clock,
     ) {
-        let is_crowded = self.backlog.jobs.index().tried > WHOLE_REASONS_MAX;
+        let is_crowded = self.backlog.jobs.index().failed > WHOLE_REASONS_MAX;
         let shorten = |reason: Arc<str>| {
             let is_cut = is_crowded && reason.len() > SHORT_REASON_BYTES;
             if is_cut { reason[..reason.floor_char_boundary(SHORT_REASON_BYTES)].into() } else { reason }
@@ -592,7 +603,7 @@ impl QueuePartition {
         for &offset in &offsets {
             if self.backlog.settings.by_key {
                 self.backlog.jobs.update(offset, |job| {
-                    if let Phase::Leased(lease) = &mut job.phase {
+                    if let Some(lease) = job.lease_mut() {
                         lease.is_evicted = true;
                     }
                 });
@@ -605,7 +616,7 @@ impl QueuePartition {
 
     pub(super) fn leased(&self) -> impl Iterator<Item = (Offset, &Job)> {
         let jobs = &self.backlog.jobs;
-        jobs.index().leases.iter().filter_map(|(_, offset)| Some((*offset, jobs.get(*offset)?)))
+        jobs.index().leases.iter().filter_map(|(_, offset)| Some((offset, jobs.get(offset)?)))
     }
 
     /// Takes back a leased record that the log no longer has. Below `log_start`, [`Backlog::truncate`] will count it.

@@ -34,7 +34,7 @@ pub(crate) fn adopt_rules(partition: &mut QueuePartition, current: impl Fn(&Rule
         }
 
         let is_limit_new = partition.backlog.jobs.update(offset, |job| {
-            let Phase::Leased(lease) = &mut job.phase else { return false };
+            let Some(lease) = job.lease_mut() else { return false };
             lease.backoff = Some(rules.backoff);
             let previous_limit = lease.deliveries_max.replace(rules.deliveries_max);
             previous_limit != Some(rules.deliveries_max)
@@ -75,7 +75,7 @@ pub(crate) fn identify_holder(partition: &mut QueuePartition, settlements: &[Set
         let held = jobs.get(offsets.start).filter(|job| job.holder == *lease_id);
         if held.is_some_and(|job| job.lessee().is_none()) {
             jobs.update(offsets.start, |job| {
-                if let Phase::Leased(lease) = &mut job.phase {
+                if let Some(lease) = job.lease_mut() {
                     lease.lessee = Some(lessee.clone());
                 }
             });

@@ -14,6 +14,7 @@ use busbar_delivery::{
 };
 use busbar_machine::group::Committed;
 use busbar_proto::{Offset, limits::QUEUE_STATE_BYTES_MAX};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{job::Job, jobs::Jobs};
@@ -53,33 +54,28 @@ impl Source<'_> {
         self.delayed.first().map_or(first, |range| range.start.min(first))
     }
 
-    /// The state of these offsets, with these of their jobs. A duplicate is saved as done.
-    fn state<'j>(self, offsets: &Ranges, jobs: impl Iterator<Item = (Offset, &'j Job)>, clock: &Clock) -> SavedQueue {
+    /// The state of these offsets, apart from their jobs.
+    fn state(self, offsets: &Ranges, clock: &Clock) -> SavedQueue {
         let first = self.offset();
         let mut done = Ranges::default();
         for (start, end) in offsets.iter().flat_map(|(start, end)| self.jobs.done().within(start.max(first), end)) {
             done.insert(start, end);
         }
 
-        // Collecting sorted items builds the map without a search for each.
-        let jobs = jobs.filter(|(_, job)| !job.is_duplicate).map(|(offset, job)| (offset, job.save(clock))).collect();
         let delayed = self.delayed.to_vec();
-        SavedQueue { saved_ms: clock.unix_ms, done, jobs, delayed, removed: self.removed.clone() }
+        SavedQueue { saved_ms: clock.unix_ms, done, delayed, removed: self.removed.clone(), ..SavedQueue::default() }
     }
 
     /// Lists the jobs without a history too, because a delayed record that is due has counted as done.
-    fn part(self, offsets: &Ranges, clock: &Clock) -> SavedQueue {
+    fn encode_changes(self, offsets: &Ranges, has_tables: bool, clock: &Clock) -> Bytes {
         let jobs = offsets.iter().flat_map(|(start, end)| self.jobs.within(start..end));
-        self.state(offsets, jobs, clock)
+        self.state(offsets, clock).encode_changes(save(jobs, clock), has_tables)
     }
+}
 
-    fn whole(self, clock: &Clock) -> SavedQueue {
-        let mut all = Ranges::default();
-        all.insert(Offset::ZERO, Offset::new(u64::MAX));
-        let mut saved = self.state(&all, self.jobs.with_history(), clock);
-        saved.jobs.retain(|_, job| *job != SavedJob::default());
-        saved
-    }
+/// A duplicate is left out, and so is saved as done.
+fn save<'a>(jobs: impl Iterator<Item = (Offset, &'a Job)>, clock: &Clock) -> impl Iterator<Item = (Offset, SavedJob)> {
+    jobs.filter(|(_, job)| !job.is_duplicate).map(|(offset, job)| (offset, job.save(clock)))
 }
 
 /// The last whole state, to which commits append.
@@ -142,11 +138,8 @@ impl Saver {
     ) -> Snapshot {
         let offset = source.offset();
         let is_appended = self.may_append(source.jobs, clock);
-        let state = if is_appended {
-            source.part(changed, clock).encode_changes(has_tables)
-        } else {
-            self.rewrite(source, clock)
-        };
+        let state =
+            if is_appended { source.encode_changes(changed, has_tables, clock) } else { self.rewrite(source, clock) };
 
         self.bytes = state.len() + if is_appended { self.bytes } else { 0 };
         self.sent = Version(self.sent.0 + 1);
@@ -165,20 +158,24 @@ impl Saver {
     }
 
     /// Encodes the whole state. Only the queue's own format sets a `base` to which later commits can append.
-    fn rewrite(&mut self, source: Source<'_>, clock: &Clock) -> bytes::Bytes {
+    fn rewrite(&mut self, source: Source<'_>, clock: &Clock) -> Bytes {
         let offset = source.offset();
-        let saved = source.whole(clock);
+        let mut all = Ranges::default();
+        all.insert(Offset::ZERO, Offset::new(u64::MAX));
+        let saved = source.state(&all, clock);
+        let mut jobs =
+            save(source.jobs.with_history(), clock).filter(|(_, job)| *job != SavedJob::default()).peekable();
         self.base = None;
 
         // Prefer a consumer group's format where it loses nothing. The state then stays small, as nothing is appended.
-        if saved.jobs.is_empty() && saved.removed == Removed::default() {
+        if jobs.peek().is_none() && saved.removed == Removed::default() {
             let state = saved.to_state(offset).encode(offset);
             if state.len() <= APPENDED_BYTES_MIN {
                 return state;
             }
         }
 
-        let state = saved.encode();
+        let state = saved.encode_with(jobs);
         self.base = Some(Base { bytes: state.len(), jobs: source.jobs.len(), at: clock.now, unix_ms: clock.unix_ms });
         state
     }

@@ -464,6 +464,7 @@ fn serve(
         }
         let Some(leases) = leases else { continue };
 
+        partition.backlog.read_ahead_for(leases.records.len());
         room.records -= leases.records.len();
         room.bytes = room.bytes.saturating_sub(leases.bytes);
         room.is_empty_response = false;

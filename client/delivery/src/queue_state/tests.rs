@@ -30,8 +30,8 @@ fn example() -> SavedQueue {
 fn the_stored_bytes_stay_the_same() {
     let mut changes = SavedQueue { saved_ms: NOW_MS + 1, ..SavedQueue::default() };
     changes.done.insert(Offset::new(10), Offset::new(12));
-    changes.jobs.insert(Offset::new(15), SavedJob::default());
-    let bytes = [example().encode(), changes.encode_changes(false)].concat();
+    let jobs = [(Offset::new(15), SavedJob::default())];
+    let bytes = [example().encode(), changes.encode_changes(jobs, false)].concat();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let whole = "05c0843d010e06040a000100060111020006f0a204011e03020607000000000000001e050103050006036261640101\
                  0f0201080201030200";
@@ -42,6 +42,16 @@ fn the_stored_bytes_stay_the_same() {
     wanted.jobs.retain(|offset, _| offset.get() >= 12);
     wanted.done.remove(Offset::new(15));
     assert_eq!(decoded, wanted);
+}
+
+#[test]
+fn equal_neighbours_are_each_stored() {
+    let mut saved = example();
+    let leased = saved.jobs[&Offset::new(12)].clone();
+    saved.jobs.extend((20..30).chain(31..34).map(|at| (Offset::new(at), leased.clone())));
+    saved.jobs.insert(Offset::new(25), job(1, SavedStage::Due));
+
+    assert_eq!(SavedQueue::decode(Offset::new(10), &saved.encode(), 0), Ok(saved));
 }
 
 #[test]

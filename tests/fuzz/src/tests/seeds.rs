@@ -158,15 +158,15 @@ fn shard() -> GroupShard {
 
 pub(super) fn queue() -> Vec<Seed> {
     let offset = Bytes::from_static(&[8]);
-    let mut changes =
-        SavedQueue { saved_ms: 51, jobs: [(at(20), SavedJob::default())].into(), ..SavedQueue::default() };
+    let mut changes = SavedQueue { saved_ms: 51, ..SavedQueue::default() };
     changes.done.insert(at(12), at(13));
+    let changes = changes.encode_changes([(at(20), SavedJob::default())], false);
     let log: Vec<_> = commands().iter().map(|command| command.encode().to_vec()).collect();
     let call = Call::Update { updates: vec![update(2, Some(1))], outcomes: vec![(group(), (6, 5))] };
     let status = LeaderStatus { end: at(30), oldest_ms: Some(45), leased: 1, delayed: 6, ..LeaderStatus::default() };
     vec![
         seed("state-4", 0, &[offset.clone(), saved_queue().to_state(at(8)).encode(at(8))].concat()),
-        seed("state-5", 0, &[offset, saved_queue().encode(), changes.encode_changes(false)].concat()),
+        seed("state-5", 0, &[offset, saved_queue().encode(), changes].concat()),
         seed("commands", 1, &log.join(SEPARATOR)),
         seed("checkpoint", 2, &shard().encode()),
         seed("call", 3, &call.encode()),
