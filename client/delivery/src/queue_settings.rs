@@ -27,8 +27,9 @@ pub const TOPIC_PLACEHOLDER: &str = "{topic}";
 pub const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
 
 const WINDOW_MAX: u64 = 10_000;
-/// The records of a partition that are leased at once, without a window and key order.
-const LEASES_MAX: u64 = 2_000;
+/// The records of a partition that are leased at once, without a window and key order. A fast worker leases half of them
+/// ahead, and must leave some to the others.
+const LEASES_MAX: u64 = 10_000;
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
 /// The backoff of native workers, as in a consumer group. Kafka's clients expect none.
 pub const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
@@ -76,7 +77,7 @@ pub const KEYS: &[Key] = &[
     key(
         WINDOW,
         number(1, WINDOW_MAX),
-        "2000",
+        "10000",
         "The records of a partition that are leased. If set, those in a backoff count.",
     ),
     key(START, Kind::Start, "latest", "Where the queue starts in a partition without an offset."),

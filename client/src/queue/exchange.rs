@@ -195,7 +195,7 @@ impl Leases {
 
     /// Decodes the records, which are of `topics` or of the queue's replay topics. Cancel safe.
     pub(crate) async fn take(mut self, topics: &[Arc<TopicWatch>]) -> Result<Vec<LeasedRecord>, ClientError> {
-        let mut records = Vec::new();
+        let mut records = Vec::with_capacity(self.partitions.iter().map(|(_, leased)| leased.records.len()).sum());
         for (key, leased) in &self.partitions {
             let topic = topics.iter().find(|topic| topic.view().id == key.0).cloned();
             let topic = topic.or_else(|| self.queue.replays().get(key.0)).map(|topic| topic.name.clone());

@@ -15,14 +15,29 @@ use super::{
 };
 use crate::{cluster::address::Address, error::ClientError, resilience::RETRY_BACKOFF};
 
-/// The most settlements in one call, so that they fit into a message with their reasons.
-pub(crate) const SETTLEMENTS_MAX: usize = 2_000;
+/// The most acknowledgements in one call, which is as many records as a call leases.
+const ACKS_MAX: usize = 5_000;
+/// Any other settlement may have a reason, and so counts as this many acknowledgements. So does the first of a
+/// partition, which adds an element to the request's lists.
+const OTHER_WEIGHT: usize = 3;
 /// The timeout of the first attempt, because a leader that is cut off never responds. Each timeout doubles the next.
 pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that does not know a topic or partition may only lag, so it takes this many such refusals to give up.
 const UNKNOWN_REFUSALS_MAX: u32 = 3;
 const CALLS_MAX: usize = 32;
 const REASON_BYTES_MAX: usize = 1 << 10;
+
+/// How many of the first settlements fit into one call.
+pub(crate) fn count_fitting<'a>(settlements: impl Iterator<Item = (&'a Receipt, &'a Settle)>) -> usize {
+    let mut weight = 0;
+    let mut last_key = None;
+    let fitting = settlements.take_while(|(receipt, settle)| {
+        let is_same_partition = last_key.replace(receipt.key()) == Some(receipt.key());
+        weight += if is_same_partition && matches!(settle, Settle::Ack) { 1 } else { OTHER_WEIGHT };
+        weight < ACKS_MAX + OTHER_WEIGHT
+    });
+    fitting.count()
+}
 
 pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settlement {
     let (kind, duration, reason) = match settle {
@@ -56,7 +71,7 @@ pub(crate) fn of_partition(key: PartitionKey, settlements: Vec<ops::Settlement>)
 /// Sends the settlements in concurrent calls, each for one partition. A settlement keeps its index in `all`, so that
 /// the results are in the caller's order.
 pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_, Vec<Result<Settled, ClientError>>> {
-    let mut partitions: BTreeMap<PartitionKey, Vec<(usize, ops::Settlement)>> = BTreeMap::new();
+    let mut partitions: BTreeMap<PartitionKey, Vec<usize>> = BTreeMap::new();
     for (index, (receipt, settle)) in all.iter().enumerate() {
         if let Settle::Nack { after: Some(delay), .. }
         | Settle::NackUncounted { after: Some(delay), .. }
@@ -69,13 +84,16 @@ pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_
             queue.shared.long_delays.check(&topic.name, retention, *delay);
         }
 
-        partitions.entry(receipt.key()).or_default().push((index, wire_settlement(receipt, settle)));
+        partitions.entry(receipt.key()).or_default().push(index);
     }
 
     let mut calls = Vec::new();
-    for (key, settlements) in partitions {
-        for chunk in settlements.chunks(SETTLEMENTS_MAX) {
-            let (indexes, settlements): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
+    let settlement_at = |index: &usize| (&all[*index].0, &all[*index].1);
+    for (key, mut rest) in partitions {
+        while !rest.is_empty() {
+            let indexes: Vec<usize> = rest.drain(..count_fitting(rest.iter().map(settlement_at))).collect();
+            let chunk = indexes.iter().map(settlement_at);
+            let settlements = chunk.map(|(receipt, settle)| wire_settlement(receipt, settle)).collect();
             calls.push(async move { (indexes, queue.settle_in(key, settlements).await) });
         }
     }
@@ -184,5 +202,31 @@ impl Queue {
         });
         let missing = || ClientError::Protocol("a broker's response lacks the results of settlements".to_owned());
         Some(results.collect::<Vec<_>>()).filter(|results| results.len() == count).ok_or_else(missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::{PartitionId, TopicId, limits};
+
+    use super::*;
+
+    fn fitting(settle: &Settle, partitions: u32) -> usize {
+        let topic = TopicId::from_bytes([1; 16]);
+        let receipt =
+            |at: u32| Receipt { topic, partition: PartitionId::new(at % partitions), offset: at.into(), lease_id: 1 };
+        let receipts: Vec<Receipt> = (0..10_000).map(receipt).collect();
+        count_fitting(receipts.iter().map(|receipt| (receipt, settle)))
+    }
+
+    #[test]
+    fn a_call_takes_the_acknowledgements_of_a_whole_lease_and_stays_within_the_limits() {
+        assert_eq!(fitting(&Settle::Ack, 1), ACKS_MAX);
+
+        let elements = 2 * fitting(&Settle::Ack, 10_000) + limits::GROUP_PARTITIONS_MAX;
+        assert!(elements <= limits::REQUEST_ELEMENTS_MAX, "{elements} elements");
+
+        let reason_bytes = fitting(&Settle::Reject { reason: String::new() }, 1) * REASON_BYTES_MAX;
+        assert!(reason_bytes <= 2 << 20, "{reason_bytes} bytes");
     }
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Long enough to hide a call with its commit, and short enough that other workers do not miss the records.
-const HORIZON: Duration = Duration::from_millis(100);
+pub(super) const HORIZON: Duration = Duration::from_millis(100);
 /// While calls are slow, the horizon grows to three round trips, up to this limit.
 const HORIZON_MAX: Duration = Duration::from_millis(400);
-const AHEAD_MAX: usize = 1_000;
+/// The most that one call leases. The call and its commit cost as much as a thousand jobs.
+const AHEAD_MAX: usize = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Demand {
@@ -60,13 +61,15 @@ impl Demand {
         self.limit = 0;
     }
 
-    /// How many records to ask for, with `buffered` at hand. The buffer is refilled once half is used.
+    /// How many records to ask for, with `buffered` at hand. The buffer is refilled once three quarters are used, or
+    /// once half is used if the last quarter might not outlast the call.
     pub(super) fn wanted(&self, buffered: usize, now: Instant) -> usize {
         let ahead = self.ahead(now);
+        let reserve = if self.round_trip * 8 <= HORIZON { ahead / 4 } else { ahead / 2 };
 
         if self.is_waiting && buffered == 0 {
             ahead.max(1)
-        } else if buffered <= ahead / 2 {
+        } else if buffered <= reserve {
             ahead - buffered
         } else {
             0
@@ -107,7 +110,7 @@ mod tests {
                 *buffered += wanted;
             }
         };
-        for _ in 0..5_000 {
+        for _ in 0..5 * AHEAD_MAX {
             demand.asked(now);
             demand.is_waiting = buffered == 0;
             refill(&mut demand, &mut buffered, now);

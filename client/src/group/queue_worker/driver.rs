@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::{
     QueueWorker,
+    demand::HORIZON,
     state::{Pending, Renewal, State},
 };
 use crate::{
@@ -33,7 +34,7 @@ use crate::{
     queue::{
         LeasedRecord, Settle, Settled,
         exchange::{self, HEDGE_DELAY, PartitionKey, RESPONSE_TIMEOUT},
-        settle::{FIRST_TIMEOUT, SETTLEMENTS_MAX, of_partition, wire_settlement},
+        settle::{FIRST_TIMEOUT, count_fitting, of_partition, wire_settlement},
     },
     resilience::RETRY_BACKOFF,
 };
@@ -41,8 +42,8 @@ use crate::{
 /// How long a settlement waits for a call that leases, before the settlement gets a call of its own.
 const LINGER: Duration = Duration::from_millis(2);
 /// How long acknowledgements wait instead after a response with at least `BACKLOG_RECORDS_MIN` records. Such a worker
-/// leases again within about this time, and a commit of their own would cost the brokers as much as hundreds of jobs.
-const BACKLOG_LINGER: Duration = Duration::from_millis(50);
+/// leases again within this time, and a commit of their own would cost the brokers as much as hundreds of jobs.
+const BACKLOG_LINGER: Duration = HORIZON;
 const BACKLOG_RECORDS_MIN: usize = 100;
 /// How long the worker stays with a leader that has records, and how long it skips a leader that had none.
 const TURN: Duration = Duration::from_millis(200);
@@ -210,6 +211,7 @@ impl Driver {
         // A commit or a pause does not wait for a later call to carry the remaining settlements.
         let may_linger = !is_commit_requested && !admits_nothing;
         state.unsent = self.send_due_settlements(unsent, may_linger, now);
+        state.may_all_wait = self.can_wait_long(&state.unsent);
 
         state.calls = self.leaders.values().filter(|leader| leader.call.is_some()).count();
         // `release_buffered` above may have cleared `is_waiting` although the application still waits. With an empty
@@ -250,11 +252,9 @@ impl Driver {
         let mut waiting = Vec::new();
         for (node, pending) in by_leader {
             let Some(oldest) = pending.first() else { continue };
-            let can_wait_long = self.has_backlog && !pending.iter().any(|it| it.is_urgent);
-            let send_at = oldest.since + if can_wait_long { BACKLOG_LINGER } else { LINGER };
+            let send_at = oldest.since + if self.can_wait_long(&pending) { BACKLOG_LINGER } else { LINGER };
             if self.settling.contains(&node) || (may_linger && now < send_at) {
-                // Only the first settlement wakes the driver, so look again soon: a later one may be urgent.
-                self.wake_by([send_at.min(now + LINGER)], now);
+                self.wake_by([send_at], now);
                 waiting.extend(pending);
             } else {
                 self.settling.insert(node);
@@ -262,6 +262,10 @@ impl Driver {
             }
         }
         waiting
+    }
+
+    fn can_wait_long(&self, settlements: &[Pending]) -> bool {
+        self.has_backlog && !settlements.iter().any(|it| it.is_urgent)
     }
 
     /// Groups settlements by their partition's leader. The key is `None` where no leader is known.
@@ -442,7 +446,8 @@ impl Driver {
         self.wake_by(self.leaders.values().map(|leader| leader.retry_at).collect::<Vec<_>>(), now);
         let Some(node) = self.take_turn(rank, now) else { return false };
         let pending = unsent.entry(Some(node)).or_default();
-        let carried = pending.drain(..pending.len().min(SETTLEMENTS_MAX)).collect();
+        let rest = pending.split_off(count_fitting(pending.iter().map(|it| (&it.receipt, &it.settle))));
+        let carried = std::mem::replace(pending, rest);
         self.call((rank, node), wanted, Duration::ZERO, carried, now);
         true
     }

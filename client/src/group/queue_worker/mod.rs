@@ -222,10 +222,10 @@ impl QueueWorker {
     /// effect since the last call that returned. Cancel safe.
     pub(super) async fn commit(&self) -> Result<(), GroupError> {
         let started = self.now();
-        let (number, reported) = self.with_state(|state| (state.last_number, state.reported));
+        let (count, reported) = self.with_state(|state| (state.settlement_count(), state.reported));
         self.member.urgent.store(true, Ordering::Release);
         self.wake_driver.notify_one();
-        self.member.wait_until(|| self.state.lock().is_confirmed(number)).await?;
+        self.member.wait_until(|| self.state.lock().is_confirmed(count)).await?;
 
         let mut state = self.state.lock();
         state.reported = state.failures;
@@ -323,14 +323,16 @@ impl Lease {
         }
 
         let settle = Settle::from(settlement);
-        let (may_apply, is_skipped, is_first, holds_nothing) = worker.with_state(|state| {
-            let is_first = state.unsent.is_empty();
-            let is_skipped = state.is_skipped(self.id);
-            let may_apply = state.settle(self.id, settle, now);
-            (may_apply, is_skipped, is_first, state.holds_nothing())
-        });
+        let mut state = worker.state.lock();
+        let is_first = state.unsent.is_empty();
+        let could_all_wait = state.may_all_wait;
+        let is_skipped = state.is_skipped(self.id);
+        let may_apply = state.settle(self.id, settle, now);
+        let is_first_urgent = could_all_wait && !state.may_all_wait;
+        let holds_nothing = state.holds_nothing();
+        drop(state);
 
-        if is_first || holds_nothing {
+        if is_first || is_first_urgent || holds_nothing {
             worker.wake_driver.notify_one();
         }
         // The end of a probe, or of the last delivery before a solo one, lets the application go on.

@@ -70,7 +70,8 @@ struct Held {
 /// A settlement that is not confirmed.
 #[derive(Clone, Debug)]
 pub(super) struct Pending {
-    pub(super) number: u64,
+    /// How many settlements came before it.
+    number: u64,
     pub(super) receipt: Receipt,
     pub(super) settle: Settle,
     pub(super) since: Instant,
@@ -109,9 +110,14 @@ pub(super) struct State {
     solo_at: Option<Instant>,
     /// The settlements that have not been sent yet.
     pub(super) unsent: Vec<Pending>,
-    unconfirmed: BTreeSet<u64>,
-    /// Counts deliveries and settlements.
-    pub(super) last_number: u64,
+    /// All of those may wait for long, so the driver must be woken for an urgent one.
+    pub(super) may_all_wait: bool,
+    /// How many settlements are confirmed, with all before them.
+    confirmed: u64,
+    /// Whether each later settlement is confirmed.
+    confirmations: VecDeque<bool>,
+    /// The id of the record that the application took last.
+    last_id: u64,
     /// The acknowledgements that did not take effect, how many of them a commit has reported, and the last cause.
     pub(super) failures: u64,
     pub(super) reported: u64,
@@ -271,7 +277,7 @@ impl State {
             }
         }
 
-        self.last_number += 1;
+        self.last_id += 1;
         let receipt = leased.receipt.clone();
         let is_solo = leased.is_isolated;
         let until = lease_start + leased.lease;
@@ -288,8 +294,8 @@ impl State {
             is_lost: false,
             is_skipped: false,
         };
-        self.held.insert(self.last_number, held);
-        Some((self.last_number, leased))
+        self.held.insert(self.last_id, held);
+        Some((self.last_id, leased))
     }
 
     /// Applies the priorities to the buffer. Returns false if the application must wait for a leader.
@@ -386,9 +392,13 @@ impl State {
     }
 
     fn enqueue(&mut self, receipt: Receipt, settle: Settle, is_urgent: bool, now: Instant) {
-        self.last_number += 1;
-        self.unconfirmed.insert(self.last_number);
-        self.unsent.push(Pending { number: self.last_number, receipt, settle, since: now, is_urgent });
+        self.unsent.push(Pending { number: self.settlement_count(), receipt, settle, since: now, is_urgent });
+        self.confirmations.push_back(false);
+        self.may_all_wait &= !is_urgent;
+    }
+
+    pub(super) fn settlement_count(&self) -> u64 {
+        self.confirmed + self.confirmations.len() as u64
     }
 
     /// Queues the settlement of a held record, and returns whether the settlement may take effect. After the lease has
@@ -483,15 +493,23 @@ impl State {
 
     /// Records the result of a settlement, or why it has none.
     pub(super) fn confirm(&mut self, pending: &Pending, failure: Option<String>) {
-        self.unconfirmed.remove(&pending.number);
+        let index = pending.number.checked_sub(self.confirmed);
+        if let Some(is_confirmed) = index.and_then(|index| self.confirmations.get_mut(index as usize)) {
+            *is_confirmed = true;
+        }
+        while self.confirmations.pop_front_if(|is_confirmed| *is_confirmed).is_some() {
+            self.confirmed += 1;
+        }
+
         if let Some(failure) = failure.filter(|_| matches!(pending.settle, Settle::Ack | Settle::Reject { .. })) {
             self.failures += 1;
             self.last_failure = failure;
         }
     }
 
-    pub(super) fn is_confirmed(&self, number: u64) -> bool {
-        self.unconfirmed.first().is_none_or(|first| *first > number)
+    /// Whether the first `count` settlements are confirmed.
+    pub(super) fn is_confirmed(&self, count: u64) -> bool {
+        self.confirmed >= count
     }
 
     pub(super) fn holds_nothing(&self) -> bool {
@@ -646,6 +664,22 @@ mod tests {
             let (id, _) = state.take(now).unwrap();
             state.settle(id, settle, now + after);
             assert_eq!(state.unsent[0].is_urgent, is_urgent, "{:?} after {after:?}", state.unsent[0].settle);
+        }
+    }
+
+    #[test]
+    fn settlements_are_confirmed_only_with_all_before_them() {
+        let mut state = State::default();
+        let now = Instant::now();
+        state.arrive((0..3).map(|offset| leased(offset, false)).collect(), 0, now);
+        state.release_buffered(|_| true, now);
+        let sent = std::mem::take(&mut state.unsent);
+        assert_eq!(state.settlement_count(), 3);
+
+        for (index, confirmed) in [(1, 0), (0, 2), (0, 2), (2, 3)] {
+            state.confirm(&sent[index], None);
+            assert!(state.is_confirmed(confirmed));
+            assert!(!state.is_confirmed(confirmed + 1));
         }
     }
 

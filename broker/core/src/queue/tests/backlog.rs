@@ -84,6 +84,19 @@ fn jobs_that_wait_for_their_first_lease_add_no_work_to_a_commit() {
 }
 
 #[test]
+fn the_leader_reads_ahead_twice_as_far_as_the_last_lease_went() {
+    let mut queue = Fixture::plain(20_000);
+    let mut sizes = Vec::new();
+    for records_max in [500, 5_000, 5_000, 10, 5_000, 5_000] {
+        let leased = queue.lease(1, records_max);
+        queue.partition.backlog.read_ahead_for(leased.len());
+        queue.settle_all(1, &leased, &Action::Ack);
+        sizes.push(leased.len());
+    }
+    assert_eq!(sizes, [500, 1_000, 2_000, 10, 3_990, 5_000]);
+}
+
+#[test]
 fn a_state_from_below_level_10_keeps_its_leases_backoffs_and_finished_records() {
     let mut queue = Fixture::plain(801);
     queue.rules.backoff = BackoffPolicy { base: 10 * MINUTE, cap: 10 * MINUTE };

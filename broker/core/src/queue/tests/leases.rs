@@ -43,6 +43,39 @@ fn the_next_leader_honours_leases_and_rejections_and_leases_the_rest_at_once() {
 }
 
 #[test]
+fn an_extension_leaves_the_other_records_of_its_lease_alone() {
+    let mut queue = Fixture::plain(3);
+    assert_eq!(queue.lease(1, 3), [0, 1, 2]);
+    queue.settle(1, 1, &Action::Extend { by: Some(3 * LEASE) });
+    queue.advance(2 * LEASE);
+    assert_eq!(queue.lease(2, 3), [0, 2]);
+}
+
+#[test]
+fn a_range_is_settled_only_if_all_of_it_is_held_but_a_gap_takes_what_is() {
+    let mut queue = Fixture::plain(3).with_kafka_workers();
+    assert_eq!(queue.lease(1, 3), [0, 1, 2]);
+    queue.settle(1, 1, &Action::Ack);
+
+    for (action, want, leases) in [(Action::Ack, Settled::NotHeld, 2), (Action::Gap, Settled::Applied, 0)] {
+        let all = Settlement { offsets: Offset::ZERO..Offset::new(u64::MAX), lease_id: None, action };
+        assert_eq!(queue.partition.settle(&[all], (1, WorkerKind::Kafka), &mut queue.workers, &queue.clock), [want]);
+        assert_eq!(queue.partition.lease_count(), leases);
+    }
+}
+
+#[test]
+fn only_many_failures_shorten_their_reasons() {
+    let mut queue = Fixture::plain(3_000);
+    let leased: Vec<u64> = (0..6).flat_map(|_| queue.lease(1, 500)).collect();
+    let reason = "x".repeat(100).into();
+    queue.settle_all(1, &leased, &Action::Release { after: LEASE, reason: Some(reason) });
+
+    assert_eq!(queue.inspect(0).last_reason.len(), 100);
+    assert_eq!(queue.inspect(2_999).last_reason.len(), 64);
+}
+
+#[test]
 fn kafka_leases_outlast_their_session_only_under_key_order() {
     for by_key in [false, true] {
         for is_election in [false, true] {

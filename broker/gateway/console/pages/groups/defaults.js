@@ -13,7 +13,7 @@ export const DEFAULTS = new Map([
   ["share.delivery.count.limit", "5"],
   ["share.heartbeat.interval.ms", "5000"],
   ["share.isolation.level", "read_committed"],
-  ["share.partition.max.record.locks", "2000"],
+  ["share.partition.max.record.locks", "10000"],
   ["share.record.lock.duration.ms", "30000"],
   ["share.renew.acknowledge.enable", "true"],
   ["share.session.timeout.ms", "45000"],
@@ -35,7 +35,7 @@ export function defaultOf(name, settings) {
     case "share.auto.offset.reset":
       return { value: "earliest", note: `or the first worker's choice; ${value} for Kafka` };
     case "share.partition.max.record.locks":
-      return { value: settings["busbar.key.order"] === "true" ? "10000" : value, note: "only leases count" };
+      return { value, note: "only leases count" };
     case "busbar.outage.grace.ms": {
       const limit = settings["share.delivery.count.limit"] ?? settings["share.partition.max.record.locks"];
       return limit ? { value: "0", note: `${value} with a breaker` } : { value };
