@@ -88,7 +88,7 @@ pub fn get_unsigned_lenient<const BYTES_MAX: usize>(bytes: &[u8]) -> Result<(u64
 }
 
 /// Reads a signed 32-bit number at the start of `bytes`. Returns the value and its encoded length.
-#[inline]
+#[inline(always)]
 pub(crate) fn get_i32(bytes: &[u8]) -> Result<(i32, usize), VarintError> {
     let (raw, taken) = read::<I32_BYTES_MAX, true>(bytes)?;
     let raw = u32::try_from(raw).map_err(|_| VarintError::Overflow)?;
@@ -111,9 +111,19 @@ fn write(mut value: u64, mut put_byte: impl FnMut(u8)) {
     put_byte(value as u8);
 }
 
-#[inline]
+/// Each record has six numbers, and nearly all have one or two bytes. A call for each would cost more than reading it.
+#[inline(always)]
 fn read<const BYTES_MAX: usize, const CANONICAL: bool>(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
-    const { assert!(BYTES_MAX <= I64_BYTES_MAX) };
+    const { assert!(2 <= BYTES_MAX && BYTES_MAX <= I64_BYTES_MAX) };
+    match *bytes {
+        [only @ ..0x80, ..] => Ok((only.into(), 1)),
+        [low, high @ 1..0x80, ..] => Ok((u64::from(low & 0x7f) | u64::from(high) << 7, 2)),
+        _ => read_long::<BYTES_MAX, CANONICAL>(bytes),
+    }
+}
+
+#[inline(never)]
+fn read_long<const BYTES_MAX: usize, const CANONICAL: bool>(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     let mut raw = 0u64;
     for (at, &byte) in bytes.iter().take(BYTES_MAX).enumerate() {
         let shift = 7 * at as u32;

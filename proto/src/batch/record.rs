@@ -221,7 +221,7 @@ impl Records {
     }
 
     /// The timestamp delta and the offset delta of the record at `self.at`, and the rest of that record.
-    #[inline]
+    #[inline(always)]
     fn read_deltas(&self) -> Result<(i64, u32, Cursor<'_>), RecordFault> {
         let mut body = Cursor { bytes: &self.section, at: self.at };
         let length = body.non_null_length("record length")?;
@@ -345,7 +345,7 @@ impl Cursor<'_> {
         byte.ok_or(RecordFault::Varint { field, fault: VarintError::Truncated })
     }
 
-    #[inline]
+    #[inline(always)]
     fn varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
         let read = varint::get_i32(&self.bytes[self.at..]);
         let (value, taken) = read.map_err(|fault| RecordFault::Varint { field, fault })?;
@@ -353,7 +353,7 @@ impl Cursor<'_> {
         Ok(value)
     }
 
-    #[inline]
+    #[inline(always)]
     fn varlong(&mut self, field: &'static str) -> Result<i64, RecordFault> {
         let read = varint::get_i64(&self.bytes[self.at..]);
         let (value, taken) = read.map_err(|fault| RecordFault::Varint { field, fault })?;
@@ -362,7 +362,7 @@ impl Cursor<'_> {
     }
 
     /// Reads a length that fits the remaining bytes; `None` for -1 if `min` allows it.
-    #[inline]
+    #[inline(always)]
     fn length(&mut self, field: &'static str, min: i64) -> Result<Option<usize>, RecordFault> {
         let found = i64::from(self.varint(field)?);
         let max = self.left();
@@ -373,13 +373,13 @@ impl Cursor<'_> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn non_null_length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
         // With a minimum of 0, a null is an error, so there always is a length.
         Ok(self.length(field, 0)?.unwrap_or(0))
     }
 
-    #[inline]
+    #[inline(always)]
     fn nullable(&mut self, field: &'static str) -> Result<Option<Range<usize>>, RecordFault> {
         let length = self.length(field, -1)?;
         Ok(length.map(|length| self.skip(length)))
