@@ -162,24 +162,31 @@ impl Source {
 
     /// The offset of `point` in each partition of `bounds`. Only a stated offset can be below the log start.
     async fn resolve(&self, gateway: &Gateway, point: Point, bounds: &Bounds) -> Result<Offsets, Problem> {
+        let each = |offset: &dyn Fn(&Range<u64>) -> u64| -> Offsets {
+            bounds.stored.iter().map(|(&partition, stored)| (partition, offset(stored))).collect()
+        };
+        Ok(match point {
+            Point::Earliest => each(&|stored| stored.start),
+            Point::End => each(&|stored| stored.end.max(stored.start)),
+            Point::Offset(offset) => each(&|_| offset),
+            Point::BeforeEnd(count) => each(&|stored| stored.end.saturating_sub(count).max(stored.start)),
+            // Boxed, because it would enlarge the future of every read.
+            Point::Time(time_ms) => Box::pin(self.resolve_time(gateway, time_ms, bounds)).await?,
+        })
+    }
+
+    async fn resolve_time(&self, gateway: &Gateway, time_ms: i64, bounds: &Bounds) -> Result<Offsets, Problem> {
         let offset = |(partition, stored): (u32, Range<u64>)| async move {
-            let offset = match point {
-                Point::Earliest => stored.start,
-                Point::End => stored.end,
-                Point::Offset(offset) => return Ok((partition, offset)),
-                Point::BeforeEnd(count) => stored.end.saturating_sub(count),
-                Point::Time(_) if stored.is_empty() => stored.end,
-                Point::Time(time_ms) => {
-                    let batch = self.topic.client.admin().offset_at(bounds.topic_id, partition, time_ms).await?;
-                    // A consumer buffers batches in this node's memory, so `reads` limits how many run at once.
-                    let _turn = gateway.reads.acquire().await;
-                    let found = timeout(LEADER_TIMEOUT, self.first_since(partition, batch..stored.end, time_ms)).await;
-                    found.map_err(|_| {
-                        Problem::new(Reason::NoLeader, format_args!("partition {partition} can't be read"))
-                    })??
-                }
-            };
-            Ok((partition, offset.max(stored.start)))
+            if stored.is_empty() {
+                return Ok((partition, stored.start));
+            }
+
+            let batch = self.topic.client.admin().offset_at(bounds.topic_id, partition, time_ms).await?;
+            // A consumer buffers batches in this node's memory, so `reads` limits how many run at once.
+            let _turn = gateway.reads.acquire().await;
+            let found = timeout(LEADER_TIMEOUT, self.first_since(partition, batch..stored.end, time_ms)).await;
+            let late = |_| Problem::new(Reason::NoLeader, format_args!("partition {partition} can't be read"));
+            Ok((partition, found.map_err(late)??.max(stored.start)))
         };
         stream::iter(bounds.stored.clone()).map(offset).buffered(PASS_PARTITIONS).try_collect().await
     }

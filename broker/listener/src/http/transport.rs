@@ -7,7 +7,7 @@ use axum::{
     http::{Request, StatusCode},
     response::IntoResponse as _,
 };
-use busbar_env::net::close_after_response;
+use busbar_env::{net::close_after_response, util::when_woken::WhenWoken};
 use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -74,14 +74,15 @@ pub(super) async fn serve(connection: Connection, idle_timeout: Duration, router
             std::future::pending::<()>().await;
         }
     };
+    // Each request wakes the task several times, and each poll of the eviction takes a lock.
     tokio::select! {
-        () = no_first_request => return tracing::debug!("an HTTP connection sent no request"),
+        () = WhenWoken::new(no_first_request) => return tracing::debug!("an HTTP connection sent no request"),
         ended = &mut served => match ended {
             // A request that can't be parsed has got a response, too.
             Err(error) if !error.is_parse() => return tracing::debug!(%error, "an HTTP connection failed"),
             _ => {}
         },
-        () = tracked.evicted() => {
+        () = WhenWoken::new(tracked.evicted()) => {
             if !tracked.is_idle() {
                 served.as_mut().graceful_shutdown();
                 drop(tokio::time::timeout(CLOSE_TIMEOUT, served).await);
