@@ -51,6 +51,8 @@ pub(super) struct Bounds {
     pub(super) stored: BTreeMap<u32, Range<u64>>,
     /// A read that follows the topic may start up to here, and waits.
     high_watermarks: Offsets,
+    /// The topic's partitions, chosen or not.
+    partition_count: u32,
 }
 
 pub(super) struct Plan {
@@ -157,7 +159,8 @@ impl Source {
         let topic_id = topic_id.ok_or_else(|| Problem::new(Reason::Internal, "the topic has no valid id"))?;
         let stored = states.iter().filter_map(|it| Some((it.partition, it.log_start..*stable.get(&it.partition)?)));
         let high_watermarks = states.iter().map(|state| (state.partition, state.high_watermark)).collect();
-        Ok(Bounds { topic_id, stored: stored.collect(), high_watermarks })
+        let partition_count = described.partitions.len() as u32;
+        Ok(Bounds { topic_id, stored: stored.collect(), high_watermarks, partition_count })
     }
 
     /// The offset of `point` in each partition of `bounds`. Only a stated offset can be below the log start.
@@ -218,6 +221,11 @@ impl Plan {
         if let Some(id) = last_event_id {
             // A partition that the event id does not name starts at its oldest record.
             let resumed = resume(&source.topic.client, id, bounds.topic_id).await?;
+            // The description may be from before a growth. The next id would then lack the position, and repeat records.
+            if let Some((unknown, _)) = resumed.range(bounds.partition_count..).find(|(_, offset)| **offset > 0) {
+                let detail = format!("the cursor or Last-Event-ID has a partition {unknown}, which the topic lacks");
+                return Err(Problem::new(Reason::UnknownPartition, detail));
+            }
             for (&partition, stored) in &bounds.stored {
                 if let Some(&offset) = resumed.get(&partition) {
                     positions.insert(partition, offset);

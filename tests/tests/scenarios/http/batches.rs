@@ -129,7 +129,16 @@ async fn a_page_sees_what_has_changed_since_the_previous_one() -> anyhow::Result
     client.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     node.post(RECORDS, &[JSON_LINES], numbered(20..40)).await?.json()?;
     page(&format!("limit=1&cursor={cursor}")).await?.problem(409, "OFFSET_OUT_OF_RANGE")?;
-    assert_eq!(values(&page("limit=1&from=7").await?.json()?), [27]);
+    let last = page("limit=1&from=7").await?.json()?;
+    assert_eq!(values(&last), [27]);
+
+    // This is the cursor that another node gives after it has read a record of a new partition.
+    client.admin().grow_topic("t", 2).await?;
+    node.post(RECORDS, &["Busbar-Partition: 1"], "50").await?.json()?;
+    let cursor = format!("{},1", last["cursor"].as_str().context("no cursor")?);
+    let next = page(&format!("limit=1&cursor={cursor}")).await?.json()?;
+    assert_eq!(values(&next), [28]);
+    assert!(next["cursor"].as_str().is_some_and(|cursor| cursor.ends_with(",9,1")), "{next}");
     cluster.finish().await
 }
 
