@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, pin::pin};
 
-use busbar_client::{Client, ClientError, MultiConsumer, OnLoss};
+use busbar_client::{Client, ClientError, MultiConsumer, OnLoss, StartAt};
 use futures::FutureExt as _;
 use tokio::time::MissedTickBehavior;
 
@@ -45,8 +45,13 @@ pub(super) async fn topics(client: &Client, args: &Args) -> anyhow::Result<Vec<S
 pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow::Result<()> {
     let args = printer.args;
     let matched = topics(client, args).await?;
-    // Each takes several round trips, and neither needs the other's result.
-    let (limits, opened) = tokio::join!(Limit::of_topics(client, args, &matched), open(client, args));
+    let finding_limits = Limit::of_topics(client, args, &matched);
+    let opening = open(client, args);
+    // Each takes several round trips. But a start at `latest` must come after the end, or records would lie between them.
+    let (limits, opened) = match args.from {
+        Some(StartAt::Latest) => (finding_limits.await, opening.await),
+        _ => tokio::join!(finding_limits, opening),
+    };
     let limits = limits?;
     let by_topic: BTreeMap<&str, &Limit<'_>> = limits.iter().map(|limit| (limit.topic, limit)).collect();
 
