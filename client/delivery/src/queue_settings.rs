@@ -26,10 +26,9 @@ pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
 pub const TOPIC_PLACEHOLDER: &str = "{topic}";
 pub const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
 
-const WINDOW_MAX: u64 = 10_000;
-/// The records of a partition that are leased at once, without a window and key order. A fast worker leases half of them
+/// The records of a partition that are leased at once, unless [`WINDOW`] sets fewer. A fast worker leases half of them
 /// ahead, and must leave some to the others.
-const LEASES_MAX: u64 = 10_000;
+pub const LEASES_MAX: u64 = 10_000;
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
 /// The backoff of native workers, as in a consumer group. Kafka's clients expect none.
 pub const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
@@ -76,7 +75,7 @@ pub const KEYS: &[Key] = &[
     key(BACKOFF_MAX, number(1, TIME_MS_MAX), "60000", "The longest delay before a redelivery."),
     key(
         WINDOW,
-        number(1, WINDOW_MAX),
+        number(1, LEASES_MAX),
         "10000",
         "The records of a partition that are leased. If set, those in a backoff count.",
     ),
@@ -251,11 +250,6 @@ impl<'a> Values<'a> {
             has_breaker: false,
         }
     }
-}
-
-/// The records of a partition that are leased at once, unless [`WINDOW`] is set.
-pub fn default_leases_max(by_key: bool) -> u64 {
-    if by_key { WINDOW_MAX } else { LEASES_MAX }
 }
 
 /// The dead-letter topic that a value of [`DEAD_LETTER_TOPIC`] gives the records of `topic`.

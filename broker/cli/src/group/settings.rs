@@ -275,9 +275,7 @@ fn default_text(setting: &str, flag: Option<&Flag>) -> String {
         names::OUTAGE_GRACE => format!("{value}; off with max-deliveries or window, unless there is a breaker"),
         names::BACKOFF => format!("{}; none for Kafka clients", duration_text(names::DEFAULT_BACKOFF)),
         names::START => format!("the worker's; {value} for Kafka clients"),
-        names::WINDOW => {
-            format!("{value} leases, {} with key order; waiting records take no place", names::default_leases_max(true))
-        }
+        names::WINDOW => format!("{value} leases; waiting records take no place"),
         _ => value,
     };
     format!("default ({text})")

@@ -207,7 +207,7 @@ pub(crate) struct PartitionSettings {
 
 impl PartitionSettings {
     pub(super) fn leases_max(&self) -> usize {
-        self.window.unwrap_or(default_leases_max(self.by_key) as usize)
+        self.window.unwrap_or(LEASES_MAX as usize)
     }
 }
 

@@ -84,7 +84,7 @@ impl QueueSettings {
             backoff: BackoffPolicy { base, cap },
             outage: values.outage_choices().rule(),
             deliveries_max: values.number(names::DELIVERIES) as u32,
-            leases_max: values.window().unwrap_or(names::default_leases_max(by_key)),
+            leases_max: values.window().unwrap_or(names::LEASES_MAX),
             by_key,
             keeps_expired: values.flag(names::DEAD_LETTER_EXPIRED),
         }
