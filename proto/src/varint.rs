@@ -114,7 +114,8 @@ fn write(mut value: u64, mut put_byte: impl FnMut(u8)) {
 /// Each record has six numbers, and nearly all have one or two bytes. A call for each would cost more than reading it.
 #[inline(always)]
 fn read<const BYTES_MAX: usize, const CANONICAL: bool>(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
-    const { assert!(2 <= BYTES_MAX && BYTES_MAX <= I64_BYTES_MAX) };
+    const { assert!(BYTES_MAX >= 2) };
+    const { assert!(BYTES_MAX <= I64_BYTES_MAX) };
     match *bytes {
         [only @ ..0x80, ..] => Ok((only.into(), 1)),
         [low, high @ 1..0x80, ..] => Ok((u64::from(low & 0x7f) | u64::from(high) << 7, 2)),

@@ -284,7 +284,7 @@ impl GroupBuilder {
     /// # }
     /// ```
     ///
-    /// A worker leases at most 1,000 records ahead. Records that the application has not taken are released after
+    /// A worker leases at most 5,000 records ahead. Records that the application has not taken are released after
     /// 500 ms, or at once when the worker is paused.
     ///
     /// ```no_run

@@ -46,8 +46,6 @@ use crate::{
 const NO_CONTENT_IDS_FOR: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Batches of one list that are in flight together.
-const IN_FLIGHT_MAX: usize = 16;
 
 /// Where a record of [`Producer::publish_once`](super::Producer::publish_once) is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -303,15 +301,14 @@ impl Pass<'_> {
         let core = self.core;
         let growths = self.earlier_counts.len();
         let mut failure = None;
-        for together in batches.chunks(IN_FLIGHT_MAX) {
-            let sent = together.iter().map(|batch| retry(core, &batch.request, batch.deadline, growths));
-            for (batch, response) in together.iter().zip(join_all(sent).await) {
-                match response {
-                    Ok(acknowledged) => self.note(batch, acknowledged),
-                    Err(refusal) => {
-                        batch.indexes.iter().for_each(|&index| self.stored[index] = Some(Err(refusal.clone())));
-                        failure = Some(refusal);
-                    }
+        // All at once, so that a partition without a leader keeps no other batch from being sent before the deadline.
+        let sent = batches.iter().map(|batch| retry(core, &batch.request, batch.deadline, growths));
+        for (batch, response) in batches.iter().zip(join_all(sent).await) {
+            match response {
+                Ok(acknowledged) => self.note(batch, acknowledged),
+                Err(refusal) => {
+                    batch.indexes.iter().for_each(|&index| self.stored[index] = Some(Err(refusal.clone())));
+                    failure = Some(refusal);
                 }
             }
         }

@@ -156,7 +156,7 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Descriptor, Lz4Error> {
 fn decompress_block(block: &[u8], descriptor: &Descriptor, limit: usize, out: &mut Vec<u8>) -> Result<(), Lz4Error> {
     let start = out.len();
     // The extra byte distinguishes reaching the limit from exceeding it.
-    let allowed_by_limit = limit - start + 1;
+    let allowed_by_limit = (limit - start).saturating_add(1);
     let allowed_by_format = descriptor.block_bytes_max.min(block.len().saturating_mul(RATIO_MAX));
     let capacity_max = allowed_by_format.min(allowed_by_limit);
 

@@ -73,6 +73,20 @@ async fn a_subscription_outlives_a_half_close_until_its_credit_is_spent() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_half_closed_subscription_ends_at_its_limit() -> anyhow::Result<()> {
+    let (cluster, address, topic_id) = single_node().await?;
+    let open = Open { topic_id, credit: 1 << 20, limit: 1, ..Open::default() };
+    let open = SubscribeRequest { subscription: 1, action: Some(Action::Open(open)) };
+    let mut request = Request::new(tokio_stream::once(open));
+    request.metadata_mut().insert(busbar_proto::headers::THINNED_BATCHES, "true".parse()?);
+    let mut events = wire::connect(&address).await?.subscribe(request).await?.into_inner();
+
+    next(&mut events, |event| matches!(event, Event::Batches(_))).await??.context("it ended before the record")?;
+    assert!(next(&mut events, |event| matches!(event, Event::Ended(_))).await??.is_none());
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_base_offset_of_a_published_batch_is_ignored() -> anyhow::Result<()> {
     let (cluster, address, topic_id) = single_node().await?;
     let mut batch = wire::batch(&["second"]).to_vec();

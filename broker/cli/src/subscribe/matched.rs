@@ -47,9 +47,10 @@ pub(super) async fn print(client: &Client, printer: &mut Printer<'_>) -> anyhow:
     let matched = topics(client, args).await?;
     let finding_limits = Limit::of_topics(client, args, &matched);
     let opening = open(client, args);
-    // Each takes several round trips. But a start at `latest` must come after the end, or records would lie between them.
+    // Each takes several round trips. But a start that is looked up comes after the ends: records could otherwise lie
+    // between the two, and only the search for the ends waits out an outage.
     let (limits, opened) = match args.from {
-        Some(StartAt::Latest) => (finding_limits.await, opening.await),
+        Some(StartAt::Latest | StartAt::Time(_)) => (finding_limits.await, opening.await),
         _ => tokio::join!(finding_limits, opening),
     };
     let limits = limits?;

@@ -80,7 +80,7 @@ mod tests {
         }
         let mut batch = builder.build(ProducerState::NONE).to_vec();
         batch::stamp(&mut batch, base, 1);
-        let open = OpenBatch::new(batch.into(), usize::MAX).unwrap();
+        let open = OpenBatch::new(batch.into(), THINNED_BYTES_MAX).unwrap();
         open.thinned(|record| kept[record.offset.distance_from(base) as usize]).unwrap()
     }
 

@@ -68,6 +68,8 @@ pub(crate) struct Backlog {
     removed: Removed,
     /// The jobs that the node's memory allows.
     jobs_max: usize,
+    /// The part of `jobs_max` that is not borrowed from other partitions.
+    share: usize,
     /// The last record whose dead letter was tried.
     last_letter: Option<Offset>,
     /// Compaction has removed this job's record, and probably those of the next jobs.
@@ -101,6 +103,7 @@ impl Backlog {
             saver: Saver::new(committed.state.len()),
             removed,
             jobs_max: usize::MAX,
+            share: usize::MAX,
             last_letter: None,
             recheck_from: None,
             awaited: Vec::new(),
@@ -112,8 +115,9 @@ impl Backlog {
         self.settings = PartitionSettings { by_key: self.settings.by_key, ..settings };
     }
 
-    pub(crate) fn set_jobs_max(&mut self, jobs_max: usize) {
+    pub(crate) fn set_jobs_max(&mut self, jobs_max: usize, share: usize) {
         self.jobs_max = jobs_max;
+        self.share = share;
     }
 
     pub(crate) fn job_count(&self) -> usize {
@@ -171,7 +175,7 @@ impl Backlog {
 
     /// Notes how many records a request has leased, so that the next one can get more.
     pub(super) fn read_ahead_for(&mut self, leased: usize) {
-        self.intake.read_ahead_for(leased);
+        self.intake.read_ahead_for(leased, self.share);
     }
 
     /// How many records the next read should take.

@@ -100,9 +100,10 @@ impl Intake {
         self.ranges.as_slice()
     }
 
-    /// A lease has only records that are read, and each lease costs a commit. So large leases get room to grow.
-    pub(super) fn read_ahead_for(&mut self, leased: usize) {
-        self.read_ahead = (2 * leased).clamp(READ_AHEAD_MIN, READ_AHEAD_MAX);
+    /// A lease has only records that are read, and each lease costs a commit. So large leases get room to grow,
+    /// but only within the partition's `share` of the node's memory: other queues need the rest for jobs that wait.
+    pub(super) fn read_ahead_for(&mut self, leased: usize, share: usize) {
+        self.read_ahead = (2 * leased).min(share).clamp(READ_AHEAD_MIN, READ_AHEAD_MAX);
     }
 
     /// The offset within `readable` to read next, or at its end to wait at. `room` is how many jobs may be added.

@@ -64,11 +64,22 @@ pub(crate) struct Memory {
     borrowed: usize,
 }
 
+impl Pool {
+    fn share(&self) -> usize {
+        self.shared / self.partitions.max(1)
+    }
+}
+
 impl Memory {
+    /// How many jobs the partition may have without borrowing.
+    pub(crate) fn share(&self) -> usize {
+        self.pool.lock().share()
+    }
+
     /// Notes how many jobs the partition has, and returns how many it may have.
     pub(crate) fn update(&mut self, jobs: usize) -> usize {
         let mut pool = self.pool.lock();
-        let share = pool.shared / pool.partitions.max(1);
+        let share = pool.share();
         let by_others = pool.lent - self.borrowed;
         self.borrowed = jobs.saturating_sub(share);
         pool.lent = by_others + self.borrowed;

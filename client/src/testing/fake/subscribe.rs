@@ -80,6 +80,7 @@ impl Subscription {
 
         let mut next = opened.start_offset;
         let mut last_sent = None;
+        let mut sent_records = 0;
         loop {
             let step = tokio::select! {
                 step = self.shared.until(|state| self.look(state, opened, next, last_sent)) => step,
@@ -103,6 +104,10 @@ impl Subscription {
                 Next::End(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
                 Next::Send { batch, end, fault, high_watermark } => {
                     if !self.deliver(batch, fault, high_watermark).await {
+                        return;
+                    }
+                    sent_records += end - next;
+                    if self.open.limit > 0 && sent_records >= u64::from(self.open.limit) {
                         return;
                     }
                     next = end;

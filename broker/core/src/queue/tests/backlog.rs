@@ -97,6 +97,20 @@ fn the_leader_reads_ahead_twice_as_far_as_the_last_lease_went() {
 }
 
 #[test]
+fn the_leader_borrows_no_memory_to_read_further_ahead() {
+    let mut queue = Fixture::plain(20_000);
+    queue.partition.backlog.set_jobs_max(usize::MAX, 1_000);
+    let mut sizes = Vec::new();
+    for _ in 0..4 {
+        let leased = queue.lease(1, 5_000);
+        queue.partition.backlog.read_ahead_for(leased.len());
+        queue.settle_all(1, &leased, &Action::Ack);
+        sizes.push(leased.len());
+    }
+    assert_eq!(sizes, [500, 1_000, 1_000, 1_000]);
+}
+
+#[test]
 fn a_state_from_below_level_10_keeps_its_leases_backoffs_and_finished_records() {
     let mut queue = Fixture::plain(801);
     queue.rules.backoff = BackoffPolicy { base: 10 * MINUTE, cap: 10 * MINUTE };
@@ -128,7 +142,7 @@ fn a_window_that_is_set_counts_backoffs_and_not_postponed_records() {
 #[test]
 fn the_memory_of_the_node_bounds_the_jobs() {
     let mut queue = Fixture::new(vec![Some(1); 5_000], true);
-    queue.partition.backlog.set_jobs_max(1_234);
+    queue.partition.backlog.set_jobs_max(1_234, 1_234);
     queue.read();
     assert_eq!(queue.partition.backlog.job_count(), 1_234);
 }

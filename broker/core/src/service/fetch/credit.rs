@@ -38,6 +38,13 @@ impl Credit {
         self.bytes.fetch_sub(i64::try_from(bytes).unwrap_or(CREDIT_MAX), Ordering::AcqRel);
     }
 
+    /// Waits until no more credit can arrive. Cancel safe.
+    pub(super) async fn closed(&self) {
+        while !self.is_closed.load(Ordering::Acquire) {
+            self.grown.notified().await;
+        }
+    }
+
     /// Waits until there is credit. Fails if there is none and none can arrive. Cancel safe.
     pub(super) async fn available(&self) -> Result<usize, Refusal> {
         loop {

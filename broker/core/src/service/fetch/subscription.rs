@@ -134,8 +134,10 @@ impl<S: FetchSink> Subscription<'_, S> {
         let contact = self.contacts.watch(reader.replica().group().watch_leadership());
         loop {
             if reader.has_reached_limit() {
-                // The client closes the subscription. If the broker did, the client would open it again.
-                return std::future::pending().await;
+                // The client closes the subscription, or its side of the stream. If the broker ended the subscription
+                // first, the client would open it again.
+                self.credit.closed().await;
+                return Ok(());
             }
 
             let (bytes, slot) = self.ready(pacer).await?;
@@ -183,7 +185,7 @@ impl<S: FetchSink> Subscription<'_, S> {
                 if let Some(until) = resume_at {
                     tokio::time::sleep_until(until).await;
                 }
-                if delivered == Delivered::Behind {
+                if delivered == Delivered::Behind || reader.has_reached_limit() {
                     has_reported_end = false;
                     continue;
                 }

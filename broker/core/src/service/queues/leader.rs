@@ -389,7 +389,8 @@ impl Leader {
         let partition = slot.partition.as_mut()?;
         let backlog = &mut partition.backlog;
         // Report the jobs to the node's memory budget, and adopt the limit that it returns.
-        backlog.set_jobs_max(self.memory.lock().update(backlog.job_count()));
+        let jobs_max = self.memory.lock().update(backlog.job_count());
+        backlog.set_jobs_max(jobs_max, self.memory.lock().share());
 
         // If the next record is only in the bucket, a second read starts with the local records.
         let isolation = backlog.settings.isolation;
