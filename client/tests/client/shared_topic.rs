@@ -23,7 +23,7 @@ async fn small_reads_share_a_stream_fetch_little_and_close_their_subscriptions()
         assert_eq!(soon("a record", consumer.next()).await?.expect("open").offset(), offset);
     }
     // A subscription that stayed open would get the records of the next `fill`.
-    let waiting = topic.consumer(client.consumer("t").from(StartAt::Latest), id, 100_000).await?;
+    let waiting = topic.consumer(client.consumer("t").from(StartAt::Latest), id, 200).await?;
     drop(waiting);
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.fill(0, 100, 1);
