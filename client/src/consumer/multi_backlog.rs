@@ -10,11 +10,10 @@ use super::{
 };
 use crate::{
     cluster::watch::TopicSet,
+    concurrent::LOOKUPS_AT_ONCE,
     error::{ClientError, ConsumeError},
 };
 
-/// How many topics are asked for their ends at a time.
-const CONCURRENT_LOOKUPS_MAX: usize = 16;
 /// How often a reader without records checks its positions, which can reach an end without a record.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -38,7 +37,7 @@ impl<'a> MultiBacklog<'a> {
             lookups.push(async move { (Ends::find(core.clone(), None).await, core) }.boxed());
         }
 
-        let mut lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX).boxed();
+        let mut lookups = stream::iter(lookups).buffer_unordered(LOOKUPS_AT_ONCE).boxed();
         let mut behind = BTreeMap::new();
         while let Some((ends, core)) = lookups.next().await {
             match ends {
