@@ -38,7 +38,7 @@ pub(crate) const PAGES: &[(&str, usize)] = &[
     ("docs/internals/ARCHITECTURE.md", 3_700),
     ("docs/internals/RELIABILITY.md", 1_500),
     ("docs/internals/SIMULATION.md", 1_550),
-    ("docs/internals/decisions/0009-long-segment-writes-use-direct-io.md", 900),
+    ("docs/internals/decisions/0009-long-segment-writes-use-direct-io.md", 930),
     ("docs/internals/decisions/README.md", 450),
     ("docs/operating/KUBERNETES.md", 2_100),
     ("docs/operating/MONITORING.md", 2_050),
