@@ -17,6 +17,9 @@ up() { LD_PRELOAD="$work/exit.so" "$busbar" dev up --detach --owner $$ --dir "$w
 down() { "$busbar" dev down --dir "$work/cluster"; }
 native_load() { "$bench" --server "$server" --warmup 0 --duration 3 --drain 60 "$@"; }
 kafka_load() { "$work/kload" -b "$kafka" -warmup 0s -d 3s "$@"; }
+calls() { "$bench" calls "$@" --file "$work/lines"; }
+# curl repeats a request for each number of a range in its URL.
+http() { curl --no-progress-meter --fail --fail-early --parallel --parallel-immediate "$@"; }
 trap 'down 2>/dev/null || true; rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
 exec >/dev/null
@@ -46,8 +49,38 @@ native_load --topic wide --partitions 2000 --producers 2 --even
 seq 200000 | "$busbar" pub jobs
 "$busbar" sub jobs --group members --count 200000
 "$bench" queue --server "$server" --topic jobs --workers 20 --work 1ms --warmup 0 --duration 2
-curl --silent --show-error --fail --data record "$api/topics/jobs/records#[1-1000]"
-curl --silent --show-error --fail "$api/topics/jobs/records"
+"$busbar" sub jobs --group workers --queue --count 200000
+
+seq 20000 | sed 's/.*/key-&:value-&/' >"$work/lines"
+seq 1000 | sed 's/.*/{"key":"key-&","value":"value-&"}/' >"$work/json"
+"$busbar" topic create events --partitions 3
+"$busbar" pub events --file "$work/lines" --key-separator : --header region=eu --deliver-after 1s
+"$busbar" pub events --file "$work/json" --input json
+"$busbar" sub events --filter "region = 'eu'" --until end --output json
+"$busbar" sub events --group scheduled --count 21000
+"$busbar" sub events --group scheduled-workers --queue --count 21000
+calls publish-once --topic events
+calls transaction --topic events
+
+"$busbar" topic create accounts --partitions 3 --key-index
+"$busbar" topic create settings --key-index --cleanup compact
+for topic in accounts settings; do
+    calls publish-if --topic "$topic"
+    calls get --topic "$topic"
+    calls history --topic "$topic"
+done
+"$busbar" sub settings --current
+
+http --data record "$api/topics/events/records#[1-20000]"
+# A header can't have a range. Each `next` ends a request, so the first needs one before it.
+for key in $(seq 5000); do
+    printf '%s\n' next fail 'data = record' "header = \"Idempotency-Key: $key\"" "url = $api/topics/events/records"
+done | http "$api/whoami" --config -
+http --data-binary "@$work/json" --header 'Content-Type: application/x-ndjson' "$api/topics/events/records#[1-100]"
+http "$api/topics/jobs/records"
+http "$api/topics/jobs/batch?limit=100&from=[1-2000]"
+http "$api/topics/accounts/keys/key-[1-5000]"
+http --request PUT --data record --header 'If-None-Match: *' "$api/topics/accounts/keys/new-[1-5000]"
 
 # Recovery, and reads of what is no longer in memory.
 down

@@ -52,7 +52,8 @@ impl Rounds {
         let (_, records) = self.open.get_or_insert((now, 0));
         *records += 1;
         // Three quarters of the clients complete a round. If all were needed, a slow client would hold up the others,
-        // and under steady arrivals each round would grow.
+        // and under steady arrivals each round would grow. Seven eighths would save a tenth of the CPU time at 16
+        // connections, but a round of steady arrivals would last seven round trips instead of three.
         if *records * 4 < self.clients * 3 {
             return Step::Join;
         }
