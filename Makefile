@@ -15,7 +15,7 @@ GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false
 SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh
 SHELL_SOURCES += $(addprefix tests/released/,build.sh commands.sh compat.sh rolling-upgrade.sh)
 SHELL_SOURCES += $(wildcard broker/cli/dist/*.sh) tests/released/level-11-cluster.sh tests/openapi/run.sh
-SHELL_SOURCES += tests/released/level-12.sh tests/released/level-13.sh
+SHELL_SOURCES += $(addprefix tests/released/,level-12.sh level-13.sh level-14.sh)
 LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.

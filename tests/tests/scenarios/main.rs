@@ -106,6 +106,7 @@ mod released;
 mod released_buckets;
 mod released_interface;
 mod released_level_12;
+mod released_level_14;
 mod remote_storage;
 mod remote_topics;
 mod request_reply;
