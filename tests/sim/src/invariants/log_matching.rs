@@ -57,7 +57,9 @@ impl Invariant for LogMatching {
             let config = set.config();
             let has_retention =
                 config.retention_bytes.is_some() || config.retention_ms.is_some() || seen.machine.has_bucket();
-            let is_rewritten = config.cleanup.compacts() || set.is_shared() && has_retention;
+            // Erasure removes the deleted batches of the first entry, also in a group of one partition.
+            let is_trimmed = set.replicas().iter().any(|replica| replica.read_state(|it| it.log_start().get() > 0));
+            let is_rewritten = config.cleanup.compacts() || is_trimmed || set.is_shared() && has_retention;
             if is_rewritten && self.rewritten.insert(set.group_id()) {
                 // The hashes from before a change of the retention include the batches.
                 self.groups.remove(&set.group_id());

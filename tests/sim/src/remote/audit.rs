@@ -62,6 +62,8 @@ pub struct Audit {
     history: History,
     /// By topic id, as paths have it.
     pub(super) subjects: BTreeMap<String, Subject>,
+    /// The changes of the other topics. A backup begins with its topic, before the run knows the topic's id.
+    unwatched: BTreeMap<String, Vec<(String, Option<Bytes>)>>,
     /// By the number of the group's first partition.
     pub(super) directories: BTreeMap<u32, Directory>,
     /// By number.
@@ -86,6 +88,7 @@ impl Audit {
         Self {
             history,
             subjects: BTreeMap::new(),
+            unwatched: BTreeMap::new(),
             directories: BTreeMap::new(),
             partitions: BTreeMap::new(),
             snapshots: Vec::new(),
@@ -99,9 +102,12 @@ impl Audit {
         }
     }
 
-    /// Begins to audit a topic, before it gets remote storage.
+    /// Audits a topic, from its first change on.
     pub fn watch(&mut self, topic: TopicId, subject: Subject) {
         self.subjects.insert(topic.to_string(), subject);
+        for (path, content) in self.unwatched.remove(&topic.to_string()).unwrap_or_default() {
+            self.written(&path, content);
+        }
     }
 
     /// Ends the audit of all topics, before they are deleted.
@@ -134,7 +140,9 @@ impl Audit {
             return;
         }
         let [_, "topics", topic, first, kind, name] = path.split('/').collect::<Vec<_>>()[..] else { return };
-        let Some(subject) = self.subjects.get(topic).copied() else { return };
+        let Some(subject) = self.subjects.get(topic).copied() else {
+            return self.unwatched.entry(topic.to_owned()).or_default().push((path.to_owned(), content));
+        };
         tracing::debug!(path, bytes = content.as_ref().map(Bytes::len), "the bucket changes");
         self.count(if content.is_some() { "puts" } else { "swept" });
         if let Err(error) = self.check_write(subject, [first, kind, name], content) {

@@ -47,7 +47,7 @@ impl Run {
     fn delete_topics(&mut self, bucket: &SimBucket) -> Result<(), Failure> {
         self.timeline.note("the topics are deleted");
         bucket.audit().unwatch_all();
-        self.world.clients.spawn(workload::delete_remote_topics(self.workload.clone()));
+        self.world.clients.spawn(workload::delete_topics(self.workload.clone()));
         self.disturb(bucket);
         self.await_unchecked("the deleted topics leave the bucket", |_| !bucket.has_topics())?;
         bucket.audit().count("deletions-of-topics");

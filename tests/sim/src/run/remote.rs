@@ -9,10 +9,10 @@ use crate::{
     faults::add_bucket_faults,
     machine::Machine,
     outcome::Failure,
-    remote::{RemoteLoad, Subject},
+    remote::{RemoteLoad, SimBucket, Subject},
     rng::SimRng,
     rounds::Round,
-    workload,
+    workload::{self, Target},
 };
 
 /// The delay between two attempts to turn remote storage on.
@@ -42,6 +42,9 @@ impl Run {
     /// Turns remote storage on when that is due, and checks the bucket's invariants.
     pub(super) fn check_bucket(&mut self) -> Result<(), Failure> {
         let Some((load, bucket)) = self.workload.load.remote.zip(self.workload.bucket.clone()) else { return Ok(()) };
+        if self.enable_remote_at.is_some() {
+            self.watch_topics(&bucket);
+        }
         if self.enable_remote_at.is_some_and(|at| at <= self.world.now()) {
             self.enable_remote_at = (!self.enable_remote(load)).then(|| self.world.now() + ENABLE_INTERVAL);
         }
@@ -49,20 +52,28 @@ impl Run {
         bucket.audit().check(&self.world.machines).map_err(Failure::Invariant)
     }
 
+    /// Audits the topics before they get remote storage, because from feature level 14 they start with a backup.
+    fn watch_topics(&self, bucket: &SimBucket) {
+        for node in self.world.machines.iter().filter_map(Machine::node) {
+            for Target { name, number } in self.workload.load.remote_topics() {
+                let found = node.broker().catalog().read(|it| it.topics().by_name(name).map(|it| (it.id, it.config)));
+                let Some((id, config)) = found else { continue };
+                let expires = config.retention_bytes.or(config.retention_ms).is_some();
+                bucket.audit().watch(id, Subject { number, is_compacted: config.cleanup.compacts(), expires });
+            }
+        }
+    }
+
     /// Has a random node reconfigure the topics. Returns whether it knows that all have remote storage.
     fn enable_remote(&mut self, load: RemoteLoad) -> bool {
         let machine = self.rng.pick(&self.world.machines);
-        let Some((node, bucket)) = machine.node().zip(self.workload.bucket.as_ref()) else { return false };
+        let Some(node) = machine.node() else { return false };
         let mut is_done = true;
         for target in self.workload.load.remote_topics() {
             let topic = node.broker().catalog().read(|catalog| catalog.topics().by_name(target.name).cloned());
             let Some(topic) = topic else { return false };
-            let number = target.number;
-            let config = topic.config;
-            let expires = config.retention_bytes.or(config.retention_ms).is_some();
-            bucket.audit().watch(topic.id, Subject { number, is_compacted: config.cleanup.compacts(), expires });
-            if !config.remote.is_enabled {
-                let config = TopicConfig { remote: load.topic_config(), ..config };
+            if !topic.config.remote.has_remote_storage() {
+                let config = TopicConfig { remote: load.topic_config(), ..topic.config };
                 reconfigure(machine, topic, config, self.rng.clone().draw());
                 is_done = false;
             }

@@ -47,7 +47,7 @@ pub use self::{
     probes::{Probes, Promise, Subject},
     progress::Progress,
     queues::{Ledger, QueueLoad, check_queue},
-    restored::{check_restored, delete_remote_topics, restore},
+    restored::{check_restored, delete_topics, restore},
     sends::value_in,
     states::{check_restored_states, check_states},
     topics::{

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{SHADOW, SPLIT, TOPIC, Workload};
 use crate::rng::SimRng;
 
-const NAME: &str = "simulated";
+pub(super) const NAME: &str = "simulated";
 /// The delay between two changes.
 const PAUSE_MS: std::ops::Range<u64> = 200..4_000;
 const DELETE_PERCENT: u64 = 20;

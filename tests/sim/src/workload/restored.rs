@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, StartAt};
-use busbar_proto::{Reason, batch::RecordView};
+use busbar_proto::{batch::RecordView, ops::StartRestoreResponse};
 use tokio::time::sleep;
 
-use super::{Target, Workload, topics::DEAD_LETTERS};
+use super::{Target, Workload, policies};
 use crate::remote::{SimBucket, URL};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -21,25 +21,43 @@ impl Workload {
     }
 }
 
-/// Repeats each deletion until the topic is gone.
-pub async fn delete_remote_topics(workload: Workload) {
+/// Repeats the deletions until no topic is left, because those without remote storage have a backup.
+pub async fn delete_topics(workload: Workload) {
     let admin = workload.client().await.admin();
-    // The dead letters of a topic with remote storage have it too.
-    for target in workload.load.remote_topics().chain(workload.load.queue.map(|_| DEAD_LETTERS)) {
-        while admin.delete_topic(target.name).await.is_err_and(|error| error.reason() != Some(Reason::UnknownTopic)) {
-            sleep(RETRY_DELAY).await;
+    loop {
+        // The target of a split or shadow can't be deleted. Without the policy, this fails.
+        let _ = admin.policies().delete(policies::NAME).await;
+        let listed = admin.list_topics().await;
+        if listed.as_ref().is_ok_and(Vec::is_empty) {
+            return;
         }
+        for topic in listed.unwrap_or_default() {
+            let deleted = admin.delete_topic(&topic.name).await;
+            tracing::debug!(topic.name, ?deleted, "a deletion has ended");
+        }
+        sleep(RETRY_DELAY).await;
     }
 }
 
-/// Repeats the restore until all topics serve clients. Returns the time up to which the restore says it is complete.
+/// Whether a restore lacks at most the topics that were created below feature level 14, and got no remote storage.
+fn has_all_uploads(report: &StartRestoreResponse) -> bool {
+    let lacks_only_backups = report.warnings.iter().all(|warning| warning.contains("had no backup"));
+    let has_skipped_topics = report.skipped.iter().any(|item| item.kind == "topic");
+    report.is_complete || (lacks_only_backups && !report.warnings.is_empty() && !has_skipped_topics)
+}
+
+/// Repeats the restore until all topics serve clients. Returns the time up to which the restore says it is complete,
+/// or 0.
 pub async fn restore(workload: Workload) -> i64 {
     let restores = workload.client().await.admin().restores();
     let mut request = busbar_proto::ops::RestoreRequest::default();
     request.url = URL.to_owned();
     let complete_until_ms = loop {
         match restores.start(&request).await {
-            Ok(report) if report.is_complete => break report.complete_until_ms,
+            Ok(report) if has_all_uploads(&report) => {
+                assert!(report.complete_until_ms > 0 || !report.is_complete, "a complete restore has no time");
+                break report.complete_until_ms;
+            }
             other => tracing::debug!(?other, "the restore has not begun yet"),
         }
         sleep(RETRY_DELAY).await;
@@ -56,8 +74,6 @@ pub async fn restore(workload: Workload) -> i64 {
 /// # Errors
 /// A partition differs, or can't be read.
 pub async fn check_restored(workload: Workload, bucket: SimBucket, complete_until_ms: i64) -> anyhow::Result<()> {
-    ensure!(complete_until_ms > 0, "a complete restore has no time");
-
     let client = workload.client().await;
     for target in workload.load.remote_topics() {
         for partition in 0..client.admin().describe_topic(target.name).await?.partitions.len() as u32 {
