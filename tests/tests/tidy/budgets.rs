@@ -49,7 +49,7 @@ pub(crate) const PAGES: &[(&str, usize)] = &[
     ("docs/operating/SECURITY.md", 3_850),
     ("docs/operating/SETTINGS.md", 1_150),
     ("docs/operating/TOPICS.md", 1_500),
-    ("docs/operating/UPGRADING.md", 3_150),
+    ("docs/operating/UPGRADING.md", 3_200),
     ("docs/reference/BENCH.md", 1_500),
     ("docs/reference/CLI.md", 2_500),
     ("docs/reference/DELIVERY.md", 2_300),

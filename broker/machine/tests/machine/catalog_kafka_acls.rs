@@ -1,5 +1,7 @@
 //! Tests of Kafka's ACLs in the catalog, alone and beside native rules.
 
+use std::collections::BTreeSet;
+
 use busbar_machine::catalog::{
     Access::*,
     AclCommand, Alias, Catalog, Command, Effect, KafkaAcl,
@@ -119,6 +121,12 @@ fn principals_and_hosts_match() {
         (at("127.0.0.2:9"), "a", "127.0.0.1", false, false),
         (at("[::ffff:127.0.0.1]:9"), "a", "127.0.0.1", true, true),
         (at("[::1]:9"), "*", "0:0:0:0:0:0:0:1", true, true),
+        (at("10.1.2.255:9"), "a", "10.1.2.0/24", true, true),
+        (at("10.1.3.0:9"), "a", "10.1.2.0/24", false, false),
+        (at("[::ffff:10.1.2.0]:9"), "a", "10.1.2.3/24", true, true),
+        (at("[2001:db8::7]:9"), "a", "2001:db8::/32", true, true),
+        (at("10.1.2.3:9"), "a", "::/0", false, false),
+        (at("10.1.2.3:9"), "a", "10.1.2.3/33", false, false),
     ] {
         let allow = format!("allow {user} Read Topic t {host}");
         let deny = format!("deny {user} Write Topic t {host}");
@@ -126,6 +134,28 @@ fn principals_and_hosts_match() {
         let decided = [Subscribe("t"), Publish("t")].map(|access| catalog.decide(requester, access).is_allowed());
         assert_eq!(decided, [allows, !denies], "{requester:?}, {user} at {host}");
     }
+}
+
+#[test]
+fn a_malformed_network_is_refused_unless_it_is_stored() {
+    for host in ["10.0.0.0/33", "10.0.0/8", "example.com/24", "::1/"] {
+        let acl = acl(&format!("deny a Read Topic t {host}"));
+        assert_eq!(acl.validate_new().unwrap_err().reason, Reason::InvalidArgument, "{host}");
+        acl.validate().unwrap();
+    }
+    acl("deny a Read Topic t 10.0.0.0/8").validate_new().unwrap();
+}
+
+#[test]
+fn the_sample_of_callers_has_each_part_of_nested_networks() {
+    let acls = ["allow a Read Topic t 10.0.0.0/8", "allow a Write Topic t 10.0.0.0/9", "deny a Read Topic t 10.0.0.0"];
+    let catalog = with(&[], &acls);
+    let rights = |(principal, address): &(String, Option<String>)| {
+        let requester = Requester { address: address.as_deref(), ..Requester::from(principal.as_str()) };
+        [Subscribe("t"), Publish("t")].map(|access| catalog.decide(requester, access).is_allowed())
+    };
+    let found: BTreeSet<[bool; 2]> = catalog.acls().sample_callers().iter().map(rights).collect();
+    assert_eq!(found.len(), 4, "{found:?}");
 }
 
 #[test]

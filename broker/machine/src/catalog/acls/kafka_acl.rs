@@ -66,7 +66,7 @@ pub struct KafkaAcl {
     pub effect: Effect,
     /// `TYPE:NAME`. Callers have the type `User`, and `User:*` matches all.
     pub principal: String,
-    /// An IP address, or `*`.
+    /// An IP address, a network such as `10.0.0.0/8`, or `*`.
     pub host: String,
     /// The operation.
     pub operation: Operation,
@@ -118,6 +118,20 @@ impl KafkaAcl {
             return invalid("the resource name is empty: give a name, a prefix, or * for all");
         }
         if self.principal.contains(':') { Ok(()) } else { invalid("a principal has the form User:NAME") }
+    }
+
+    /// Also refuses a malformed network, which would match no caller. Apply and decoding must not, because release 0.6.0
+    /// has stored such hosts.
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`].
+    pub fn validate_new(&self) -> Result<(), Refusal> {
+        self.validate()?;
+        if self.host.contains('/') && super::host::network(&self.host).is_none() {
+            let fault = format!("the host '{}' is no network such as 10.0.0.0/8 or 2001:db8::/32", self.host);
+            return Err(Refusal::new(Reason::InvalidArgument, fault));
+        }
+        Ok(())
     }
 
     /// The bytes of the ACL's principal, host and name.

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `rule`, `subject` | one native rule, and whom it is for |
-//! | `kafka_acl` | one ACL of Kafka |
+//! | `kafka_acl`, `host` | one ACL of Kafka, and the addresses that it is for |
 //! | `table` | the bounded set of rules |
 //! | `requester`, `access` | who asks, and for what |
 //! | `native_rights`, `kafka_rights` | what each kind allows, including the rights that it implies |
@@ -13,6 +13,7 @@
 mod access;
 mod decision;
 mod derived;
+mod host;
 mod kafka_acl;
 mod kafka_rights;
 mod native_rights;

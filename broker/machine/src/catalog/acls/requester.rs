@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use busbar_proto::ANONYMOUS;
 
-use super::{Effect, KafkaAcl, kafka_acl::WILDCARD};
+use super::{Effect, KafkaAcl, host, kafka_acl::WILDCARD};
 
 /// The caller of a request. Native rules look only at its principal and its roles.
 #[derive(Clone, Copy, Debug)]
@@ -57,16 +57,11 @@ impl<'a> Requester<'a> {
 
     /// Whether an ACL's host matches the caller's address.
     pub(super) fn is_at(self, host: &str) -> bool {
-        host == WILDCARD || self.caller_ip().is_some_and(|caller_ip| ip(host) == Some(caller_ip))
+        host == WILDCARD || self.caller_ip().is_some_and(|ip| host::network(host).is_some_and(|it| it.contains(&ip)))
     }
 
     fn caller_ip(self) -> Option<IpAddr> {
         let (host, _port) = self.address?.rsplit_once(':')?;
-        ip(host.trim_matches(['[', ']']))
+        host::address(host.trim_matches(['[', ']']))
     }
-}
-
-/// Ignores an IPv6 zone. A listener on an IPv6 address sees IPv4 clients at mapped addresses.
-fn ip(text: &str) -> Option<IpAddr> {
-    Some(text.split('%').next()?.parse::<IpAddr>().ok()?.to_canonical())
 }

@@ -205,9 +205,10 @@ impl Acls {
     pub fn sample_callers(&self) -> Vec<(String, Option<String>)> {
         let mut callers = Vec::new();
         for principal in self.sample_principals() {
-            for host in self.hosts_named_for(&principal) {
-                // ACLs ignore the port. The host `*` gives no valid address, and so counts like the caller below.
-                callers.push((principal.clone(), Some(format!("{host}:0"))));
+            let networks = self.hosts_named_for(&principal).into_iter().filter_map(super::host::network);
+            for address in networks.flat_map(super::host::boundaries).collect::<BTreeSet<_>>() {
+                // ACLs ignore the port.
+                callers.push((principal.clone(), Some(format!("{address}:0"))));
             }
             // A caller without an address stands for every host that no ACL names.
             callers.push((principal, None));

@@ -46,7 +46,7 @@ pub(super) fn parse(binding: &Binding) -> Result<KafkaAcl, String> {
             .ok_or("the pattern must be Literal or Prefixed")?,
         name: binding.resource_name.clone(),
     };
-    acl.validate().map_err(|refusal| refusal.message)?;
+    acl.validate_new().map_err(|refusal| refusal.message)?;
     Ok(acl)
 }
 
