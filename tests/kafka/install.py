@@ -28,7 +28,7 @@ OLDER_KAFKA_VERSIONS = ("3.9.1", "2.8.2")
 # The crate bundles the sources of librdkafka, with its tests.
 RDKAFKA_SYS_VERSION = "4.11.1"
 LIBRDKAFKA_VERSION = "2.16.0"
-FRANZ_GO_VERSION = "1.22.3"
+FRANZ_GO_VERSION = "1.22.6"
 KAFKA_PYTHON_VERSION = "3.0.13"
 KAFKA_PYTHON_TEST_PACKAGES = [
     "crc32c==2.9.post0",
@@ -40,8 +40,8 @@ KAFKA_PYTHON_TEST_PACKAGES = [
     "zstandard==0.26.0",
 ]
 KAFKAJS_VERSION = "2.2.4"
-SARAMA_VERSION = "1.62.0"
-AIOKAFKA_VERSION = "0.14.0"
+SARAMA_VERSION = "1.63.0"
+AIOKAFKA_VERSION = "0.15.0"
 SENTRY_SCHEMAS_VERSION = "3.0.2"
 MAKE_JOBS = f"-j{os.cpu_count()}"
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir"]
@@ -53,7 +53,7 @@ MAIN_CLASSES = {
     "kafka-acls": "org.apache.kafka.tools.AclCommand",
     "kafka-broker-api-versions": "org.apache.kafka.tools.BrokerApiVersionsCommand",
     "kafka-cluster": "org.apache.kafka.tools.ClusterTool",
-    "kafka-configs": "kafka.admin.ConfigCommand",
+    "kafka-configs": "org.apache.kafka.tools.ConfigCommand",
     "kafka-console-consumer": "org.apache.kafka.tools.consumer.ConsoleConsumer",
     "kafka-console-producer": "org.apache.kafka.tools.ConsoleProducer",
     "kafka-consumer-groups": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
@@ -143,11 +143,12 @@ def librdkafka() -> Path:
     def build(home: Path) -> None:
         shutil.copytree(_librdkafka_sources(), home, dirs_exist_ok=True)
         _build_librdkafka(home)
+        if "#define WITH_RAPIDJSON 1" not in (home / "config.h").read_text():
+            raise RuntimeError(f"without RapidJSON, the tests that read statistics would skip: see {home}/config.log")
         _run("make", MAKE_JOBS, "-C", "tests", "build", cwd=home)
         _run("make", "-C", "tests/java", f"KAFKA_PATH={apache_kafka()}", cwd=home)
 
-    # Without RapidJSON, the tests that read statistics skip themselves.
-    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build, _run("pkg-config", "--modversion", "RapidJSON"))
+    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build)
 
 
 def patched_librdkafka() -> Path:
@@ -175,6 +176,8 @@ def _build_librdkafka(home: Path) -> None:
     # Without optimization the build takes a third of the time.
     options = ["--disable-optimization", "--disable-debug-symbols", "--no-download", f"--prefix={home / 'prefix'}"]
     features = ["--disable-curl", "--disable-gssapi", "--disable-lz4-ext", "--enable-ssl", "--enable-zstd"]
+    # From version 15 on, GCC refuses an unused template in Debian's RapidJSON.
+    options.append("--CXXFLAGS=-Wno-template-body")
     _run("./configure", *options, *features, "--enable-zlib", cwd=home)
     _run("make", MAKE_JOBS, "libs", cwd=home)
     _run("make", "-C", "src", "all", "install", cwd=home)

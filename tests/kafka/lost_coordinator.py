@@ -29,6 +29,8 @@ from processes import eventually
 
 REMEDY = {"connections.max.idle.ms": "10000"}
 CALL_SECONDS = 30
+# Each idle connection that closes is one attempt, which librdkafka drops if it has no other connection open.
+REMEDY_SECONDS = 240
 # A producer whose own coordinator is on the killed node sends its offsets only after the election.
 ELECTING_PRODUCERS = 4
 # The election outlasts librdkafka's three lookups, as on a busy machine.
@@ -119,6 +121,7 @@ def run(bootstrap: str, kill: Kill, settings: dict[str, str]) -> None:
     remedy.thread.start()
 
     deadline = time.monotonic() + 2 * CALL_SECONDS
+    remedy.thread.join(REMEDY_SECONDS)
     for worker in [*electing, remedy, default]:
         worker.thread.join(deadline - time.monotonic())
         print(worker.name, worker.outcome)

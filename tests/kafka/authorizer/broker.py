@@ -77,7 +77,8 @@ def _busbar(program: Path, port: int, allows_by_default: bool) -> Command:
         f"--listen.kafka_address=127.0.0.1:{port}",
         "--security.admins=admin",
         "--kafka.consumer_session_timeout_ms=3600000",
-        "--kafka.enforce_acls=true" if allows_by_default else "--security.mode=enforced",
+        f"--security.mode={'open' if allows_by_default else 'enforced'}",
+        *(["--kafka.enforce_acls=true"] if allows_by_default else []),
         *(f"--tls.{key}_file=certs/nodes/localhost/{name}" for key, name in files.items()),
     ]
 

@@ -132,7 +132,7 @@ def transaction_offsets(s: Session) -> None:
     for offset, outcome in ((2, "Commit"), (3, "Abort")):
         if not s.newest:
             producer.step(outcome, "AddOffsetsToTxn", producer.node, GroupId=group.id)
-        commit(f"unknown member before {outcome}", offset, MemberId="unknown", GenerationId=4)
+        commit(f"unknown member before {outcome}", offset, MemberId="unknown", GenerationIdOrMemberEpoch=4)
         commit(outcome, offset)
         fetch(f"before {outcome}")
         producer.end(outcome, outcome == "Commit")

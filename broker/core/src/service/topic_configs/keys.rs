@@ -142,6 +142,7 @@ const NO_PAUSE: &str = "remote storage can't be paused or turned off";
 const ONE_FORMAT: &str = "batches are always stored and sent in format 2";
 const SEGMENTS: &str = "the nodes' log settings decide the layout of files";
 const SYNCED: &str = "with durability fsync, a majority of the replicas syncs each batch before it is acknowledged";
+const UPLOADS: &str = "busbar.upload.within.ms decides when records are uploaded";
 
 macro_rules! keys {
     ($($name:expr, $broker_name:literal, $kind:expr, $default:expr, $support:ident, $note:expr;)*) => {
@@ -175,6 +176,7 @@ keys! {
     "compression.type", "compression.type", Text(CODECS), "producer", Ignored, AS_PRODUCED;
     "compression.zstd.level", "compression.zstd.level", Int(-131_072), "3", Ignored, AS_PRODUCED;
     DELETE_RETENTION_MS, "log.cleaner.delete.retention.ms", Long(0), "", Applied, "how long a tombstone is kept";
+    "errors.deadletterqueue.group.enable", "", Boolean, "false", Ignored, "any topic can take a queue's dead letters";
     "file.delete.delay.ms", "log.segment.delete.delay.ms", Long(0), "0", Ignored, SEGMENTS;
     "flush.messages", "log.flush.interval.messages", Long(1), "1", Fsync, SYNCED;
     "flush.ms", "log.flush.interval.ms", Long(0), "0", Fsync, SYNCED;
@@ -187,6 +189,8 @@ keys! {
         "with remote storage, how long a record stays on the nodes' disks at least";
     MAX_COMPACTION_LAG_MS, "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Applied,
         "an older record makes its partition due for compaction";
+    "max.decompressed.message.bytes", "max.decompressed.message.bytes", Int(1), "67108864", Ignored,
+        "a batch's records may have 64 MiB after decompression";
     MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch, up to 64 MiB";
     DOWNCONVERSION, "", Boolean, "true", Ignored, ONE_FORMAT;
     FORMAT_VERSION, "", Text(&[]), "3.0-IV1", Ignored, ONE_FORMAT;
@@ -204,6 +208,8 @@ keys! {
     "min.insync.replicas", "min.insync.replicas", Int(1), "", Quorum,
         "a batch is acknowledged when a majority of the replicas has it";
     "preallocate", "log.preallocate", Boolean, "false", Ignored, SEGMENTS;
+    "remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Long(-1), "-1", Ignored, UPLOADS;
+    "remote.copy.lag.ms", "log.remote.copy.lag.ms", Long(-1), "0", Ignored, UPLOADS;
     "remote.log.copy.disable", "", Boolean, "false", Ignored, NO_PAUSE;
     "remote.log.delete.on.disable", "", Boolean, "false", Ignored, NO_PAUSE;
     REMOTE_STORAGE, "", Boolean, "false", Applied, "whether old records may be only in the nodes' bucket";
