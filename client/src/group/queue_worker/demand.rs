@@ -56,9 +56,12 @@ impl Demand {
     }
 
     /// Notes that leased records were released because the application did not take them.
+    ///
+    /// Concurrent handlers take records in bursts, so this also happens at a steady pace. Starting again from one record
+    /// would then leave them idle for several round trips.
     pub(super) fn overestimated(&mut self) {
         self.is_waiting = false;
-        self.limit = 0;
+        self.limit /= 2;
     }
 
     /// How many records to ask for, with `buffered` at hand. The buffer is refilled once three quarters are used, or
@@ -135,6 +138,19 @@ mod tests {
         for (each_ms, want) in [(1_000, 0), (51, 7)] {
             assert_eq!(most_buffered(Duration::from_millis(each_ms), Duration::from_secs(1)), want, "with slow calls");
         }
+    }
+
+    #[test]
+    fn a_release_halves_what_is_leased_ahead() {
+        let mut demand = Demand::default();
+        let now = Instant::now();
+        demand.arrived(99);
+        demand.took(now);
+        demand.asked(now);
+        assert_eq!(demand.wanted(0, now), 100);
+
+        demand.overestimated();
+        assert_eq!(demand.wanted(0, now), 50);
     }
 
     #[test]

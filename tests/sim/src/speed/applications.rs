@@ -49,6 +49,11 @@ impl Application {
         MachineId::of_client(self as u32)
     }
 
+    /// How much the meter counts at once. A worker's handlers start with one response, and so end together.
+    pub(super) fn piece_of_work(self) -> f64 {
+        if self == Self::Worker { HANDLERS as f64 } else { 1.0 }
+    }
+
     /// Runs for ever. After an error the application starts again, with the same client.
     pub(super) async fn run(self, workload: Workload, meter: Meter) {
         let client = workload.client_at(self.machine_id()).await;

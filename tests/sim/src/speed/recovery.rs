@@ -159,8 +159,8 @@ fn measure(seed: u64, mishap: Mishap, budget: f64) -> Figures {
 }
 
 /// Allows for one piece of work that ends just outside the window.
-fn is_low(rate: f64, earlier_rate: f64) -> bool {
-    rate + 1.0 / WINDOW.as_secs_f64() < SHARE * earlier_rate
+fn is_low(application: Application, rate: f64, earlier_rate: f64) -> bool {
+    rate + application.piece_of_work() / WINDOW.as_secs_f64() < SHARE * earlier_rate
 }
 
 struct Trial {
@@ -184,7 +184,8 @@ impl Trial {
         trial.cluster.run_for(WARM_UP + WINDOW);
 
         trial.earlier_rates = trial.rates();
-        ensure!(trial.earlier_rates.values().all(|rate| is_low(0.0, *rate)), "stalled: {:?}", trial.earlier_rates);
+        let would_show_a_stall = trial.earlier_rates.iter().all(|(application, rate)| is_low(*application, 0.0, *rate));
+        ensure!(would_show_a_stall, "stalled: {:?}", trial.earlier_rates);
         Ok(trial)
     }
 
@@ -267,8 +268,7 @@ impl Trial {
                 ready_after = elapsed;
             }
 
-            let low =
-                self.rates().into_iter().find(|(application, rate)| is_low(*rate, self.earlier_rates[application]));
+            let low = self.rates().into_iter().find(|(it, rate)| is_low(*it, *rate, self.earlier_rates[it]));
             if let Some((application, _)) = low
                 && let Some(window_start) = elapsed.checked_sub(WINDOW)
             {
