@@ -115,7 +115,9 @@ async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() ->
     node.publish([Record::new("last")].into_iter()).await?;
     assert_eq!(node.run("sub t --group g -n 1").await?.success()?.stdout, "last\n");
     let described = node.run("group describe g -o json").await?.success()?.json()?;
-    assert_eq!((&described["lag"], &described["partitions"][0]["committed"]), (&json!(20_000), &json!(0)));
+    assert_eq!(described["lag"], 0);
+    assert_eq!(described["delayed"], 20_000);
+    assert_eq!(described["partitions"][0]["committed"], 0);
     node.cluster.finish().await
 }
 

@@ -100,6 +100,12 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
     for rule in rules {
         let name = rule["name"].as_str().context("no name")?;
         let query = rule["query"].as_str().context("no query")?;
+        ensure!(manual.contains(&format!("### {name}\n")), "{MANUAL} does not describe {name}");
+        // This series exists only during the fault, in which the delivery suite checks its name and labels.
+        if query.contains("busbar_group_dead_letters_failing") {
+            continue;
+        }
+
         // With `bool`, a comparison returns its series whether it holds or not.
         let comparisons = [" == ", " > ", " < "];
         let operator = comparisons.iter().find(|operator| query.contains(**operator)).context("no comparison")?;
@@ -108,7 +114,6 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
         for (label, _) in summary.split("$labels.").skip(1).filter_map(|part| part.split_once(' ')) {
             ensure!(series["metric"][label].is_string(), "{name} has no label {label}: {series}");
         }
-        ensure!(manual.contains(&format!("### {name}\n")), "{MANUAL} does not describe {name}");
     }
     Ok(())
 }
