@@ -193,6 +193,10 @@ async fn a_file_with_a_mistake_changes_nothing() {
         ("defaults: {remote: true}", "remote.url"),
         ("queues: {q: {window: 0}}", "queue q: "),
         ("policies: [{name: p, topics: [t], shadow: {topic: u, percent: 1}}]", "policy 'p'"),
+        (
+            "kafka_acls: [{effect: deny, principal: 'User:a', operation: read, resource: topic, name: t, host: 10.0.0/8}]",
+            "is no network",
+        ),
         ("---\ntopics: {}", "second document"),
     ] {
         let file = format!("rules: {{shop: {{allow: {{monitor: true}}}}}}\n{mistake}");

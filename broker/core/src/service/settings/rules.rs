@@ -106,7 +106,7 @@ pub(super) struct KafkaAclSpec {
     /// Whether the name is a prefix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     prefixed: bool,
-    /// The client's IP address; any if it is left out.
+    /// The client's IP address, or a network such as 10.0.0.0/8; any if it is left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
 }
@@ -246,6 +246,7 @@ async fn add_kafka_acl(plan: &mut Plan<'_>, titles: &mut Titles, acl: KafkaAcl) 
     let title = kafka_title(&acl);
     let is_new = titles.note_listed(&title);
     if is_new {
+        acl.validate_new().map_err(within(&title))?;
         plan.broker.authorizer.check_kafka_acls_apply().map_err(within(&title))?;
         rehearse(plan, AclCommand::AddKafka { acls: vec![acl.clone()] }).await.map_err(within(&title))?;
         plan.push(Action::AddKafkaAcl(acl), creation(&title));

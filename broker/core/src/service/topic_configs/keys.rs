@@ -17,8 +17,12 @@ pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 pub const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
 pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+const COPY_LAG_BYTES: &str = "remote.copy.lag.bytes";
+const COPY_LAG_MS: &str = "remote.copy.lag.ms";
+const DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 const DOWNCONVERSION: &str = "message.downconversion.enable";
 const FORMAT_VERSION: &str = "message.format.version";
+const TAKES_DEAD_LETTERS: &str = "errors.deadletterqueue.group.enable";
 
 // Values.
 pub const LOG_APPEND_TIME: &str = "LogAppendTime";
@@ -109,10 +113,12 @@ impl Key {
         KEYS.iter().find(|key| key.name == name)
     }
 
-    /// Whether Kafka 4 has this config. Any other config is listed only if it is set, because tools copy what is listed.
+    /// Whether every release of Kafka 4 has this config. Any other config is listed only if it is set, because tools copy
+    /// what is listed, and a cluster refuses a topic with a config that it does not know.
     pub fn is_in_kafka_4(&self) -> bool {
         let is_removed = matches!(self.name, DOWNCONVERSION | FORMAT_VERSION | TIMESTAMP_DIFFERENCE_MAX_MS);
-        !is_removed && !self.name.starts_with("busbar.")
+        let is_from_4_4 = matches!(self.name, COPY_LAG_BYTES | COPY_LAG_MS | DECOMPRESSED_BYTES | TAKES_DEAD_LETTERS);
+        !is_removed && !is_from_4_4 && !self.name.starts_with("busbar.")
     }
 
     /// The value in force for a topic that does not set this config.
@@ -176,7 +182,7 @@ keys! {
     "compression.type", "compression.type", Text(CODECS), "producer", Ignored, AS_PRODUCED;
     "compression.zstd.level", "compression.zstd.level", Int(-131_072), "3", Ignored, AS_PRODUCED;
     DELETE_RETENTION_MS, "log.cleaner.delete.retention.ms", Long(0), "", Applied, "how long a tombstone is kept";
-    "errors.deadletterqueue.group.enable", "", Boolean, "false", Ignored, "any topic can take a queue's dead letters";
+    TAKES_DEAD_LETTERS, "", Boolean, "false", Ignored, "any topic can take a queue's dead letters";
     "file.delete.delay.ms", "log.segment.delete.delay.ms", Long(0), "0", Ignored, SEGMENTS;
     "flush.messages", "log.flush.interval.messages", Long(1), "1", Fsync, SYNCED;
     "flush.ms", "log.flush.interval.ms", Long(0), "0", Fsync, SYNCED;
@@ -189,7 +195,7 @@ keys! {
         "with remote storage, how long a record stays on the nodes' disks at least";
     MAX_COMPACTION_LAG_MS, "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Applied,
         "an older record makes its partition due for compaction";
-    "max.decompressed.message.bytes", "max.decompressed.message.bytes", Int(1), "67108864", Ignored,
+    DECOMPRESSED_BYTES, "max.decompressed.message.bytes", Int(1), "67108864", Ignored,
         "a batch's records may have 64 MiB after decompression";
     MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch, up to 64 MiB";
     DOWNCONVERSION, "", Boolean, "true", Ignored, ONE_FORMAT;
@@ -208,8 +214,8 @@ keys! {
     "min.insync.replicas", "min.insync.replicas", Int(1), "", Quorum,
         "a batch is acknowledged when a majority of the replicas has it";
     "preallocate", "log.preallocate", Boolean, "false", Ignored, SEGMENTS;
-    "remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Long(-1), "-1", Ignored, UPLOADS;
-    "remote.copy.lag.ms", "log.remote.copy.lag.ms", Long(-1), "0", Ignored, UPLOADS;
+    COPY_LAG_BYTES, "log.remote.copy.lag.bytes", Long(-1), "-1", Ignored, UPLOADS;
+    COPY_LAG_MS, "log.remote.copy.lag.ms", Long(-1), "0", Ignored, UPLOADS;
     "remote.log.copy.disable", "", Boolean, "false", Ignored, NO_PAUSE;
     "remote.log.delete.on.disable", "", Boolean, "false", Ignored, NO_PAUSE;
     REMOTE_STORAGE, "", Boolean, "false", Applied, "whether old records may be only in the nodes' bucket";

@@ -397,6 +397,19 @@ mod tests {
     }
 
     #[test]
+    fn the_configs_of_kafka_4_4_are_accepted_but_not_listed_by_default() {
+        for (name, value) in [
+            ("errors.deadletterqueue.group.enable", "true"),
+            ("max.decompressed.message.bytes", "2147483639"),
+            ("remote.copy.lag.bytes", "5"),
+            ("remote.copy.lag.ms", "5"),
+        ] {
+            assert_eq!(set(&format!("{name}={value}")).unwrap().1.as_deref(), Some(name));
+            assert!(!Key::find(name).unwrap().is_in_kafka_4(), "{name}");
+        }
+    }
+
+    #[test]
     fn a_batch_limit_is_kept_or_refused() {
         for (bytes, want) in [(0, Some(1)), (100, Some(100)), (64 << 20, Some(64 << 20)), ((64 << 20) + 1, None)] {
             let settings = set(&format!("max.message.bytes={bytes}"));
