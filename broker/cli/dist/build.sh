@@ -38,7 +38,9 @@ echo /etc/busbar/node.toml >"$root/DEBIAN/conffiles"
 
 # dpkg-shlibdeps insists on a control file in its working directory.
 install -D -m 644 /dev/null "$stage/debian/control"
-libraries=$(cd "$stage" && dpkg-shlibdeps -O root/usr/bin/busbar root/usr/bin/busbar-bench)
+# The distribution's libraries come first, because those of a compiler outside it belong to no package.
+system="/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)"
+libraries=$(cd "$stage" && dpkg-shlibdeps -O "-l$system" root/usr/bin/busbar root/usr/bin/busbar-bench)
 cat >"$root/DEBIAN/control" <<END
 Package: busbar
 Version: $version

@@ -21,6 +21,10 @@ mkdir tarball
 tar -C tarball --strip-components 1 -xzf "$CARGO_TARGET_DIR"/dist/*.tar.gz
 grep -q /rocksdb/LICENSE tarball/THIRD-PARTY-NOTICES
 grep -q '^==== hdrhistogram-' tarball/THIRD-PARTY-NOTICES
+if ldd tarball/busbar | grep libstdc++; then
+    echo "installcheck: busbar needs the libstdc++ of this machine's compiler" >&2
+    exit 1
+fi
 tarball/busbar check-config --config tarball/node.toml >/dev/null
 tarball/busbar demo
 check_bench tarball

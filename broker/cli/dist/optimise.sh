@@ -7,11 +7,14 @@ out="$CARGO_TARGET_DIR/shipped"
 instrumented="$out/instrumented/$host/shipped/busbar"
 profile="$out/busbar.profdata"
 
-# build DIRECTORY FLAG: the two builds may differ only in the flag, or their functions' names would not match.
-# `--target` keeps the flag from build scripts and macros.
+# build DIRECTORY FLAG [LINKER OPTIONS]: the two builds may compile differently only by the flag, or their functions'
+# names would not match. `--target` keeps the flag from build scripts and macros.
 build() {
-    RUSTFLAGS="${RUSTFLAGS:-} $2" cargo build --locked --profile shipped --target "$host" --target-dir "$out/$1" \
-        -p busbar --bin busbar
+    directory=$1
+    flag=$2
+    shift 2
+    RUSTFLAGS="${RUSTFLAGS:-} $flag" cargo rustc --locked --profile shipped --target "$host" \
+        --target-dir "$out/$directory" -p busbar --bin busbar -- "$@"
 }
 
 echo "[1/3] compiling a program that counts its branches"
@@ -32,6 +35,10 @@ if [ -z "$(find "$profile" -newer "$instrumented" 2>/dev/null)" ]; then
 fi
 
 echo "[3/3] compiling with those counts"
-build optimised "-Cprofile-use=$profile"
+# A compiler that is newer than the distribution has a libstdc++ that other hosts lack, so the program contains it.
+# RocksDB's bindings ask for the shared one, but the linker takes an archive if it is alone in an earlier directory.
+mkdir -p "$out/static"
+ln -sf "$("${CXX:-c++}" -print-file-name=libstdc++.a)" "$out/static/"
+build optimised "-Cprofile-use=$profile" -L "native=$out/static"
 install "$out/optimised/$host/shipped/busbar" "$out/busbar"
 echo "$out/busbar"
