@@ -110,7 +110,7 @@ pub struct KafkaAcl {
     pub pattern_type: String,
     /// Such as `DescribeConfigs`.
     pub operation: String,
-    /// An IP address, or `*`.
+    /// An IP address, a network, or `*`.
     pub host: String,
 }
 

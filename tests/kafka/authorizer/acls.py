@@ -20,7 +20,7 @@ def acl(random: Random) -> Message:
     """A few are invalid."""
     resource = random.choice([TOPIC] * 10 + [GROUP] * 6 + [CLUSTER] * 4 + [TRANSACTIONAL_ID] * 4 + [6, 7])
     names = ["kafka-cluster"] * 9 + ["*"] if resource == CLUSTER else [*NAMES, "a", "*"] * 3 + ["a.", "a*", ""]
-    return {
+    drawn: Message = {
         "ResourceType": resource,
         "ResourceName": random.choice(names),
         "ResourcePatternType": random.choice([LITERAL, LITERAL, PREFIXED]),
@@ -29,6 +29,8 @@ def acl(random: Random) -> Message:
         "Operation": random.choice([*range(ALL, 16), *range(ALL, 9), ALL]),
         "PermissionType": random.choice([ALLOW, ALLOW, ALLOW, DENY]),
     }
+    # Busbar refuses a denial for a host's name, which Kafka stores although it denies nothing.
+    return drawn | {"PermissionType": ALLOW} if drawn["Host"] == "localhost" else drawn
 
 
 def acl_filter(random: Random) -> Message:

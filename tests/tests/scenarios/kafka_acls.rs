@@ -176,6 +176,31 @@ async fn an_http_pull_matches_its_pattern_with_the_rights_of_its_own_host() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_denial_for_a_network_shows_in_the_error_and_in_a_check() -> anyhow::Result<()> {
+    let certificates = Certificates::new().await?;
+    let settings = [SMALL_LOG, SLOW_FAILOVER, KAFKA].concat();
+    let cluster = ProcessCluster::start_with_certificates(1, Some(certificates.clone()), &settings, |_| Ok(())).await?;
+    let admin = cluster.client().await?.admin();
+    let acls = admin.acls();
+    let publish = Permission::Publish("t".into());
+    admin.create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    acls.allow("till", [publish.clone()]).await?;
+    create(&cluster, &[AclCreation { host: "127.0.0.0/8".into(), ..acl(DENY, "till", WRITE) }]).await?;
+
+    let till = certificates.client("till").await?.connect(&cluster.servers()).await?;
+    let denied = till.producer("t").build().await.err().context("the denial does nothing")?;
+    ensure!(denied.to_string().contains("ACL rule 2 denies"), "{denied}");
+
+    let notes_on = async |principal| anyhow::Ok(acls.check(Some(principal), &[], publish.clone()).await?.notes);
+    let notes = notes_on("till").await?;
+    ensure!(notes.iter().any(|note| note.contains("ACLs for a host")), "{notes:?}");
+    assert_eq!(notes_on("shop").await?, Vec::<String>::new());
+    create(&cluster, &[acl(DENY, "CN=shop", WRITE)]).await?;
+    assert_eq!(notes_on("shop").await?, notes);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
 async fn an_open_node_can_apply_them_and_the_command_removes_them() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;

@@ -138,12 +138,26 @@ fn principals_and_hosts_match() {
 
 #[test]
 fn a_malformed_network_is_refused_unless_it_is_stored() {
-    for host in ["10.0.0.0/33", "10.0.0/8", "example.com/24", "::1/"] {
+    for host in ["10.0.0.0/33", "10.0.0/8", "example.com/24", "::1/", "::ffff:10.0.0.0/104"] {
         let acl = acl(&format!("deny a Read Topic t {host}"));
         assert_eq!(acl.validate_new().unwrap_err().reason, Reason::InvalidArgument, "{host}");
         acl.validate().unwrap();
     }
     acl("deny a Read Topic t 10.0.0.0/8").validate_new().unwrap();
+}
+
+#[test]
+fn only_a_denial_needs_a_host_that_can_match() {
+    for host in ["localhost", "10.0.0.*", "10.0.0.1,10.0.0.2"] {
+        let denial = acl(&format!("deny a Read Topic t {host}"));
+        assert_eq!(denial.validate_new().unwrap_err().reason, Reason::InvalidArgument, "{host}");
+        denial.validate().unwrap();
+        acl(&format!("allow a Read Topic t {host}")).validate_new().unwrap();
+    }
+    for host in ["*", "10.0.0.1", "::ffff:10.0.0.1", "fe80::1%eth0"] {
+        acl(&format!("deny a Read Topic t {host}")).validate_new().unwrap();
+    }
+    acl("allow a Read Topic t 10.0.0/8").validate_new().unwrap_err();
 }
 
 #[test]

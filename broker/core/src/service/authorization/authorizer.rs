@@ -8,7 +8,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Acls, Decision, DerivedTopic, KafkaRule, Requester, Rule, is_replay_producer};
+use busbar_machine::catalog::{
+    Access, Acls, Decision, DerivedTopic, KafkaRule, Requester, Rule, RuleId, is_replay_producer,
+};
 use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Reason, Refusal, TopicId, TopicName, once::DERIVED_ID_MIN};
 use tokio::sync::watch;
 
@@ -394,15 +396,28 @@ impl Authorizer {
     pub(super) fn denial(&self, context: &RequestContext, access: Access<'_>) -> Option<Refusal> {
         self.decide(context.requester(), access, |verdict| match verdict {
             _ if verdict.is_allowed() => None,
-            Verdict::ByRules(Decision::Denied(Rule { id, .. }) | Decision::Kafka(KafkaRule { id, .. })) => {
+            _ if let Some(id) = verdict.denying_rule() => {
                 Some(not_allowed(context, access, &format!("ACL rule {id} denies it")))
             }
             _ if self.rules.closed_leftover(access).is_some() => {
                 let cause = "its origin is deleted, so it needs an administrator or a rule with its exact name";
                 Some(not_allowed(context, access, cause))
             }
-            _ => Some(not_allowed(context, access, &no_rule(access))),
+            _ => {
+                let cause = match self.denial_behind(context.requester(), access) {
+                    Some(id) => format!("ACL rule {id} denies one of these, and no rule allows another"),
+                    None => no_rule(access),
+                };
+                Some(not_allowed(context, access, &cause))
+            }
         })
+    }
+
+    /// A client describes a topic before it uses it, so that is where it meets a rule that denies the use.
+    fn denial_behind(&self, requester: Requester<'_>, access: Access<'_>) -> Option<RuleId> {
+        let Access::DescribeTopic(topic) = access else { return None };
+        let uses = [Access::Publish(topic), Access::Subscribe(topic)];
+        uses.into_iter().find_map(|access| self.decide(requester, access, |verdict| verdict.denying_rule()))
     }
 
     /// Decides as an enforcing node does.
@@ -455,6 +470,14 @@ impl Verdict<'_> {
         match self {
             Self::ConfiguredAdmin => true,
             Self::ByRules(decision) => decision.is_allowed(),
+        }
+    }
+
+    fn denying_rule(self) -> Option<RuleId> {
+        match self {
+            _ if self.is_allowed() => None,
+            Self::ByRules(Decision::Denied(Rule { id, .. }) | Decision::Kafka(KafkaRule { id, .. })) => Some(*id),
+            _ => None,
         }
     }
 }

@@ -149,6 +149,15 @@ impl AclHandler {
         is_needed.then(|| format!("the roles of '{principal}' are only in its token, and are left out: name them too"))
     }
 
+    /// Only a connection has a host and a certificate.
+    fn note_on_unknown_connection(&self, requester: Requester<'_>) -> Option<String> {
+        let rules = self.authorizer.rules.current();
+        let is_needed = rules.names_a_subject() || rules.names_a_host_for(requester);
+        let note = "Kafka's ACLs for a host or a certificate's subject are left out, and may decide otherwise: \
+                    check with the principal's own credentials, from its host";
+        is_needed.then(|| note.to_owned())
+    }
+
     fn role_providers(&self) -> impl Iterator<Item = &Jwt> {
         self.authorizer.node.config.jwt.all_providers().filter(|provider| provider.roles_claim.is_some())
     }
@@ -185,6 +194,7 @@ impl AclHandler {
             self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal, roles))?
         };
         let mut notes = Vec::from_iter(self.note_on_unknown_roles(requester).filter(|_| !is_caller));
+        notes.extend(self.note_on_unknown_connection(requester).filter(|_| !is_caller));
         notes.extend(self.authorizer.role_warning().filter(|_| !roles.is_empty()));
 
         let by = |rule: AnyRule| (Some(rule.clone()), format!("by {rule}"));

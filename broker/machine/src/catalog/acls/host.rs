@@ -11,7 +11,11 @@ pub(super) fn address(text: &str) -> Option<IpAddr> {
 
 /// One address, or a network such as `10.0.0.0/8`. Kafka stores any other host too, and it matches no caller.
 pub(super) fn network(host: &str) -> Option<IpNet> {
-    if host.contains('/') { host.parse().ok() } else { address(host).map(IpNet::from) }
+    if !host.contains('/') {
+        return address(host).map(IpNet::from);
+    }
+    // No caller has a mapped address. Kafka refuses such a network too.
+    host.parse().ok().filter(|network: &IpNet| network.addr().to_canonical() == network.addr())
 }
 
 /// The first address of a network, and the one after its last. Each range of addresses that a set of networks does not

@@ -120,15 +120,16 @@ impl KafkaAcl {
         if self.principal.contains(':') { Ok(()) } else { invalid("a principal has the form User:NAME") }
     }
 
-    /// Also refuses a malformed network, which would match no caller. Apply and decoding must not, because release 0.6.0
-    /// has stored such hosts.
+    /// Also refuses a malformed network, and a denial for any other host that matches no caller: Kafka stores that one,
+    /// and nobody notices that it denies nothing. Apply and decoding must not, because release 0.6.0 has stored them.
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`].
     pub fn validate_new(&self) -> Result<(), Refusal> {
         self.validate()?;
-        if self.host.contains('/') && super::host::network(&self.host).is_none() {
-            let fault = format!("the host '{}' is no network such as 10.0.0.0/8 or 2001:db8::/32", self.host);
+        let matches_nobody = self.host != WILDCARD && super::host::network(&self.host).is_none();
+        if matches_nobody && (self.host.contains('/') || self.effect == Effect::Deny) {
+            let fault = format!("the host '{}' is no network such as 10.0.0.0/8, no IP address and not *", self.host);
             return Err(Refusal::new(Reason::InvalidArgument, fault));
         }
         Ok(())

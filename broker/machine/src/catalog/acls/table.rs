@@ -125,6 +125,11 @@ impl Acls {
         named.any(|rule| rule.acl.host != WILDCARD)
     }
 
+    /// Whether an ACL of Kafka names a certificate's subject, which has the form `CN=name`.
+    pub fn names_a_subject(&self) -> bool {
+        self.kafka_rules().any(|rule| rule.acl.principal.contains('='))
+    }
+
     pub(in crate::catalog) fn add(
         &mut self,
         effect: Effect,
