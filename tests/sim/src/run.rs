@@ -387,11 +387,30 @@ impl Run {
     /// Lets the workers finish the queue, and checks how each job has ended.
     fn finish_queue(&mut self) -> Result<(), Failure> {
         let Some(load) = self.workload.load.queue else { return Ok(()) };
+        let began = self.world.now();
+        let idle = self.world.clients.spawn(workload::check_idle_queue(self.workload.clone(), load));
+        self.until(QUEUE_LIMIT, "the queue is checked without workers", |_| idle.is_finished())?;
+        if result_of(idle)? {
+            self.wait_for_open_partitions()?;
+        }
+
         let check = self.world.clients.spawn(workload::check_queue(self.workload.clone()));
-        let finished = self.until(QUEUE_LIMIT, "the queue is finished", |_| check.is_finished());
+        let limit = QUEUE_LIMIT.saturating_sub(self.world.now() - began);
+        let finished = self.until(limit, "the queue is finished", |_| check.is_finished());
         let backlog = finished.is_err().then(|| self.workload.queue.lock().backlog.clone());
         self.timeline.note(format!("{load:?}: {}", backlog.as_deref().unwrap_or("finished")));
         finished.and_then(|()| self.check_invariants())
+    }
+
+    fn wait_for_open_partitions(&mut self) -> Result<(), Failure> {
+        let start = |machine: &Machine| {
+            let broker = machine.node()?.broker().clone();
+            machine.spawn(workload::wait_for_open_partitions(broker))
+        };
+        let waiting = self.world.machines.iter().find_map(start);
+        let waiting = waiting.ok_or_else(|| Failure::Liveness("no node is running".to_owned()))?;
+        self.until(HEAL_LIMIT, "the queue's partitions are open without workers", |_| waiting.is_finished())?;
+        result_of(waiting)?.map_err(|error| Failure::Unfinished(error.to_string()))
     }
 
     /// Each node reads its own replicas.

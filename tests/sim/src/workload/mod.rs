@@ -46,7 +46,7 @@ pub use self::{
     operator::Command,
     probes::{Probes, Promise, Subject},
     progress::Progress,
-    queues::{Ledger, QueueLoad, check_queue},
+    queues::{Ledger, QueueLoad, check_idle_queue, check_queue, wait_for_open_partitions},
     restored::{check_restored, delete_topics, restore},
     sends::value_in,
     states::{check_restored_states, check_states},

@@ -1,8 +1,10 @@
 //! Checks the queue after the faults: first without workers, if they are stopped, and then until it has finished.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use busbar_broker::service::{Broker, ClientProtocol, RequestContext};
 use busbar_client::{Client, Producer, StartAt};
+use busbar_machine::group::queue::PartitionStatus;
 use tokio::time::sleep;
 
 use super::{
@@ -19,19 +21,37 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 const IDLE_TIME: Duration = Duration::from_secs(65);
 const COUNT_TIME: Duration = Duration::from_secs(12);
 
-/// No job may be in flight.
-pub async fn check_queue(workload: Workload) {
-    let Some(load) = workload.load.queue else { return };
+/// Ends the policy, and checks the queue if its workers are stopped. Returns whether they are. No job may be in flight.
+pub async fn check_idle_queue(workload: Workload, load: QueueLoad) -> bool {
     let client = workload.client().await;
     while load.has_policy && client.admin().policies().delete(POLICY).await.is_err_and(|error| error.is_retryable()) {
         sleep(RETRY_DELAY).await;
     }
-    let producer = producer(&workload, &client).await;
     workload.queue.lock().begin_calm();
-    if workload.queue.lock().is_idle {
-        check_without_workers(&workload, &client, &producer, load).await;
-        workload.queue.lock().is_idle = false;
+    let is_idle = workload.queue.lock().is_idle;
+    if is_idle {
+        check_without_workers(&workload, &client, load).await;
     }
+    is_idle
+}
+
+/// Waits until each partition with waiting jobs is open on its leader. It runs on a node: clients get the same counts
+/// for a closed partition, so they would notice only the rare lease that an election has left behind.
+pub async fn wait_for_open_partitions(broker: Arc<Broker>) -> anyhow::Result<()> {
+    let context = RequestContext::anonymous(ClientProtocol::Grpc);
+    let group = GROUP.parse()?;
+    let is_served = |it: &PartitionStatus| it.leader.as_ref().is_some_and(|leader| leader.is_open || it.waiting() == 0);
+    while !broker.queue_admin.describe(&context, &group).await.is_ok_and(|it| it.partitions.iter().all(is_served)) {
+        sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
+
+/// Starts the workers again, and checks how each job has ended.
+pub async fn check_queue(workload: Workload) {
+    let client = workload.client().await;
+    let producer = producer(&workload, &client).await;
+    workload.queue.lock().is_idle = false;
     for poison in [Some(Poison::BacksOff), None] {
         send_to_each(&workload, &producer, poison, None).await;
         sleep(Duration::from_secs(1)).await;
@@ -55,10 +75,11 @@ async fn send_to_each(workload: &Workload, producer: &Producer, poison: Option<P
 }
 
 /// Leases end, dead letters are stored, and a delayed job counts as delayed until it is due.
-async fn check_without_workers(workload: &Workload, client: &Client, producer: &Producer, load: QueueLoad) {
+async fn check_without_workers(workload: &Workload, client: &Client, load: QueueLoad) {
+    let producer = producer(workload, client).await;
     workload.queue.lock().count("idle-periods");
     sleep(SETTLE_TIME).await;
-    send_to_each(workload, producer, None, Some(IDLE_TIME - SETTLE_TIME)).await;
+    send_to_each(workload, &producer, None, Some(IDLE_TIME - SETTLE_TIME)).await;
     for (pause, delayed) in [(COUNT_TIME, 1), (IDLE_TIME - SETTLE_TIME, 0)] {
         sleep(pause).await;
         let Ok(queue) = client.queue(GROUP).describe().await else { continue };

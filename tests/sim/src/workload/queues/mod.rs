@@ -3,8 +3,9 @@
 //!
 //! Both topics acknowledge from disk, so no fault may lose a job. Only retention may, and the queue must report that.
 //!
-//! The queue must finish within four minutes of the last job. While all workers are stopped, leases must end and dead
-//! letters be stored. A dead letter must have been rejected, or nacked or lost alone at its last attempt.
+//! The queue must finish within four minutes of the last job. While all workers are stopped, leases must end, dead
+//! letters be stored and partitions with jobs be open. A dead letter must have been rejected, or nacked or lost alone at
+//! its last attempt.
 
 mod final_check;
 mod job;
@@ -21,7 +22,10 @@ use busbar_broker::service::queues::settings;
 use busbar_client::{Client, Compression, Producer, StartAt, TopicOptions};
 
 use self::job::Job;
-pub use self::{final_check::check_queue, ledger::Ledger};
+pub use self::{
+    final_check::{check_idle_queue, check_queue, wait_for_open_partitions},
+    ledger::Ledger,
+};
 use super::{
     REPLICAS, Workload, create,
     topics::{DEAD_LETTERS, JOBS, JOBS_PARTITIONS},
