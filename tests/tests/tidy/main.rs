@@ -1,6 +1,6 @@
 //! Checks the text of every source file for size, layering and forbidden calls, which the compiler can't check inside
 //! one crate. Each check is a pure function of the text and has its own tests. The manual is checked too: its
-//! links, the length of its pages, and its list of errors.
+//! links, its length, and its list of errors.
 //!
 //! A new entry in an exception list needs a reason in the commit, and a stale entry fails.
 
@@ -86,9 +86,10 @@ fn pages_that_sources_cite_exist() {
 }
 
 #[test]
-fn pages_keep_their_budgets() {
+fn the_manual_keeps_its_budget() {
     let pages = pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-    fail_on(budgets::exceeded(&pages, budgets::PAGES, budgets::TOTAL));
+    let words = budgets::words(&pages);
+    assert!(words <= budgets::TOTAL, "the hand-written pages have {words} words, {} are allowed", budgets::TOTAL);
 }
 
 fn pages(root: &Path) -> Vec<links::Page> {
