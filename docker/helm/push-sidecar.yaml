@@ -28,7 +28,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
         - name: push
-          image: registry.example.com/busbar:0.7.0
+          image: registry.example.com/busbar:0.8.0
           args:
             - push
             - orders
