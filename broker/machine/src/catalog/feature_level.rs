@@ -45,26 +45,19 @@ pub enum FeatureLevel {
     V13 = 13,
     /// All formats that release 0.7.0 adds.
     V14 = 14,
+    /// All formats that release 0.8.0 adds.
+    V15 = 15,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V14;
+    pub const LATEST: Self = Self::V15;
     /// The lowest level at which a node serves clients. Apply still knows the levels below it, because a catalog
     /// replays its log from level 1.
     pub const FLOOR: Self = Self::V13;
     /// The rules that need the latest level, as `busbar cluster status` lists them while a cluster is below it. Each
     /// has a branch that keeps the previous release's behaviour until then, and that goes when the floor rises.
-    pub const RULES_OF_LATEST: &[&str] = &[
-        "with a bucket, a new topic is backed up",
-        "an idempotency key alone identifies a publish",
-        "a reset that goes back keeps scheduled and waiting records",
-        "a new topic does not inherit the dead letters of a deleted one",
-        "a group stores its filter, and refuses members with another",
-        "a Kafka group reads a new partition from its first record",
-        "a suffix hides a new topic from patterns only if the topic before the suffix exists",
-        "whoever deletes a topic can undelete it, with its waiting replays",
-    ];
+    pub const RULES_OF_LATEST: &[&str] = &[];
 
     /// The highest level that this build shares with a node that supports the levels up to `number`.
     pub fn shared_with(number: u32) -> Self {
@@ -129,6 +122,7 @@ impl TryFrom<u32> for FeatureLevel {
             12 => Ok(Self::V12),
             13 => Ok(Self::V13),
             14 => Ok(Self::V14),
+            15 => Ok(Self::V15),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST
