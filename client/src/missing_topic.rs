@@ -180,7 +180,7 @@ fn check_key_index(topic: &v1::Topic, options: &TopicOptions) -> Result<(), Clie
 fn log_differences(topic: &v1::Topic, options: &TopicOptions) {
     let config = topic.config.unwrap_or_default();
     let partitions = topic.partitions.len() as u64;
-    let (retention_ms, retention_bytes) = options.stated_retention();
+    let (retention_ms, retention_bytes) = options.wanted_retention();
     let batch_bytes = |bytes: u32| u64::from(if bytes == 0 { limits::BATCH_BYTES_DEFAULT } else { bytes });
     // A config overrides its field, and is compared with the other configs.
     let unless_set = |name: &str, field: Option<u64>| field.filter(|_| !options.configs.contains_key(name));

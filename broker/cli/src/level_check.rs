@@ -22,7 +22,7 @@ pub(crate) fn check_limit(config: &Config) -> anyhow::Result<()> {
     ensure!(
         limit >= FLOOR,
         "cluster.feature_level_max is {limit}, and this version serves from level {FLOOR} on. Raise or remove it on \
-         every node; a cluster of 0.6.0 must reach that level before its upgrade (docs/operating/UPGRADING.md)"
+         every node; a cluster of 0.7.0 must reach that level before its upgrade (docs/operating/UPGRADING.md)"
     );
     Ok(())
 }
@@ -61,7 +61,7 @@ fn check_cluster(config: &Config, versions: &GetVersionsResponse) -> anyhow::Res
     let is_upgraded = versions.nodes.iter().all(|node| node.version.is_empty() || node.version == VERSION);
     ensure!(
         versions.is_below_floor && is_upgraded,
-        "the running cluster is at feature level {level}, and this version serves from level {FLOOR} on. With 0.6.0, \
+        "the running cluster is at feature level {level}, and this version serves from level {FLOOR} on. With 0.7.0, \
          raise the level first, which needs no stop. With an older release, stop all nodes, and start them with this \
          version (docs/operating/UPGRADING.md)"
     );
@@ -82,11 +82,11 @@ mod tests {
     #[test]
     fn only_a_restart_that_leads_to_the_floor_passes_below_it() {
         for (level, releases, keeps_level, passes) in [
-            (13, ["0.6.0", "0.6.0"], true, true),
-            (12, ["0.6.0", "0.6.0"], false, false),
-            (12, [VERSION, "0.6.0"], false, false),
-            (12, [VERSION, VERSION], true, false),
-            (12, [VERSION, ""], false, true),
+            (14, ["0.7.0", "0.7.0"], true, true),
+            (13, ["0.7.0", "0.7.0"], false, false),
+            (13, [VERSION, "0.7.0"], false, false),
+            (13, [VERSION, VERSION], true, false),
+            (13, [VERSION, ""], false, true),
         ] {
             let mut config = Config::default();
             config.cluster.keep_feature_level = keeps_level;

@@ -56,7 +56,7 @@ impl FilterChange {
             (held.count(), "partitions that those members still hold, and in which they may skip records"),
             (
                 stored.unchecked_members.len(),
-                "members of release 0.6.0 or older, which go on with their own filter, and skip records if it differs",
+                "members whose client states no filter, which go on with their own, and skip records if it differs",
             ),
         ];
         let warnings = findings.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));

@@ -344,7 +344,7 @@ impl Admin {
     /// returns the group's description. Records that the group has passed come again only after a reset.
     ///
     /// # Errors
-    /// The filter does not parse, the group is a queue or has Kafka members, or the feature level is below 14.
+    /// The filter does not parse, or the group is a queue or has Kafka members.
     pub async fn set_group_filter(
         &self,
         group: &str,

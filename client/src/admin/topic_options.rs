@@ -149,10 +149,10 @@ impl TopicOptions {
         self.configs.get(KEY_INDEX).map_or(self.key_index, |value| value.trim().eq_ignore_ascii_case("true"))
     }
 
-    /// The stated limits by age and by size; 0 = no limit.
-    pub(crate) fn stated_retention(&self) -> (Option<u64>, Option<u64>) {
+    /// The limits by age and by size that the options ask for; 0 = no limit.
+    pub(crate) fn wanted_retention(&self) -> (Option<u64>, Option<u64>) {
         let by_age = self.retention_ms.stated();
-        // A node of 0.6.0 fills in each limit by itself, so the client states both.
+        // A limit by size would delete the records of a topic that is to keep them forever.
         let is_forever = self.configs.get(RETENTION_MS).map_or(by_age == Some(0), |value| means_forever(value));
         (by_age, self.retention_bytes.stated().or(is_forever.then_some(0)))
     }
@@ -167,7 +167,8 @@ impl TopicOptions {
             Cleanup::Compact => v1::Cleanup::Compact,
             Cleanup::Both => v1::Cleanup::Both,
         };
-        let (retention_ms, retention_bytes) = self.stated_retention();
+        let retention_ms = self.retention_ms.stated();
+        let retention_bytes = self.retention_bytes.stated();
         let config = v1::TopicConfig {
             replicas: self.expected_replicas(),
             durability: durability.into(),
@@ -259,20 +260,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_that_keeps_its_records_forever_takes_no_default_retention() {
+    fn forever_is_a_stated_retention() {
         for (retention_ms, stated) in [
             (Retention::Unstated, vec![]),
             (Retention::Limit(1), vec![RETENTION_MS]),
-            (Retention::Forever, vec![RETENTION_MS, RETENTION_BYTES]),
+            (Retention::Forever, vec![RETENTION_MS]),
         ] {
             let options = TopicOptions { retention_ms, ..TopicOptions::default() };
             assert_eq!(options.to_request("t".to_owned()).stated, stated);
-        }
-
-        for (value, is_lifted) in [("-1", true), ("9223372036854775807", true), ("1000", false)] {
-            let configs = [(RETENTION_MS.to_owned(), value.to_owned())].into();
-            let request = TopicOptions { configs, ..TopicOptions::default() }.to_request("t".to_owned());
-            assert_eq!(request.stated == [RETENTION_BYTES], is_lifted, "{value}");
         }
     }
 }

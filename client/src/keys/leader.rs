@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId};
 use bytes::Bytes;
-use tonic::{Code, Status};
 
 use crate::{
     cluster::{Cluster, rpc::Rpc, topic::Route, watch::TopicWatch},
@@ -58,7 +57,7 @@ impl Leader {
 
         let source = match response {
             Ok(Ok(response)) => return Ok(response.into_inner()),
-            Ok(Err(status)) => match refusal_of(&status) {
+            Ok(Err(status)) => match Refusal::from_status(&status) {
                 Some(refusal) => {
                     if refusal.reason == Reason::NotLeader {
                         self.watch.hint(partition, node, refusal.leader);
@@ -76,24 +75,5 @@ impl Leader {
         let mut changes = self.watch.subscribe();
         // The wait can't fail, because `self` keeps the sender.
         changes.wait_for(|view| view.leader(self.partition).is_some_and(|leader| leader != node)).await.ok();
-    }
-}
-
-/// `None` if the status is a failure of the connection.
-fn refusal_of(status: &Status) -> Option<Refusal> {
-    let too_old = || Refusal::new(Reason::NoKeyIndex, "the broker's release has no key indexes: upgrade the cluster");
-    Refusal::from_status(status).or_else(|| (status.code() == Code::Unimplemented).then(too_old))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_broker_without_the_service_is_not_asked_again() {
-        let reason = |status: Status| refusal_of(&status).map(|refusal| refusal.reason);
-        assert_eq!(reason(Status::unimplemented("")), Some(Reason::NoKeyIndex));
-        assert_eq!(reason(Status::unavailable("")), None);
-        assert_eq!(reason(Refusal::new(Reason::NotLeader, "").into()), Some(Reason::NotLeader));
     }
 }

@@ -7,7 +7,6 @@
 //! - if the topic has grown, to the partition that an earlier count gives the record, until that has forgotten all ids
 //!   from before the growth;
 //! - for a record without a key, to the partition of its content id, unless that has just said that it remembers none.
-//!   Below feature level 14, that partition stores the record instead.
 //!
 //! Invariants: a batch is never split or routed to another topic. A record is stored only after all lookups of its list
 //! have had a response, so that every repetition forms the same batches.
@@ -42,7 +41,7 @@ use crate::{
     time::{sleep, timeout_at},
 };
 
-/// How long a partition without content ids is not asked again. Only a client of 0.6 can give it one meanwhile.
+/// How long a partition without content ids is not asked again. Only a publish without key ids can give it one.
 const NO_CONTENT_IDS_FOR: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);

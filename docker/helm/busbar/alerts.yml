@@ -176,13 +176,11 @@ groups:
           summary: "Publishes to {{ $labels.topic }} keep failing with {{ $labels.reason }}."
       - alert: BusbarGroupLagging
         # The lag metrics leave out the partitions in which a Kafka group has no offset, such as added ones.
-        # A node of 0.6.0 has no series of delayed records.
         expr: >-
           max by (job, group, topic) ((
             busbar_group_lag_seconds > 300
             or (busbar_group_behind_seconds > 300
-              and (busbar_group_unfinished_records - busbar_group_delayed_records or busbar_group_unfinished_records)
-                > busbar_group_lag_records)
+              and busbar_group_unfinished_records - busbar_group_delayed_records > busbar_group_lag_records)
           ) unless busbar_queue_waiting_records)
         for: 10m
         labels: {severity: warning}

@@ -281,19 +281,6 @@ async fn a_reset_to_a_time_beyond_the_read_records_keeps_scheduled_ones() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rewind_below_level_14_says_that_it_skips_scheduled_records() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "13")]).await?;
-    let busbar = Busbar::new(cluster.servers());
-    read_past_a_scheduled_record(&busbar).await?;
-
-    for group in ["g", "q"] {
-        assert_eq!(json(&busbar, &format!("group reset {group} --force --to 1970-01-01T00:02Z")).await?["skipped"], 1);
-        assert_eq!(json(&busbar, &format!("group describe {group}")).await?["partitions"][0]["committed"], 2);
-    }
-    cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn offsets_are_copied_and_restored_and_mistakes_get_warnings() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     run(&busbar, "sub t --group old -n 2").await?;

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use busbar_client::{Client, ErrorCode, Permission, Record, TopicOptions, blocking, partition_of_key};
+use anyhow::{Context as _, bail, ensure};
+use busbar_client::{ErrorCode, Permission, Record, TopicOptions, blocking, partition_of_key};
 use busbar_proto::{
-    ProducerEpoch, Sequence,
+    ProducerEpoch, ProducerId, Sequence,
     batch::{BatchBuilder, BatchHeader, BatchOptions, NO_HEADERS, ProducerState},
     v1::{PublishRequest, broker_client::BrokerClient, publish_response::Outcome},
 };
 use busbar_tests::{
     process::ProcessCluster,
     secure::{Credentials, create_user},
-    wait::eventually,
     wire,
 };
 
@@ -171,42 +170,44 @@ async fn a_plain_thread_closes_the_producer_of_a_runtime() -> anyhow::Result<()>
     cluster.finish().await
 }
 
+/// Clusters below feature level 14 have stored publishes under their content ids.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_id_of_level_13_matches_equal_content_after_the_upgrade_and_a_growth() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "13")]).await?;
-    let publish_all = async |client: &Client| {
-        let producer = client.producer("t").build().await?;
-        let mut stored = Vec::new();
-        for id in (0..8).map(|number| number.to_string()) {
-            stored.push(producer.publish_once(&id, "keyless").await?);
-            stored.push(producer.publish_once(&id, Record::new("keyed").key(id.clone())).await?);
-        }
-        anyhow::Ok(stored)
-    };
+async fn a_stored_content_id_matches_equal_content_after_a_growth() -> anyhow::Result<()> {
+    // The idempotency key, the record's key, and the content id that they have with the value "v".
+    const PUBLISHES: [(&str, Option<&str>, i64); 4] = [
+        ("a", Some("k"), 5_435_493_123_606_013_536),
+        ("b", None, 8_613_641_829_328_214_360),
+        ("c", None, 6_787_868_022_564_145_116),
+        ("d", None, 7_441_429_420_668_538_402),
+    ];
 
+    let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("t", TopicOptions { partitions: 3, ..one_partition() }).await?;
-    let first = publish_all(&client).await?;
+    let topic_id = wire::topic_id(&client, "t").await?;
+    let mut broker = BrokerClient::connect(format!("http://{}", cluster.node(1)?.address)).await?;
 
-    cluster.stop(1).await?;
-    let node = cluster.node(1)?;
-    let config = std::fs::read_to_string(node.config_file())?;
-    node.configure(&config.lines().filter(|line| !line.contains("feature_level_max")).collect::<Vec<_>>().join("\n"))?;
-    cluster.restart(1).await?;
-
-    let client = cluster.client().await?;
-    eventually(Duration::from_secs(30), "the level has risen", || async {
-        let producer = client.producer("t").build().await?;
-        let id = format!("{:?}", std::time::Instant::now());
-        producer.publish_once(&id, "one").await?;
-        ensure!(producer.publish_once(&id, "other").await?.differs, "stored");
-        Ok(())
-    })
-    .await?;
+    let mut first = Vec::new();
+    for (_, key, id) in PUBLISHES {
+        let key = key.map(str::as_bytes);
+        let partition = partition_of_key(key.unwrap_or(&id.to_be_bytes()), 3);
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        ensure!(builder.push(1_000, key, Some(&b"v"[..]), NO_HEADERS).is_ok(), "the batch is full");
+        let id = ProducerId::new(id);
+        let batch = builder.build(ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) });
+        let request = PublishRequest { topic_id: topic_id.clone(), partition, batch, ..Default::default() };
+        let response = broker.publish(tokio_stream::once(request)).await?.into_inner().message().await?;
+        let outcome = response.and_then(|it| it.outcome);
+        let Some(Outcome::Acknowledged(stored)) = outcome else { bail!("not stored: {outcome:?}") };
+        first.push((partition, stored.base_offset, true));
+    }
     client.admin().grow_topic("t", 5).await?;
 
-    for (first, again) in first.iter().zip(publish_all(&client).await?) {
-        assert_eq!((again.partition, again.offset, again.duplicate), (first.partition, first.offset, true));
+    let producer = cluster.client().await?.producer("t").build().await?;
+    for ((idempotency_key, key, _), first) in PUBLISHES.into_iter().zip(first) {
+        let record = key.map_or_else(|| Record::new("v"), |key| Record::new("v").key(key));
+        let again = producer.publish_once(idempotency_key, record).await?;
+        assert_eq!((again.partition, again.offset, again.duplicate), first, "{idempotency_key}");
     }
     cluster.finish().await
 }

@@ -323,10 +323,16 @@ async fn a_new_topic_is_backed_up_and_loses_no_option_by_it() -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_without_a_backup_shows_in_the_status_and_fails_an_upload_and_a_restore() -> anyhow::Result<()> {
     let (_dir, url) = bucket()?;
-    let source = ProcessCluster::start_with(1, &[("remote.url", &url), ("cluster.feature_level_max", "13")]).await?;
+    let mut source = ProcessCluster::start(1).await?;
     let busbar = Busbar::new(source.servers());
     busbar.text(&["topic", "create", "old", "--replicas=1"]).await?;
     busbar.text(&["pub", "old", "a"]).await?;
+
+    // Only a topic that is older than the cluster's bucket has neither a backup nor an opt-out.
+    source.stop(1).await?;
+    let node = source.node(1)?;
+    node.configure(&format!("{}\n[remote]\nurl = {url:?}\n", fs::read_to_string(node.config_file())?))?;
+    source.restart_all().await?;
 
     let status = busbar.text(&["cluster", "status"]).await?;
     ensure!(status.contains("without a backup: 1 topic, such as old"), "{status}");

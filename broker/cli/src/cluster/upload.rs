@@ -13,8 +13,7 @@ use crate::{
 };
 
 /// What to do about a topic that has no backup.
-pub(super) const BACKUP_ADVICE: &str =
-    "run `busbar topic set NAME` with --backup or --no-backup (--remote below feature level 14)";
+pub(super) const BACKUP_ADVICE: &str = "run `busbar topic set NAME` with --backup or --no-backup";
 
 #[derive(clap::Args)]
 pub(super) struct UploadArgs {

@@ -2,7 +2,6 @@
 
 mod analyze;
 mod copy;
-mod growth;
 mod offsets;
 mod part;
 mod remote;
@@ -536,7 +535,6 @@ async fn grow(client: &Client, name: &str, partitions: u32, raft_groups: Option<
     grow_topic(&admin, name, partitions, raft_groups.unwrap_or(0)).await?;
     if before.partitions.len() < partitions as usize {
         output::diagnose(GROWTH_NOTE);
-        growth::warn_of_groups_at_risk(client, name, before.partitions.len()).await;
     }
     Ok(Topic { partitions: partitions as usize, ..before.into() })
 }

@@ -50,7 +50,7 @@ schema! {
         heal_after_ms: Millis = Millis::new(0);
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one. A cluster below
-        /// level 13 serves no clients. Use the same value on all nodes.
+        /// level 14 serves no clients. Use the same value on all nodes.
         feature_level_max: Option<u32> = None;
         /// Whether this node holds an existing cluster at its current feature level. A new cluster still gets the
         /// latest level, or `cluster.feature_level_max`. The variable `BUSBAR_KEEP_FEATURE_LEVEL` sets the default.

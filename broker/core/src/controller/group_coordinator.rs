@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
+use busbar_machine::catalog::EntityConfigs;
 use busbar_machine::group::{
     Command, Group, PartitionKey, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
@@ -238,15 +238,9 @@ impl GroupCoordinator {
         synced_version: &mut Option<u64>,
         stalls: &mut StallMeter,
     ) -> Result<(), Refusal> {
-        // Every shard starts with the limits of the first release, because apply can't read the feature level.
-        let (version, level) = self.node.catalog.read(|catalog| (catalog.version(), catalog.feature_level()));
-        let limits = shard.read().limits();
-        if level >= FeatureLevel::V14 && !limits.has_level_14 {
-            shard.propose(&Command::RaiseToLevel14).await.map(drop)?;
-        } else if !limits.has_reserves {
-            shard.propose(&Command::AddReserves).await.map(drop)?;
-        }
+        shard.reach_level_14().await?;
 
+        let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             self.update_topics(shard).await?;
             *synced_version = Some(version);
@@ -431,10 +425,6 @@ fn warn_of_unassigned_partitions(shard: &Shard, proposed: &TopicView) {
 /// Logs the idle groups that got no offset in a grown topic's new partitions, because the shard had no room for them.
 fn warn_of_unstarted_groups(shard: &Shard, proposed: &TopicView) {
     let machine = shard.read();
-    if !machine.limits().has_level_14 {
-        return;
-    }
-
     for topic in &proposed.known {
         let has_grown = machine.topics().get(&topic.id).is_some_and(|known| known.partitions == topic.partitions);
         let last = PartitionKey { topic: topic.id, partition: PartitionId::new(topic.partitions.saturating_sub(1)) };

@@ -83,11 +83,6 @@ async fn expire(node: &Arc<LocalNode>, shard: &Shard, retention_ms: u64) -> Resu
 
 /// Deletes the groups that have been idle for a week and have no offsets, as when their topics are gone.
 async fn delete_empty(node: &Arc<LocalNode>, shard: &Shard) -> Result<(), Refusal> {
-    // Below this level, no command checks that the group is still empty. Keeping it changes nothing either.
-    if !shard.read().limits().has_level_14 {
-        return Ok(());
-    }
-
     let before_ms = node.clock.older_than(WEEK_MS, Downtime::Ignored);
     let names: Vec<GroupName> = shard.read().empty_before(before_ms).cloned().collect();
     let commands = names.iter().map(|name| expiry(name, before_ms, true)).collect();
@@ -104,12 +99,7 @@ async fn evict_surplus(node: &Arc<LocalNode>, shard: &Shard) -> Result<(), Refus
     let surplus = shard.read().surplus_before(before_ms);
     let names = postpone_for_replays(node, shard, surplus).await?;
 
-    // Below level 14, the deletion checks only that the group has no members.
-    let has_level_14 = shard.read().limits().has_level_14;
-    let command = |name: &GroupName| {
-        if has_level_14 { expiry(name, before_ms, false) } else { Command::Delete { group: name.clone() } }
-    };
-    let commands = names.iter().map(command).collect();
+    let commands = names.iter().map(|name| expiry(name, before_ms, false)).collect();
     let (deleted, result) = delete(node, shard, names, commands).await;
     if !deleted.is_empty() {
         node.metrics.evicted_groups.fetch_add(deleted.len() as u64, Relaxed);

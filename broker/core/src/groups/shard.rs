@@ -11,7 +11,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel},
+    catalog::Catalog,
     group::{Command, GroupShard, Outcome, kafka::Timers},
     transaction::TransactionSerial,
 };
@@ -146,15 +146,13 @@ impl Shard {
         }
     }
 
-    /// Gives the shard the rules of level 14 if the cluster is at that `level`, and returns whether the shard has them.
-    /// The coordinator does so too, but a new shard's first group may come before that.
-    pub(crate) async fn reach_level_14(&self, level: FeatureLevel) -> Result<bool, Refusal> {
-        let has_level = self.read().limits().has_level_14;
-        if !has_level && level >= FeatureLevel::V14 {
-            self.propose(&Command::RaiseToLevel14).await.map(drop)?;
-            return Ok(true);
+    /// Gives the shard the limits and rules of level 14. Every shard starts with those of the first release, because
+    /// apply can't read the feature level. The coordinator calls this, but a new shard's first group may come earlier.
+    pub(crate) async fn reach_level_14(&self) -> Result<(), Refusal> {
+        if self.read().limits().has_level_14 {
+            return Ok(());
         }
-        Ok(has_level)
+        self.propose(&Command::RaiseToLevel14).await.map(drop)
     }
 
     /// Returns the current term if this node is the leader and has applied everything committed in earlier terms.

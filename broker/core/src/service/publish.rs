@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::{catalog::FeatureLevel, partition::PartitionMachine};
+use busbar_machine::partition::PartitionMachine;
 use busbar_proto::{
     PartitionId, Reason, Refusal, TopicId,
     batch::{BatchError, BatchHeader},
@@ -114,10 +114,6 @@ impl PublishHandler {
         request: &v1::Once,
         batch: &mut PublishBatch,
     ) -> Result<(), Refusal> {
-        // Below level 14 a retry may reach a node that knows only content ids.
-        if self.node.catalog.read(|catalog| catalog.feature_level() < FeatureLevel::V14) {
-            return Ok(());
-        }
         // The partition refuses a batch without a header.
         let Some(header) = header_of(&batch.batch) else { return Ok(()) };
 

@@ -1,7 +1,7 @@
 //! Nodes, topics and topic settings as the `v1` structs that metadata and administrative responses contain. A
 //! protocol-neutral read model would only be a copy of these structs.
 
-use busbar_machine::catalog::{Catalog, Cleanup, Durability, FeatureLevel, Topic, TopicConfig};
+use busbar_machine::catalog::{Catalog, Cleanup, Durability, Topic, TopicConfig};
 use busbar_proto::{GroupId, PartitionId, v1};
 use bytes::Bytes;
 
@@ -39,14 +39,9 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
         partitions,
         config: Some(topic_config(&catalog.config_of(topic))),
         changes: topic.changes.count(),
-        earlier_partition_counts: earlier_counts(catalog, topic).to_vec(),
+        earlier_partition_counts: topic.earlier_counts.clone(),
         key_index: topic.config.key_index,
     }
-}
-
-/// Where a publish with an idempotency key looks for its first copy. Below level 14, a leader would store the lookup.
-fn earlier_counts<'a>(catalog: &Catalog, topic: &'a Topic) -> &'a [u32] {
-    if catalog.feature_level() >= FeatureLevel::V14 { &topic.earlier_counts } else { &[] }
 }
 
 /// Whether [`topic()`] would return `view` again. It allocates nothing, and compares one partition of each Raft group.
@@ -57,7 +52,7 @@ pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, vi
     let v1::Topic { name: _, id, partitions, config, changes, earlier_partition_counts, key_index: _ } = view;
     let is_same_topic = id[..] == topic.id.as_bytes()[..]
         && partitions.len() == topic.partitions.len()
-        && earlier_partition_counts.len() == earlier_counts(catalog, topic).len()
+        && earlier_partition_counts.len() == topic.earlier_counts.len()
         && *changes == topic.changes.count()
         && *config == Some(topic_config(&catalog.config_of(topic)));
     if !is_same_topic {

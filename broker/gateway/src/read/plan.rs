@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_client::{Client, Reason, internal};
+use busbar_client::{Client, Reason};
 use busbar_proto::TopicId;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{
     PASS_PARTITIONS,
@@ -17,7 +17,7 @@ use super::{
     params::{self, Offsets, Point, ReadQuery},
     topic::{Description, ReadTopic},
 };
-use crate::{problem::Problem, state::Gateway};
+use crate::problem::Problem;
 
 /// How long a read waits for a partition's leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -164,7 +164,7 @@ impl Source {
     }
 
     /// The offset of `point` in each partition of `bounds`. Only a stated offset can be below the log start.
-    async fn resolve(&self, gateway: &Gateway, point: Point, bounds: &Bounds) -> Result<Offsets, Problem> {
+    async fn resolve(&self, point: Point, bounds: &Bounds) -> Result<Offsets, Problem> {
         let each = |offset: &dyn Fn(&Range<u64>) -> u64| -> Offsets {
             bounds.stored.iter().map(|(&partition, stored)| (partition, offset(stored))).collect()
         };
@@ -174,47 +174,26 @@ impl Source {
             Point::Offset(offset) => each(&|_| offset),
             Point::BeforeEnd(count) => each(&|stored| stored.end.saturating_sub(count).max(stored.start)),
             // Boxed, because it would enlarge the future of every read.
-            Point::Time(time_ms) => Box::pin(self.resolve_time(gateway, time_ms, bounds)).await?,
+            Point::Time(time_ms) => Box::pin(self.resolve_time(time_ms, bounds)).await?,
         })
     }
 
-    async fn resolve_time(&self, gateway: &Gateway, time_ms: i64, bounds: &Bounds) -> Result<Offsets, Problem> {
+    async fn resolve_time(&self, time_ms: i64, bounds: &Bounds) -> Result<Offsets, Problem> {
         let offset = |(partition, stored): (u32, Range<u64>)| async move {
             if stored.is_empty() {
                 return Ok((partition, stored.start));
             }
 
-            let batch = self.topic.client.admin().offset_at(bounds.topic_id, partition, time_ms).await?;
-            // A consumer buffers batches in this node's memory, so `reads` limits how many run at once.
-            let _turn = gateway.reads.acquire().await;
-            let found = timeout(LEADER_TIMEOUT, self.first_since(partition, batch..stored.end, time_ms)).await;
-            let late = |_| Problem::new(Reason::NoLeader, format_args!("partition {partition} can't be read"));
-            Ok((partition, found.map_err(late)??.max(stored.start)))
+            let found = self.topic.client.admin().offset_at(bounds.topic_id, partition, time_ms).await?;
+            Ok((partition, found.clamp(stored.start, stored.end)))
         };
         stream::iter(bounds.stored.clone()).map(offset).buffered(PASS_PARTITIONS).try_collect().await
-    }
-
-    /// The first record at or after a time. A leader of 0.6.0 finds only its batch.
-    async fn first_since(&self, partition: u32, within: Range<u64>, time_ms: i64) -> Result<u64, Problem> {
-        let builder = self.topic.client.consumer(&self.topic.name).credit_bytes(0);
-        let mut reader = internal::span(builder, partition, within.clone(), LEADER_TIMEOUT);
-        while let Some(record) = reader.next::<Problem>().await? {
-            if record.timestamp_ms() >= time_ms {
-                return Ok(record.offset());
-            }
-        }
-        Ok(within.end)
     }
 }
 
 impl Plan {
     /// Resolves where the read starts and ends in each partition of `bounds`.
-    pub(super) async fn new(
-        gateway: &Gateway,
-        source: Source,
-        bounds: &Bounds,
-        wanted: &Wanted<'_>,
-    ) -> Result<Self, Problem> {
+    pub(super) async fn new(source: Source, bounds: &Bounds, wanted: &Wanted<'_>) -> Result<Self, Problem> {
         let &Wanted { query, framing, last_event_id, from, until, skips_removed } = wanted;
         let mut positions = Offsets::new();
         let mut unstarted = Offsets::new();
@@ -235,7 +214,7 @@ impl Plan {
                 }
             }
         } else {
-            positions = source.resolve(gateway, from, bounds).await?;
+            positions = source.resolve(from, bounds).await?;
             let is_exact = matches!(from, Point::Offset(_) | Point::End);
             for (&partition, stored) in &bounds.stored {
                 if !is_exact && positions.get(&partition) == Some(&stored.start) {
@@ -263,7 +242,7 @@ impl Plan {
             }
 
             // A read with an end waits for no new record.
-            let mut offsets = source.resolve(gateway, until, bounds).await?;
+            let mut offsets = source.resolve(until, bounds).await?;
             for (partition, end) in &mut offsets {
                 *end = bounds.stored[partition].end.min(*end);
             }

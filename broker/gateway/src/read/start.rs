@@ -25,7 +25,7 @@ pub(super) async fn start(
     }
 
     let bounds = source.bounds().await?;
-    let plan = Plan::new(gateway, source, &bounds, wanted).await?;
+    let plan = Plan::new(source, &bounds, wanted).await?;
     check_partition_count(&plan, wanted.framing)?;
     let first_pass = plan.open_first_pass(gateway, wanted.framing, wanted.limit()).await?;
     if first_pass.is_none() {
@@ -38,7 +38,7 @@ pub(super) async fn start(
 async fn start_in_backlog(gateway: &Gateway, source: &Source, wanted: &Wanted<'_>) -> Option<(Plan, Pass)> {
     let description = source.topic.recent_description().filter(|_| wanted.goes_from_offsets_to_end())?;
     let bounds = source.bounds_in(&description).ok()?;
-    let plan = Plan::new(gateway, source.clone(), &bounds, wanted).await.ok()?;
+    let plan = Plan::new(source.clone(), &bounds, wanted).await.ok()?;
     check_partition_count(&plan, wanted.framing).ok()?;
     if !plan.ends_within_first_pass(wanted.framing, wanted.limit()) {
         return None;

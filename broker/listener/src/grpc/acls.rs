@@ -111,7 +111,6 @@ impl Acls for AclsService {
             let mut response = ListAclRulesResponse::default();
             response.rules = rules.iter().map(rule).collect();
             response.notes = self.broker.acls.notes_on_list(&context, filter);
-            response.is_selected = true;
             response
         }))
     }

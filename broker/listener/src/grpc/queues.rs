@@ -215,15 +215,10 @@ impl Queues for QueuesService {
         request: Request<ops::SetQueueSettingsRequest>,
     ) -> Result<Response<ops::SetQueueSettingsResponse>, Status> {
         let (context, request) = convert::split(request);
-        let admin = &self.broker.queue_admin;
         let group = validate::group_name(&request.group)?;
-        if request.default_dead_letters_for.is_empty() {
-            let changes = request.settings.into_iter().map(|setting| (setting.name, setting.value)).collect();
-            let validate_only = false;
-            admin.set_settings(&context, &group, changes, validate_only).await?;
-        } else {
-            admin.default_dead_letters(&context, &group).await?;
-        }
+        let changes = request.settings.into_iter().map(|setting| (setting.name, setting.value)).collect();
+        let validate_only = false;
+        self.broker.queue_admin.set_settings(&context, &group, changes, validate_only).await?;
         Ok(Response::new(ops::SetQueueSettingsResponse::default()))
     }
 }

@@ -10,8 +10,7 @@ use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
         DescribeBackupRequest, DescribeBackupResponse, ListRestoresRequest, ListRestoresResponse, RestoreRequest,
-        StartRestoreRequest, StartRestoreResponse, TakeOverBucketRequest, TakeOverBucketResponse, UploadAllRequest,
-        UploadAllResponse,
+        StartRestoreResponse, TakeOverBucketRequest, TakeOverBucketResponse, UploadAllRequest, UploadAllResponse,
         restores_server::{Restores, RestoresServer},
     },
 };
@@ -34,18 +33,6 @@ pub(super) struct RestoresService {
 
 #[grpc_service]
 impl Restores for RestoresService {
-    async fn start_restore(
-        &self,
-        request: Request<StartRestoreRequest>,
-    ) -> Result<Response<StartRestoreResponse>, Status> {
-        let (context, plain) = convert::split(request);
-        let mut request = RestoreRequest::default();
-        request.url = plain.url;
-        request.cluster_id = plain.cluster_id;
-        request.topics = plain.topics;
-        Ok(Response::new(self.broker.restores.start(&context, request).await?))
-    }
-
     async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<StartRestoreResponse>, Status> {
         let (context, request) = convert::split(request);
         Ok(Response::new(self.broker.restores.start(&context, request).await?))

@@ -9,8 +9,8 @@ use busbar_proto::{
     Refusal, TopicName, TopicSelection,
     ops::{
         AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, AnnounceDiscardRequest,
-        AnnounceDiscardResponse, CheckTopicChangeRequest, CheckTopicChangeResponse, CreateConfiguredTopicRequest,
-        CreateTopicRequest, CreateTopicWithDefaultsRequest, DescribeTopicConfigsRequest, ExcludeFromPatternsRequest,
+        AnnounceDiscardResponse, CheckTopicChangeRequest, CheckTopicChangeResponse, CreateTopicRequest,
+        CreateTopicWithDefaultsRequest, DescribeTopicConfigsRequest, ExcludeFromPatternsRequest,
         ExcludeFromPatternsResponse, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
         GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
         ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse, TopicConfigList,
@@ -38,29 +38,7 @@ pub(super) struct TopicsService {
 
 #[grpc_service]
 impl Topics for TopicsService {
-    async fn create_topic(
-        &self,
-        request: Request<CreateTopicRequest>,
-    ) -> Result<Response<CreateTopicResponse>, Status> {
-        let (context, request) = convert::split(request);
-        let (name, wanted) = new_topic(request)?;
-        let created = self.broker.topics.create_with(&context, name, wanted).await?;
-        Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
-    }
-
-    async fn create_configured_topic(
-        &self,
-        request: Request<CreateConfiguredTopicRequest>,
-    ) -> Result<Response<CreateTopicResponse>, Status> {
-        let (context, request) = convert::split(request);
-        let (name, wanted) = new_topic(request.create.unwrap_or_default())?;
-        let wanted = topic_configs::configure(&self.broker, wanted, &request.configs)?;
-        let created = self.broker.topics.create_with(&context, name, wanted).await?;
-        Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
-    }
-
-    /// Unlike the two calls above, this applies the cluster's defaults. `stated` names the settings in `create` that
-    /// the caller has chosen, which no default may replace.
+    /// `stated` names the settings in `create` that the caller has chosen, which no default may replace.
     async fn create_topic_with_defaults(
         &self,
         request: Request<CreateTopicWithDefaultsRequest>,

@@ -6,7 +6,7 @@ use busbar_broker::service::Broker;
 use busbar_macros::grpc_service;
 use busbar_proto::ops::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest, ListUsersResponse,
-    RotateUserTokenRequest, RotateUserTokenResponse, RotateUserTokenWithOverlapRequest, WhoAmIRequest, WhoAmIResponse,
+    RotateUserTokenResponse, RotateUserTokenWithOverlapRequest, WhoAmIRequest, WhoAmIResponse,
     users_server::{Users, UsersServer},
 };
 use tonic::{Request, Response, Status};
@@ -42,16 +42,6 @@ impl Users for UsersService {
             response.users = users;
             response
         }))
-    }
-
-    async fn rotate_user_token(
-        &self,
-        request: Request<RotateUserTokenRequest>,
-    ) -> Result<Response<RotateUserTokenResponse>, Status> {
-        let (context, request) = convert::split(request);
-        let mut response = RotateUserTokenResponse::default();
-        response.token = self.broker.users.rotate(&context, &request.name).await?;
-        Ok(Response::new(response))
     }
 
     async fn rotate_user_token_with_overlap(

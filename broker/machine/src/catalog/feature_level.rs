@@ -54,7 +54,7 @@ impl FeatureLevel {
     pub const LATEST: Self = Self::V15;
     /// The lowest level at which a node serves clients. Apply still knows the levels below it, because a catalog
     /// replays its log from level 1.
-    pub const FLOOR: Self = Self::V13;
+    pub const FLOOR: Self = Self::V14;
     /// The rules that need the latest level, as `busbar cluster status` lists them while a cluster is below it. Each
     /// has a branch that keeps the previous release's behaviour until then, and that goes when the floor rises.
     pub const RULES_OF_LATEST: &[&str] = &[];

@@ -86,7 +86,7 @@ async fn a_new_cluster_has_the_latest_level_before_its_last_founder_starts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_at_the_floor_serves_and_rises_with_its_last_node() {
-    let mut disks = [disk_with(hold_at::<13>), disk_with(keep_level)];
+    let mut disks = [disk_with(hold_at::<14>), disk_with(keep_level)];
     let ports = [(); 2].map(|()| ReservedPorts::new());
     let first = start(&disks[0], ports[0].get(), None).await;
     create(first.broker(), TOPIC).await;
@@ -106,7 +106,7 @@ async fn a_cluster_at_the_floor_serves_and_rises_with_its_last_node() {
     let first = start(&disks[0], ports[0].get(), None).await;
     eventually("the status names the other node", async || {
         let versions = first.broker().monitoring.versions(&CONTEXT).await.ok()?;
-        versions.level_obstacle.contains("Node 2 agrees only to level 13").then_some(())
+        versions.level_obstacle.contains("Node 2 agrees only to level 14").then_some(())
     })
     .await;
     assert_level_stays(&first, FeatureLevel::FLOOR).await;
@@ -135,7 +135,7 @@ async fn a_cluster_below_the_floor_writes_nothing_and_names_the_key_that_holds_i
 
     // A limit between the level and the floor must not raise the level either.
     let holds: [(Configure, &str); 2] =
-        [(hold_at::<12>, "remove cluster.feature_level_max"), (keep_level, "turn off cluster.keep_feature_level")];
+        [(hold_at::<13>, "remove cluster.feature_level_max"), (keep_level, "turn off cluster.keep_feature_level")];
     for (configure, advice) in holds {
         disk.configure = configure;
         let node = start(&disk, ports.get(), None).await;

@@ -206,17 +206,6 @@ async fn invalid_reads_are_refused() {
     node.shutdown().await;
 }
 
-#[tokio::test]
-async fn reads_by_key_need_level_14() {
-    let configure = |config: &mut Config| config.cluster.feature_level_max = Some(13);
-    let node = start(&TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) }, ANY_PORTS, None).await;
-    create(node.broker(), TOPIC).await;
-    let refusal = get(node.broker(), &request(TOPIC, &["a"]), &mut Memory::default()).await.unwrap_err();
-    assert_eq!(refusal.reason, Reason::FailedPrecondition);
-    assert!(refusal.message.contains("14"), "{refusal}");
-    node.shutdown().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_serves_no_read_by_key() {
     const INDEXED: TopicId = TopicId::from_bytes([2; 16]);

@@ -101,7 +101,6 @@ impl Identity {
             boot: self.boot.get(),
             peer_address: self.peer_address.clone(),
             has_quorum: self.has_quorum.load(Ordering::Relaxed),
-            can_relay: true,
             ..wire::Hello::default()
         }
     }

@@ -147,8 +147,6 @@ impl CopiedGroup {
             None => match admin.set_group_filter(name, Some(filter).filter(|text| !text.is_empty())).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_retryable() => return Err(error.into()),
-                // A target below feature level 14 stores no filters, and a group without one loses nothing by that.
-                Err(_) if filter.is_empty() => return Ok(()),
                 Err(error) => error.to_string(),
             },
         };

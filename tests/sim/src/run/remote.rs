@@ -52,7 +52,7 @@ impl Run {
         bucket.audit().check(&self.world.machines).map_err(Failure::Invariant)
     }
 
-    /// Audits the topics before they get remote storage, because from feature level 14 they start with a backup.
+    /// Audits the topics before they get remote storage, because they start with a backup.
     fn watch_topics(&self, bucket: &SimBucket) {
         for node in self.world.machines.iter().filter_map(Machine::node) {
             for Target { name, number } in self.workload.load.remote_topics() {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, StartAt};
-use busbar_proto::{batch::RecordView, ops::StartRestoreResponse};
+use busbar_proto::batch::RecordView;
 use tokio::time::sleep;
 
 use super::{Target, Workload, policies};
@@ -39,23 +39,15 @@ pub async fn delete_topics(workload: Workload) {
     }
 }
 
-/// Whether a restore lacks at most the topics that were created below feature level 14, and got no remote storage.
-fn has_all_uploads(report: &StartRestoreResponse) -> bool {
-    let lacks_only_backups = report.warnings.iter().all(|warning| warning.contains("had no backup"));
-    let has_skipped_topics = report.skipped.iter().any(|item| item.kind == "topic");
-    report.is_complete || (lacks_only_backups && !report.warnings.is_empty() && !has_skipped_topics)
-}
-
-/// Repeats the restore until all topics serve clients. Returns the time up to which the restore says it is complete,
-/// or 0.
+/// Repeats the restore until all topics serve clients. Returns the time up to which the restore says it is complete.
 pub async fn restore(workload: Workload) -> i64 {
     let restores = workload.client().await.admin().restores();
     let mut request = busbar_proto::ops::RestoreRequest::default();
     request.url = URL.to_owned();
     let complete_until_ms = loop {
         match restores.start(&request).await {
-            Ok(report) if has_all_uploads(&report) => {
-                assert!(report.complete_until_ms > 0 || !report.is_complete, "a complete restore has no time");
+            Ok(report) if report.is_complete => {
+                assert!(report.complete_until_ms > 0, "a complete restore has no time");
                 break report.complete_until_ms;
             }
             other => tracing::debug!(?other, "the restore has not begun yet"),

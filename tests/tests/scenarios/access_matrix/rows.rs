@@ -188,18 +188,14 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
     let id = || fixture.topic_id.clone();
     let shared = v1::CreateTopicRequest { name: "v".into(), partitions: 2, config: None };
     let mut create = CreateTopicRequest::default();
-    create.topic = Some(shared.clone());
+    create.topic = Some(shared);
     rows! {
         "Admin/CreateTopic", "manage u", v1::CreateTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/AlterTopic", "manage u", v1::AlterTopicRequest { name: "u".into(), retention_ms: Some(1) };
         "Topics/CheckTopicChange", "manage u", CheckTopicChangeRequest { name: "u".into() };
         "Topics/GrowTopic", "manage u", GrowTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
-        "Topics/CreateTopic", "manage v", CreateTopicRequest { topic: Some(shared), raft_groups: 1 };
-        "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
-        "Topics/CreateTopicWithDefaults", "manage v", CreateTopicWithDefaultsRequest { create: Some(create.clone()) };
-        "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
-        "Topics/CreateConfiguredTopic", "manage v", CreateConfiguredTopicRequest { create: Some(create) };
+        "Topics/CreateTopicWithDefaults", "manage v", CreateTopicWithDefaultsRequest { create: Some(create) };
         "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
         "Topics/AddCompanionTopic", "publish v, subscribe t",
             AddCompanionTopicRequest { topic: "t".into(), companion: "v".into() };
@@ -252,12 +248,10 @@ fn security_and_policies() -> Vec<Row> {
         "Acls/CheckAccess", "", CheckAccessRequest { permission: Some(monitor) };
         "Acls/GetAccessProfile", "", GetAccessProfileRequest {};
         "Users/CreateUser", "admin", CreateUserRequest { name: "x".into() };
-        "Users/RotateUserToken", "admin", RotateUserTokenRequest { name: "x".into() };
         "Users/RotateUserTokenWithOverlap", "admin",
             RotateUserTokenWithOverlapRequest { name: "x".into(), overlap_ms: 1 };
         "Users/DeleteUser", "admin", DeleteUserRequest { name: "x".into() };
         "Users/ListUsers", "admin", ListUsersRequest {};
-        "Restores/StartRestore", "admin", StartRestoreRequest {};
         "Restores/ListRestores", "admin", ListRestoresRequest {};
         "Restores/Restore", "admin", RestoreRequest {};
         "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};

@@ -87,18 +87,12 @@ async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Re
 }
 
 #[tokio::test]
-async fn at_level_13_added_partitions_count_as_lag_and_their_groups_are_named() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_kafka(1, &[SETTINGS, &[("cluster.feature_level_max", "13")]].concat()).await?;
+async fn partitions_without_an_offset_count_as_lag_and_a_reset_gives_them_one() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, SETTINGS).await?;
     let client = cluster.client().await?;
-    create_topic(&cluster, "orders", 4).await?;
+    create_topic(&cluster, "orders", 5).await?;
     let busbar = Busbar::new(cluster.servers());
     ensure!(Group::new(&cluster, "billing").commit(NO_MEMBER, 0).await?.is_ok());
-
-    let grow = ["topic", "set", "orders", "--partitions", "5"];
-    let grown = busbar.run(&grow).await?.success()?;
-    ensure!(grown.stderr.contains("new partitions: billing."), "{grown:?}");
-    let unchanged = busbar.run(&grow).await?;
-    ensure!(!unchanged.stderr.contains("billing"), "{unchanged:?}");
 
     let producer = client.producer("orders").build().await?;
     producer.send(busbar_client::Record::new("waits").partition(4)).await?.await?;
@@ -115,7 +109,7 @@ async fn at_level_13_added_partitions_count_as_lag_and_their_groups_are_named() 
 
     busbar.text(&["group", "reset", "billing", "--topic", "orders", "--partition", "4", "--to", "earliest"]).await?;
     let described = busbar.run(&["group", "describe", "billing", "-o", "json"]).await?.json()?;
-    ensure!(described["partitions"][4]["committed"] == 0, "the warning's remedy sets no offset: {described}");
+    ensure!(described["partitions"][4]["committed"] == 0, "the reset sets no offset: {described}");
 
     // Partitions 1 to 3 are empty, so they have no offset 1.
     producer.send(busbar_client::Record::new("passed").partition(0)).await?.await?;

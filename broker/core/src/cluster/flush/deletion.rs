@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{BucketCommand, Catalog, Command, FeatureLevel, PlacedSet, Topic};
+use busbar_machine::catalog::{BucketCommand, Catalog, Command, PlacedSet, Topic};
 use busbar_macros::boxed;
 use busbar_peer::{FlushOrder, WantedBackup};
 use busbar_proto::{GroupId, NodeId, Reason, Refusal, TopicId, backoff::Backoff};
@@ -49,7 +49,7 @@ pub(crate) async fn upload_and_delete(
     let Some(topic) = restorable else {
         return node.catalog.submit(Command::DeleteTopic { name, id }).await.map(drop);
     };
-    let command = match principal.filter(|_| node.catalog.read(Catalog::feature_level) >= FeatureLevel::V14) {
+    let command = match principal {
         Some(principal) => Command::DeleteTopicBy { name, id: topic.id, principal: principal.to_owned() },
         None => Command::DeleteTopic { name, id },
     };
@@ -160,11 +160,6 @@ async fn compare_final_marks(flush: &Flush<'_>, topic: TopicId, sets: &[PlacedSe
 
 /// Waits until each shard has dropped the topic, and a backup has the offsets of that moment.
 async fn save_final_offsets(node: &LocalNode, topic: TopicId) -> Result<(), String> {
-    // A node of release 0.6.0 never confirms that, and the backups from just before the deletion must do.
-    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V14 {
-        return Ok(());
-    }
-
     let deadline = node.clock.now() + FINAL_OFFSETS_TIMEOUT;
     let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     let mut shards = node.catalog.read(|catalog| groups_of(catalog, catalog.topics().groups_topic()));

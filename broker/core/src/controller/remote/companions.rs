@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome, Reconfiguration, Topic};
+use busbar_machine::catalog::{Catalog, Command, Outcome, Reconfiguration, Topic};
 use busbar_proto::{Reason, Refusal};
 
 use super::{CHECK_INTERVAL, jobs::Retries};
@@ -36,14 +36,8 @@ fn next(catalog: &Catalog) -> Option<Topic> {
 
 /// Turns remote storage on for a companion, and waits until this node knows it.
 async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Refusal> {
-    let Topic { id, name, mut config, mut properties, changes, .. } = topic;
-    if node.catalog.read(Catalog::feature_level) >= FeatureLevel::V14 {
-        config.remote.start_backup();
-    } else {
-        config.remote.is_enabled = true;
-        // Clients see the setting as this property, so a stored `false` would hide the change.
-        properties.remove("remote.storage.enable");
-    }
+    let Topic { id, name, mut config, properties, changes, .. } = topic;
+    config.remote.start_backup();
 
     // The catalog recognizes a retry by `number`. With `after_changes`, the command applies only if the topic is
     // unchanged since it was read, so that a user's concurrent change is not overwritten.

@@ -267,11 +267,8 @@ fn split(mut group: SavedGroup) -> Vec<SavedGroup> {
     offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part).collect()
 }
 
-async fn propose(node: &LocalNode, shard: &Shard, mut group: SavedGroup) -> Result<(), Refusal> {
-    // Below that level, a node of the previous release could not decode the filter.
-    if !shard.reach_level_14(node.catalog.read(|catalog| catalog.feature_level())).await? {
-        group.filter = None;
-    }
+async fn propose(node: &LocalNode, shard: &Shard, group: SavedGroup) -> Result<(), Refusal> {
+    shard.reach_level_14().await?;
     let ids = group.offsets.keys().map(|key| key.topic);
     let topics = node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids)).ok_or_else(no_leader)?;
     let command = RestoreGroup { group, topics, now_ms: node.clock.unix_ms() };

@@ -214,7 +214,6 @@ impl LedGroups {
         name: &GroupName,
     ) -> Result<(v1::DescribeGroupResponse, Owners), Refusal> {
         let now = self.node.clock.now();
-        let has_rewinds = rewind::is_enabled(&self.node);
         let machine = shard.read();
         let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
 
@@ -260,8 +259,8 @@ impl LedGroups {
             members: members.collect(),
             partitions: partitions.collect(),
             patterns: group.patterns().to_vec(),
-            can_rewind: has_rewinds && rewind::suits(group),
-            filter: described_filter(group).filter(|_| machine.limits().has_level_14),
+            can_rewind: rewind::suits(group),
+            filter: described_filter(group),
         };
         super::queue_workers::add_members(shard, (name, group), now, &mut response);
         let owners = kafka_members::add_members(&self.node, (shard, &machine), (name, group), &mut response);

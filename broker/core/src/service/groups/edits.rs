@@ -11,7 +11,7 @@ use std::{
 
 use busbar_delivery::skip::{self, Skip};
 use busbar_machine::{
-    catalog::{Access, FeatureLevel},
+    catalog::Access,
     group::{Command, Committed, Edit, Group, Outcome, PartitionKey, ReplaceCommit},
 };
 use busbar_macros::boxed;
@@ -101,7 +101,7 @@ impl GroupEditHandler {
         require_native_name(group)?;
         let shard = self.router.led_shard(group)?;
 
-        shard.reach_level_14(self.node.catalog.read(|catalog| catalog.feature_level())).await?;
+        shard.reach_level_14().await?;
         let edit = Edit::Create { group: group.clone(), now_ms: self.node.clock.unix_ms() };
         let command = Command::Edit(Box::new(edit));
         self.authorizer
@@ -117,15 +117,13 @@ impl GroupEditHandler {
     pub async fn set_filter(&self, context: &RequestContext, group: &GroupName, text: String) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         require_native_name(group)?;
-        let level = self.node.catalog.read(|catalog| catalog.feature_level());
-        level.require(FeatureLevel::V14)?;
         let shard = self.router.led_shard(group)?;
 
         // A filter passes records as a reset does, so it needs the same rights.
         let topics = shard.read().group(group).map(|found| found.topics().collect()).unwrap_or_default();
         require_readable(&self.authorizer, context, topics).await?;
 
-        shard.reach_level_14(level).await?;
+        shard.reach_level_14().await?;
         let edit = Edit::SetFilter { group: group.clone(), text, now_ms: self.node.clock.unix_ms() };
         let command = Command::Edit(Box::new(edit));
         let stored = shard.propose(&command);

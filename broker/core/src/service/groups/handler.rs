@@ -188,9 +188,7 @@ impl GroupHandler {
             Some(member) => shard.touch(&group, member),
         }
 
-        let has_filters = shard.reach_level_14(self.node.catalog.read(|catalog| catalog.feature_level())).await?;
-        let has_unstored_filter = filter.is_some() && !has_filters;
-        let filter = filter.filter(|_| has_filters);
+        shard.reach_level_14().await?;
 
         // The shard can't read the catalog (the cluster's metadata), so the command brings a view of its topics.
         // `seen` is `None` while this node's catalog is older than the shard's view, and the client then retries.
@@ -244,7 +242,6 @@ impl GroupHandler {
             session_timeout_ms,
             watch,
             subscription,
-            has_unstored_filter,
         };
 
         if !version.is_empty() {

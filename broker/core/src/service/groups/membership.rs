@@ -38,8 +38,6 @@ pub struct Membership {
     pub(super) watch: Arc<MemberWatch>,
     /// Only if the member has patterns, or reads replay topics.
     pub(super) subscription: Option<Subscription>,
-    /// The member has stated a filter, which the shard could not store below feature level 14.
-    pub(super) has_unstored_filter: bool,
 }
 
 /// The partitions that a member should hold, and those that it should release.
@@ -119,9 +117,6 @@ impl Membership {
     pub fn heartbeat(&self) -> Result<(), Refusal> {
         self.check()?;
         self.shard.touch(&self.group, self.member);
-        if self.has_unstored_filter && self.shard.read().limits().has_level_14 {
-            return Err(Refusal::new(Reason::NoLeader, "the group checks filters now: open another stream"));
-        }
         // Without a quorum there may be a newer leader that has reassigned this member's partitions.
         self.router.require_quorum(&self.shard)
     }

@@ -3,19 +3,11 @@
 use std::collections::BTreeMap;
 
 use busbar_delivery::rewind::{self, Target};
-use busbar_machine::{
-    catalog::FeatureLevel,
-    group::{Committed, Group, PartitionKey},
-};
+use busbar_machine::group::{Committed, Group, PartitionKey};
 use busbar_proto::{Reason, Refusal, limits};
 
 use super::{admin::ResetOffsets, router::unknown_group};
 use crate::{cluster::LocalNode, groups::Shard};
-
-/// Whether the cluster's level has the command for a rewind. Call it before the shard is locked.
-pub(super) fn is_enabled(node: &LocalNode) -> bool {
-    node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V14)
-}
 
 /// Kafka's clients know only the committed offset, so they would read all that follows a kept record.
 pub(super) fn suits(group: &Group) -> bool {
@@ -29,10 +21,9 @@ pub(super) fn kept_commits(
     request: &ResetOffsets,
 ) -> Result<BTreeMap<PartitionKey, Committed>, Refusal> {
     let mut kept = BTreeMap::new();
-    let is_enabled = is_enabled(node);
     let machine = shard.read();
     let group = machine.group(&request.group).ok_or_else(|| unknown_group(&request.group))?;
-    if !is_enabled || !suits(group) {
+    if !suits(group) {
         return Ok(kept);
     }
 

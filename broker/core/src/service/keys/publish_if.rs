@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use busbar_machine::{
-    catalog::{Access, FeatureLevel},
+    catalog::Access,
     partition::{Conditions, KeyCheck},
 };
 use busbar_planted::{Bug, planted};
@@ -208,7 +208,6 @@ impl<'a> Call<'a> {
         partition: PartitionId,
     ) -> Result<Self, Refusal> {
         handler.authorizer.require_topic(context, topic, |name| Access::Publish(name)).await?;
-        handler.node.catalog.require_level(FeatureLevel::V14).await?;
 
         let leading = handler.node.replica(topic, partition).and_then(|replica| {
             require_key_index(&handler.node, &replica)?;

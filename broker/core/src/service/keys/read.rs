@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::{Access, FeatureLevel};
+use busbar_machine::catalog::Access;
 use busbar_macros::boxed;
 use busbar_proto::{
     Offset, PartitionId, Reason, Refusal, TopicId,
@@ -180,7 +180,6 @@ impl KeyReadHandler {
     ) -> Result<Call<'a>, Refusal> {
         let node = &self.node;
         self.authorize(context, topic).await?;
-        node.catalog.require_level(FeatureLevel::V14).await?;
         let replica = node.replica(topic, partition)?;
         require_key_index(node, &replica)?;
 

@@ -264,7 +264,6 @@ impl PolicyHandler {
         response.node = self.node.id().get();
         response.revision = self.revision();
         response.lists_all_kafka_clients = self.kafka_clients.list(&self.node, &mut response.kafka_clients);
-        response.acts_on_kafka_clients = true;
 
         for ((policy, kind), count) in faults::injected(&self.node) {
             let mut id = ops::PolicyId::default();

@@ -250,12 +250,6 @@ impl QueueAdmin {
         self.store(context, group, texts, validate_only).await
     }
 
-    /// Answers a worker that asks for the default dead-letter topics. Leaders use those without a setting, so nothing
-    /// is stored.
-    pub async fn default_dead_letters(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::Group(group.as_str())).await
-    }
-
     /// The topics that a queue reads, if it exists.
     async fn topics_of(&self, group: &GroupName) -> Result<BTreeSet<TopicName>, Refusal> {
         match self.call_existing(group, Call::Describe(group.clone())).await {

@@ -9,9 +9,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{
-    Catalog, Companions, FeatureLevel, Origin, RestorableTopic, TopicDescription, TopicKind,
-};
+use busbar_machine::catalog::{Catalog, Companions, Origin, RestorableTopic, TopicDescription, TopicKind};
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, TopicName, limits::TOPIC_NAME_BYTES_MAX, ops};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
@@ -52,11 +50,6 @@ impl Source {
         target: &Catalog,
         report: &mut Report,
     ) -> Result<Self, Refusal> {
-        if !request.new_name.is_empty() {
-            // The cleanup of release 0.6.0 spares a deleted topic's objects only for a reader with the same name.
-            target.feature_level().require(FeatureLevel::V14)?;
-        }
-
         let cluster = find_cluster(node, request, target).await?;
         let (catalog, written_ms) = cluster.require_catalog()?.clone();
         report.source = cluster.dir.to_string();

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use busbar_machine::{
     catalog::{
-        Backup, Catalog, Command, FeatureLevel, ObjectCheck, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RemoteConfig,
-        RestoreCommand, RestoredTopic, Topic, TopicConfig,
+        Catalog, Command, ObjectCheck, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RemoteConfig, RestoreCommand,
+        RestoredTopic, Topic, TopicConfig,
     },
     group::PartitionKey,
 };
@@ -260,9 +260,6 @@ fn plan_topic(node: &LocalNode, source: &Source, target: &Catalog, topic: &Sourc
     }
     if !opts_out {
         config = with_default_backup(&node.config, target, (name, &properties), config);
-    }
-    if config.key_index || config.remote.backup != Backup::Unstated {
-        target.feature_level().require(FeatureLevel::V14).map_err(|refusal| refusal.message)?;
     }
     config.remote.was_uploaded = false;
     config.remote.is_restoring = has_records;

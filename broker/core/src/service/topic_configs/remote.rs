@@ -2,7 +2,7 @@
 //!
 //! Invariant: while a topic has no remote storage, its local retention is stored without effect, as in Kafka.
 
-use busbar_machine::catalog::{Backup, Catalog, FeatureLevel, Properties, RemoteConfig, TopicConfig};
+use busbar_machine::catalog::{Backup, Catalog, Properties, RemoteConfig, TopicConfig};
 use busbar_proto::{Reason, Refusal};
 
 use super::keys::{
@@ -62,8 +62,7 @@ pub(crate) fn with_default_backup(
     (name, properties): (&str, &Properties),
     mut config: TopicConfig,
 ) -> TopicConfig {
-    let is_available = node.remote.url.is_some() && catalog.feature_level() >= FeatureLevel::V14;
-    if is_available && !config.remote.is_enabled && !catalog.topics().opts_out(name, &config.remote) {
+    if node.remote.url.is_some() && !config.remote.is_enabled && !catalog.topics().opts_out(name, &config.remote) {
         config.remote.start_backup();
         config.remote.upload_within_ms = number(properties, UPLOAD_WITHIN_MS);
     }

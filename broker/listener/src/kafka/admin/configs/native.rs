@@ -12,12 +12,8 @@ use busbar_proto::{
 
 use super::{Entry, Source, configs_of, keys::items, report_ignored, topic_entries};
 
-/// `wanted` with these configs, which override its settings.
-pub(crate) fn configure(broker: &Broker, wanted: NewTopic, changes: &[TopicConfigChange]) -> Result<NewTopic, Refusal> {
-    complete(broker, wanted, changes, |_| Ok(()))
-}
-
-/// Like [`configure`], with the cluster's defaults for what the request has not `stated`.
+/// `wanted` with these configs, which override its settings, and with the cluster's defaults for what the request has
+/// not `stated`.
 ///
 /// A value in `wanted.config` does not show whether the caller has chosen it. So `stated` names the settings that no
 /// default may replace.
