@@ -57,7 +57,7 @@ groups() {
     run sub "$topic" --group "$group" --count 2 --reject-exit-code 3 --exec '[ "$(cat)" != two ] || exit 3'
     prints two sub "$topic.dlq" --count 1
     shows "$group" why "$topic/0/1"
-    run dlq replay "$topic.dlq" --to-group
+    run dlq replay "$topic.dlq"
     prints two sub "$topic" --group "$group" --count 1
     shows "$topic" group describe "$group"
     run group pause "$group"

@@ -13,7 +13,7 @@ replicas: 3
 
 # The cluster rises to this feature level and no further, so an upgrade can be rolled back. With `keep`, a new cluster
 # gets the latest level, and an existing one keeps its own. With null, the level rises with the last upgraded pod.
-# The lowest level is 13.
+# The lowest level is 14.
 featureLevel: keep
 
 # How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.

@@ -1,7 +1,7 @@
-{{- define "busbar.latestLevel" }}14{{ end }}
+{{- define "busbar.latestLevel" }}15{{ end }}
 
 {{/* Below this level a node serves no clients. */}}
-{{- define "busbar.lowestLevel" }}13{{ end }}
+{{- define "busbar.lowestLevel" }}14{{ end }}
 
 {{/* The value of `cluster.feature_level_max`, or empty for no limit. Templates use this, not .Values.featureLevel. */}}
 {{- define "busbar.featureLevel" -}}

@@ -21,7 +21,7 @@
 {{- $lowest := include "busbar.lowestLevel" $ | atoi }}
 {{- $recorded := include "busbar.recordedLevel" $ | atoi }}
 {{- if and $recorded (lt $recorded $lowest) (include "busbar.hasPods" $) }}
-{{- fail (printf "the running cluster is held at feature level %d, and this version needs %d. If it runs 0.6.0, first set featureLevel to %d with the chart and image of 0.6.0. Otherwise stop all pods first: see \"Older data\" in docs/operating/KUBERNETES.md" $recorded $lowest $lowest) }}
+{{- fail (printf "the running cluster is held at feature level %d, and this version needs %d. If it runs 0.7.0, first set featureLevel to %d with the chart and image of 0.7.0. Otherwise stop all pods first: see \"Older data\" in docs/operating/KUBERNETES.md" $recorded $lowest $lowest) }}
 {{- end }}
 {{- $level := include "busbar.featureLevel" $ | atoi }}
 {{- if and $level (lt $level $lowest) }}
