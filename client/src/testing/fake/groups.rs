@@ -273,6 +273,11 @@ impl State {
             return Err(Refusal::new(reason, "scripted"));
         }
 
+        let is_group = self.coordinator.groups.contains_key(&join.group);
+        if !is_group && self.queues.get(&join.group).is_some_and(|queue| queue.has_settings()) {
+            let message = format!("group '{}' has a queue's settings: join it as a worker", join.group);
+            return Err(Refusal::new(Reason::GroupActive, message));
+        }
         if self.queues.get(&join.group).is_some_and(|queue| queue.is_used()) {
             return Err(unsupported("a group with the name of a queue"));
         }

@@ -33,6 +33,10 @@ pub(super) struct Rules {
 }
 
 impl QueueSettings {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn list(&self) -> Vec<ops::QueueSetting> {
         let setting = |name: &str| {
             let mut setting = ops::QueueSetting::default();

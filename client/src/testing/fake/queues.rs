@@ -63,6 +63,10 @@ impl Default for Queue {
 }
 
 impl Queue {
+    pub(super) fn has_settings(&self) -> bool {
+        !self.settings.is_empty()
+    }
+
     /// Whether the queue has a worker or a partition, and not only settings.
     pub(super) fn is_used(&self) -> bool {
         !self.workers.is_empty() || !self.partitions.is_empty()

@@ -49,6 +49,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             a_topic_that_came_during_a_restart_is_read_whole, a_suffix_hides_a_topic_only_with_its_origin;
         queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,
             jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together,
+            settings_keep_members_out_until_they_are_reset,
             an_outage_uses_up_no_deliveries, one_failing_job_starts_the_grace_period;
         reading: a_table_follows_values_and_tombstones, a_table_waits_for_open_transactions,
             a_backlog_ends_without_a_last_record, the_lag_is_unknown_or_right,

@@ -58,7 +58,7 @@ pub(super) async fn a_job_is_retried_after_its_delay(client: &Client, name: &str
     topic_with(
         client,
         name,
-        [not_due, Record::new("expired").header("busbar-expires-at", "1"), "later".into(), "soon".into()],
+        [not_due, Record::new("expired").header("busbar-expires-at", "1000000000000"), "later".into(), "soon".into()],
     )
     .await?;
     let queue = client.queue(name);
@@ -177,4 +177,15 @@ pub(super) async fn settings_change_together(client: &Client, name: &str) -> any
     ensure!(queue.settings().await?.contains(&valid));
     ensure!(queue.describe().await.err().and_then(|error| error.reason()) == Some(Reason::UnknownGroup));
     Ok(())
+}
+
+pub(super) async fn settings_keep_members_out_until_they_are_reset(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, [Record::new("a")]).await?;
+    let queue = client.queue(name);
+    queue.configure(vec![setting("busbar.backoff.ms", "10")]).await?;
+    let refused = client.group(name).topics([name]).build().await.err();
+    ensure!(refused.as_ref().is_some_and(|error| error.to_string().contains("a queue's settings")), "{refused:?}");
+
+    queue.configure(vec![("busbar.backoff.ms".to_owned(), None)]).await?;
+    Ok(client.group(name).topics([name]).build().await?.close().await?)
 }

@@ -52,6 +52,25 @@ async fn kafkas_tools_cannot_change_offsets_that_are_in_the_applications_databas
 }
 
 #[tokio::test]
+async fn only_a_queues_settings_decide_between_kafka_consumers_and_workers() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    let lease = || vec![("share.record.lock.duration.ms".to_owned(), Some("30000".to_owned()))];
+    client.queue("resize").configure(lease()).await?;
+    assert_eq!(Group::new(&cluster, "resize").commit(NO_MEMBER, 0).await?, ErrorCode::GROUP_ID_NOT_FOUND);
+
+    let group = Group::new(&cluster, "billing");
+    assert_eq!(group.commit(NO_MEMBER, 0).await?, ErrorCode::NONE);
+    let queue = client.queue("billing");
+    let refused = queue.start(&["orders"], busbar_client::StartAt::Earliest).await.err().context("no refusal")?;
+    assert!(refused.to_string().contains("Kafka consumer group"), "{refused}");
+
+    queue.configure(lease()).await?;
+    assert_eq!(group.commit(NO_MEMBER, 0).await?, ErrorCode::NONE, "settings stop no consumer");
+    queue.start(&["orders"], busbar_client::StartAt::Earliest).await?;
+    cluster.finish().await
+}
+
+#[tokio::test]
 async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
     fill(&cluster, &client, 0).await?;

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     cluster::{LocalNode, read_barrier::ReadWait, shard_topics::topic_updates},
     groups::{bans::Subject, shard::no_leader},
-    service::queues::coordinator,
+    service::queues::{coordinator, kind},
     service::{
         RequestContext,
         authorization::{
@@ -179,6 +179,7 @@ impl GroupHandler {
         }
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
+        kind::admit_member(&self.node, &shard, &group).await?;
         coordinator::require_no_workers(&self.node, &shard, &group)?;
         let subject = Subject::of_member(&name, &instance);
         self.require_no_ban(&group, &subject, member)?;

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
 
-use super::{WorkerKind, calls, clock, leader::IDLE_TIME};
+use super::{WorkerKind, calls, clock, kind, leader::IDLE_TIME};
 use crate::{
     cluster::{
         LocalNode,
@@ -290,6 +290,10 @@ fn shard_of(node: &LocalNode, group: &GroupName) -> Result<Arc<Shard>, Refusal> 
 /// so a change that may name a new topic carries the updates of that copy. Such a change fails, to be retried, while
 /// this node's catalog is older than the one that the shard has seen.
 async fn propose(node: &LocalNode, shard: &Shard, change: Change) -> Result<Reply, Refusal> {
+    if let Change::Create(group) | Change::Join { group, .. } | Change::Claim { group, .. } = &change {
+        kind::admit_worker(node, shard, group).await?;
+    }
+
     let view = |names, id| node.catalog.read(|all| topic_updates(all, &shard.read(), names, id)).ok_or_else(no_leader);
     let topics = match &change {
         Change::Join { worker, .. } => Some(view(Vec::from_iter(&worker.topics), None)?),

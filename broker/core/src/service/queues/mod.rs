@@ -43,6 +43,7 @@ mod committer;
 pub(crate) mod coordinator;
 mod dead_letters;
 mod handler;
+pub(crate) mod kind;
 mod leader;
 mod letter_target;
 mod policies;

@@ -19,7 +19,7 @@ use crate::{
     cluster::shard_topics::topic_updates,
     controller::transactions::{handover, is_transient},
     groups::{Shard, shard::no_leader},
-    service::RequestContext,
+    service::{RequestContext, queues::kind},
 };
 
 /// How often a waiting request checks that this node still coordinates its group.
@@ -136,9 +136,10 @@ impl LedGroup<'_> {
     }
 
     /// As in Kafka, a consumer can't take over a share group, even an empty one. A queue may be in use without any listed
-    /// worker.
+    /// worker, or have only its settings so far.
     fn refuse_queue(&self, change: &Change) -> Result<(), KafkaError> {
-        if self.shard.read().group(&self.name).and_then(Group::queue).is_none() {
+        let is_queue = self.shard.read().group(&self.name).and_then(Group::queue).is_some();
+        if !is_queue && !kind::is_configured_queue(&self.groups.node, &self.shard, &self.name) {
             return Ok(());
         }
         match change {
