@@ -248,6 +248,13 @@ impl Refusal {
 
     /// Converts from the status of a failed call; `None` if it has no Busbar reason (a transport failure).
     pub fn from_status(status: &Status) -> Option<Self> {
+        // tonic refuses a large request before any handler can give a reason.
+        if status.code() == Code::ResourceExhausted
+            && let Some((_, sizes)) = status.message().split_once("decoded message length too large: ")
+        {
+            return Some(Self::new(Reason::InvalidArgument, format!("the request is too large: {sizes}")));
+        }
+
         let info = status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
         Some(Self {
             reason: Reason::from_text(&info.reason).unwrap_or(Reason::Internal),

@@ -321,6 +321,11 @@ impl Cluster {
             }
             Ok(Err(status)) => match Refusal::from_status(&status) {
                 Some(refusal) => return refused(call, refusal),
+                // tonic's code for a message above the client's own limit. Another node would be no different.
+                None if status.code() == tonic::Code::OutOfRange => {
+                    let text = format!("a message to or from {address} is too large: {}", status.message());
+                    return NodeResult::Failed(ClientError::Protocol(text));
+                }
                 None if status.source_is_missing() => return not_a_broker(address, &status),
                 None => {
                     let failure = TransportError::of(&status);

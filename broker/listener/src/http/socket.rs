@@ -1,20 +1,22 @@
 //! An HTTP connection's byte stream. Writes have a time limit, and the stream can be watched for its end while hyper
-//! does not read.
+//! does not read. It also gives a body to hyper's own response to a long head, for which hyper has no hook.
 
 use std::{
     io::{self, IoSlice},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::Sleep,
 };
 
+use super::transport::long_head_response;
 use crate::connection::preface::Connection;
 
 /// A client that accepts no byte of a response for this long is disconnected.
@@ -31,11 +33,50 @@ struct State {
     /// What [`Socket::closed`] has read, and reads still have to return.
     read_ahead: BytesMut,
     blocked: Option<Pin<Box<Sleep>>>,
+    /// Each response of a handler holds a clone, until hyper has taken all its bytes.
+    responses: Arc<()>,
+    /// Whether all responses of handlers are written, so that the next bytes can only be hyper's own.
+    is_between_responses: bool,
+    /// What is left to write in place of hyper's own response.
+    replacement: Option<Bytes>,
 }
 
 impl Socket {
     pub(super) fn new(connection: Connection) -> Self {
-        Self(Mutex::new(State { connection, read_ahead: BytesMut::new(), blocked: None }))
+        Self(Mutex::new(State {
+            connection,
+            read_ahead: BytesMut::new(),
+            blocked: None,
+            responses: Arc::new(()),
+            is_between_responses: true,
+            replacement: None,
+        }))
+    }
+
+    /// Notes that a handler responds, for as long as the result is held.
+    pub(super) fn start_response(&self) -> Arc<()> {
+        let mut state = self.0.lock();
+        state.is_between_responses = false;
+        state.responses.clone()
+    }
+
+    fn is_refusal_of_long_head(&self, bytes: &[u8]) -> bool {
+        bytes.starts_with(b"HTTP/1.1 431 ") && self.0.lock().is_between_responses
+    }
+
+    /// Writes [`long_head_response`], and then reports the `replaced` bytes as written.
+    fn poll_replace(&self, cx: &mut Context<'_>, replaced: usize) -> Poll<io::Result<usize>> {
+        loop {
+            let rest = self.0.lock().replacement.get_or_insert_with(long_head_response).clone();
+            if rest.is_empty() {
+                return Poll::Ready(Ok(replaced));
+            }
+            let written = ready!(self.limit(cx, |connection, cx| connection.poll_write(cx, &rest)))?;
+            if written == 0 {
+                return Poll::Ready(Ok(0));
+            }
+            self.0.lock().replacement = Some(rest.slice(written..));
+        }
     }
 
     /// Resolves when the client has closed its side, or the connection has failed. Cancel safe.
@@ -91,7 +132,7 @@ impl AsyncRead for &Socket {
 
 impl AsyncWrite for &Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.limit(cx, |connection, cx| connection.poll_write(cx, bytes))
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -99,6 +140,11 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let [head] = slices
+            && self.is_refusal_of_long_head(head)
+        {
+            return self.poll_replace(cx, head.len());
+        }
         self.limit(cx, |connection, cx| connection.poll_write_vectored(cx, slices))
     }
 
@@ -108,6 +154,10 @@ impl AsyncWrite for &Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes only after it has written all that it has buffered.
+        let mut state = self.0.lock();
+        state.is_between_responses = Arc::strong_count(&state.responses) == 1;
+        drop(state);
         self.limit(cx, |connection, cx| connection.poll_flush(cx))
     }
 

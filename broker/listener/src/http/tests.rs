@@ -109,6 +109,29 @@ async fn bad_requests_are_refused() {
 }
 
 #[tokio::test]
+async fn the_refusal_of_a_long_head_names_the_limit_and_replaces_no_other_response() {
+    const LOOKALIKE: &str = "HTTP/1.1 431 is this value";
+    let server = start_with(Some(Router::new().fallback(async || LOOKALIKE)));
+    let mut stream = TcpStream::connect(server.address()).await.unwrap();
+    stream.write_all(b"GET /v1/a HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    let mut first = Vec::new();
+    while !first.ends_with(LOOKALIKE.as_bytes()) {
+        first.push(tokio::time::timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
+    }
+
+    let mut second = String::new();
+    stream.write_all(format!("GET /livez HTTP/1.1\r\n{}\r\n", "A: a\r\n".repeat(101)).as_bytes()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut second)).await.unwrap().unwrap();
+    let long = exchange(&server, &format!("GET /{}", "a".repeat(HEAD_BYTES_MAX))).await;
+    for response in [second, long] {
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.ends_with(&format!("content-length: {}", body.len())), "{response}");
+        let problem: serde_json::Value = serde_json::from_str(body).unwrap();
+        assert!(problem["detail"].as_str().unwrap().contains("32 KiB"), "{problem}");
+    }
+}
+
+#[tokio::test]
 async fn a_client_that_is_still_sending_gets_its_refusal() {
     let server = start();
     // More than the sockets buffer.

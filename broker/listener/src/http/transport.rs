@@ -8,6 +8,7 @@ use axum::{
     response::IntoResponse as _,
 };
 use busbar_env::{net::close_after_response, util::when_woken::WhenWoken};
+use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,6 +19,8 @@ use crate::connection::preface::Connection;
 
 /// The limit of a request line and its headers. A longer one gets the status 431.
 pub(super) const HEAD_BYTES_MAX: usize = 32 << 10;
+/// hyper's default. Stating it would make hyper allocate for each request.
+const HEADERS_MAX: usize = 100;
 /// How long a connection may take to send the head of its first request.
 const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an evicted connection may take for a request that it has just started.
@@ -41,6 +44,7 @@ pub(super) async fn serve(connection: Connection, idle_timeout: Duration, router
 
         // A connection with a request in flight is not evicted as idle.
         let in_flight = tracked.try_start_request();
+        let responding = socket.start_response();
         let response = router.oneshot(request);
         tracked.record_activity();
         async move {
@@ -53,7 +57,7 @@ pub(super) async fn serve(connection: Connection, idle_timeout: Duration, router
             // A streamed response must count as in flight until it ends. This closure changes no error: it only
             // makes the body own the permit.
             let hold_permit = move |error| {
-                let _ = &in_flight;
+                let _ = (&in_flight, &responding);
                 error
             };
             Ok::<_, Infallible>(response.map(|body| body.map_err(hold_permit)))
@@ -96,6 +100,24 @@ pub(super) async fn serve(connection: Connection, idle_timeout: Duration, router
         () = close_after_response(socket, LINGER_TIMEOUT) => {}
         () = tracked.evicted() => {}
     }
+}
+
+/// The whole response to a request whose head is too long, with a problem document like those of the gateway.
+pub(super) fn long_head_response() -> Bytes {
+    let title = "Request Header Fields Too Large";
+    let detail = format!(
+        "the request line and the headers have more than {} KiB, or there are more than {HEADERS_MAX} headers; send a \
+         record's large headers in its JSON",
+        HEAD_BYTES_MAX >> 10
+    );
+    let problem = serde_json::json!({
+        "type": "urn:busbar:error:INVALID_ARGUMENT", "title": title, "status": 431, "detail": detail,
+        "reason": "INVALID_ARGUMENT", "retryable": false, "side_effects": "none",
+    });
+
+    let body = format!("{problem}\n");
+    let headers = format!("content-type: application/problem+json\r\ncontent-length: {}", body.len());
+    format!("HTTP/1.1 431 {title}\r\nconnection: close\r\n{headers}\r\n\r\n{body}").into()
 }
 
 /// Whether the request is a pull for a group, which is cancelled when the client closes its side. Otherwise the pull
