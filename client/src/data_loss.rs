@@ -33,7 +33,7 @@ pub enum LossWarning<'a> {
         /// The number of such records so far.
         records: u64,
     },
-    /// A relay, a copy or a replay has stored records that no group or queue can deliver.
+    /// A relay, a copy or a replay has stored records that no group or queue will deliver as scheduled.
     Undeliverable {
         /// The records' topic.
         topic: &'a str,
@@ -49,21 +49,10 @@ pub enum LossWarning<'a> {
         /// The number of such requests so far.
         records: u64,
     },
-    /// Records have a delivery or expiry time that can't be parsed, and is ignored.
-    MalformedTime {
+    /// Records have a timestamp in early 1970, which is probably a number of seconds.
+    TimestampInSeconds {
         /// The records' topic.
         topic: &'a str,
-        /// The name of the header with the time.
-        header: &'a str,
-        /// The number of such records so far.
-        records: u64,
-    },
-    /// Records have a time in early 1970, which is probably a number of seconds.
-    TimeInSeconds {
-        /// The records' topic.
-        topic: &'a str,
-        /// `timestamp`, or the name of the header with the time.
-        field: &'a str,
         /// The number of such records so far.
         records: u64,
     },
@@ -106,22 +95,18 @@ impl fmt::Display for LossWarning<'_> {
             ),
             Self::Undeliverable { topic, cause, records } => write!(
                 f,
-                "a record is stored in topic {topic}, but can never be delivered ({records} so far), because {cause}"
+                "a record is stored in topic {topic}, but will not be delivered as scheduled ({records} so far), \
+                 because {cause}"
             ),
             Self::ExpiredRequests { topic, records } => write!(
                 f,
                 "a request of topic {topic} is not run, because its deadline has passed ({records} so far); add \
                  responders, or give requests more time"
             ),
-            Self::MalformedTime { topic, header, records } => write!(
+            Self::TimestampInSeconds { topic, records } => write!(
                 f,
-                "groups and queues ignore the header {header} of a record of topic {topic}, because it is not a number \
-                 of Unix milliseconds ({records} so far); `busbar pub --deliver-at` and `--ttl` write valid times"
-            ),
-            Self::TimeInSeconds { topic, field, records } => write!(
-                f,
-                "the {field} of a record of topic {topic} is in 1970, so it has long passed ({records} so far); it looks \
-                 like Unix seconds, but must be milliseconds"
+                "the timestamp of a record of topic {topic} is in 1970, so it has long passed ({records} so far); it \
+                 looks like Unix seconds, but must be milliseconds"
             ),
             Self::Dropped { group, record, reason, records } => write!(
                 f,

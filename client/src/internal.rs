@@ -131,8 +131,8 @@ pub fn has_key_index(producer: &Producer) -> bool {
     producer.has_key_index()
 }
 
-pub fn time_in_seconds(record: &Record) -> Option<&'static str> {
-    record.time_in_seconds()
+pub fn has_timestamp_in_seconds(record: &Record) -> bool {
+    record.has_timestamp_in_seconds()
 }
 
 pub fn with_tls_dialer(env: Env, dialer: Arc<dyn Dialer>) -> Env {

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use busbar_delivery::times::DELIVER_AT;
+
 /// The time of a record's delivery or expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScheduleTime {
@@ -27,9 +29,43 @@ impl ScheduleTime {
     }
 }
 
+/// A delivery or expiry time that is not in Unix milliseconds. Each variant has the name of its header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum WrongTime {
+    #[error("its {0} is no whole number, but must be Unix milliseconds, such as 1900000000000")]
+    Malformed(&'static str),
+    #[error("its {0} is in 1970: it looks like Unix seconds or a delay, but must be Unix milliseconds")]
+    TooEarly(&'static str),
+    #[error("its {0} looks like microseconds or nanoseconds, but must be Unix milliseconds")]
+    TooLate(&'static str),
+}
+
+impl WrongTime {
+    /// Judges a header's time, which is `None` if it can't be parsed.
+    pub(crate) fn of(header: &'static str, time_ms: Option<i64>) -> Option<Self> {
+        match time_ms {
+            None => Some(Self::Malformed(header)),
+            // This means "at once" in any unit. An expiry of 0 would discard the record, and not mean "never".
+            Some(0) if header == DELIVER_AT => None,
+            Some(..10_000_000_000) => Some(Self::TooEarly(header)),
+            // In these units, the years from 2001 to 2255. Larger numbers stand for "never".
+            Some(1_000_000_000_000_000..9_000_000_000_000_000_000) => Some(Self::TooLate(header)),
+            Some(_) => None,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn at_once_and_never_are_no_wrong_times() {
+        for time_ms in [0, 1_900_000_000_000, busbar_proto::time::MS_MAX, i64::MAX] {
+            assert_eq!(WrongTime::of(DELIVER_AT, Some(time_ms)), None, "{time_ms}");
+        }
+        assert_eq!(WrongTime::of(DELIVER_AT, Some(1_900_000_000_000_000_000)), Some(WrongTime::TooLate(DELIVER_AT)));
+    }
 
     #[test]
     fn schedule_times_convert_to_unix_time() {

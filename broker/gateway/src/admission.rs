@@ -1,5 +1,8 @@
-//! What every request passes: the defence against other sites' pages, the limit on requests in flight, and the budget
-//! for responses. All three share one middleware, because each middleware costs about as much as a publish's handler.
+//! What every request passes: the defence against other sites' pages, the check of its options, the limit on requests
+//! in flight, and the budget for responses. All share one middleware, because each middleware costs about as much as a
+//! publish's handler.
+
+use std::sync::Arc;
 
 use axum::{
     body::{Body, HttpBody as _, to_bytes},
@@ -11,7 +14,8 @@ use busbar_client::{Reason, Staleness};
 use http_body_util::BodyExt as _;
 
 use crate::{
-    browser, keys,
+    browser,
+    options::Operations,
     problem::Problem,
     read::Reconnect,
     response_budget::{ResponseBudget, SMALL_BYTES},
@@ -19,11 +23,15 @@ use crate::{
     state::Gateway,
 };
 
-pub(crate) async fn admit(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+pub(crate) async fn admit(
+    State((gateway, operations)): State<(Gateway, Arc<Operations>)>,
+    request: Request,
+    next: Next,
+) -> Response {
     // A browser's `EventSource` gives up for good on any status but 200. So for such a request, `Reconnect` turns a
     // retryable error into an event, including the refusal for overload in `serve`.
     let reconnect = Reconnect::of(&request);
-    let mut response = serve(&gateway, request, next).await.into_response();
+    let mut response = serve(&gateway, &operations, request, next).await.into_response();
     if let Some(reconnect) = reconnect {
         response = reconnect.apply(response).await;
     }
@@ -31,12 +39,8 @@ pub(crate) async fn admit(State(gateway): State<Gateway>, request: Request, next
     response
 }
 
-async fn serve(gateway: &Gateway, request: Request, next: Next) -> Result<Response, Problem> {
+async fn serve(gateway: &Gateway, operations: &Operations, request: Request, next: Next) -> Result<Response, Problem> {
     browser::check(request.method(), request.headers(), &gateway.options.browser_hosts)?;
-    // Only keys have entity tags. Any other change would be made as if its condition held.
-    if !request.method().is_safe() && !keys::is_key_path(request.uri().path()) {
-        keys::refuse_preconditions(request.headers())?;
-    }
 
     // The limit is below the port's limit on connections, so that probes always find a slot.
     let permit = gateway.requests.clone().try_acquire_owned().map_err(|_| {
@@ -45,6 +49,7 @@ async fn serve(gateway: &Gateway, request: Request, next: Next) -> Result<Respon
         Problem::new(Reason::Overloaded, detail)
     })?;
 
+    let request = operations.check(gateway, request).await?;
     let may_refuse = request.method().is_safe();
     // The tracker notes whether a broker has answered one of the handler's calls without a quorum's confirmation.
     let reads = Staleness::default();

@@ -7,6 +7,7 @@
 //! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
 //! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
 //! | `admission`, `browser`, `response_budget` | what every request passes: other sites' pages are kept out, and requests and responses are limited |
+//! | `options`, `confirmation` | a request is refused if it has an option that would be ignored, or may be meant for another path |
 //! | `json`, `fuzz` | JSON within bounded memory; what the fuzz target checks |
 //! | `compression` | gzip and zstd, in requests and in reads |
 //! | `staleness` | the mark on a response that no quorum has confirmed |
@@ -25,6 +26,7 @@ mod browser;
 mod cache;
 mod caller;
 mod compression;
+mod confirmation;
 mod console;
 mod events;
 mod extract;
@@ -34,6 +36,7 @@ mod groups;
 mod json;
 mod keys;
 mod openapi;
+mod options;
 mod paging;
 mod problem;
 mod publish;
@@ -41,6 +44,10 @@ mod read;
 mod response_budget;
 mod staleness;
 mod state;
+#[cfg(test)]
+mod testing;
+
+use std::sync::Arc;
 
 use axum::{Router, http::Uri, middleware::from_fn_with_state};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -51,7 +58,7 @@ pub use self::{
     events::{BinaryEvent, StructuredEvent},
     state::Options,
 };
-use self::{problem::Problem, state::Gateway};
+use self::{options::Operations, problem::Problem, state::Gateway};
 
 /// All paths of the gateway, with a fallback for unknown ones. Must be called inside a tokio runtime.
 pub fn router(backend: impl Backend, options: Options) -> Router {
@@ -61,11 +68,13 @@ pub fn router(backend: impl Backend, options: Options) -> Router {
 /// Not generic, so that this crate compiles the middleware.
 fn routes_of(gateway: Gateway) -> Router {
     let (api, document) = api().split_for_parts();
-    api.route("/openapi.json", openapi::route(document))
+    let document = openapi::complete(&document);
+    let operations = Arc::new(Operations::of(&document));
+    api.route(openapi::PATH, openapi::route(&document))
         .merge(console::router())
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .fallback(async |uri: Uri| Problem::unknown_path(uri.path()))
-        .layer(from_fn_with_state(gateway.clone(), admission::admit))
+        .layer(from_fn_with_state((gateway.clone(), operations), admission::admit))
         .with_state(gateway)
 }
 

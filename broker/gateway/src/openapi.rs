@@ -13,6 +13,8 @@ use crate::{
     state::Gateway,
 };
 
+pub(crate) const PATH: &str = "/openapi.json";
+
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -32,18 +34,17 @@ pub(crate) fn base() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves the document to anyone: it is the same on every cluster.
-pub(crate) fn route(document: utoipa::openapi::OpenApi) -> MethodRouter<Gateway> {
-    let text = Bytes::from(complete(&document).to_string());
+pub(crate) fn route(document: &Value) -> MethodRouter<Gateway> {
+    let text = Bytes::from(document.to_string());
     get(async move || ([(CONTENT_TYPE, "application/json")], text))
 }
 
-fn complete(document: &utoipa::openapi::OpenApi) -> Value {
+/// The document as it is served.
+pub(crate) fn complete(document: &utoipa::openapi::OpenApi) -> Value {
     let mut document = serde_json::to_value(document).unwrap_or_default();
     let content = json!({ problem::MEDIA_TYPE: { "schema": { "$ref": "#/components/schemas/Problem" } } });
     document["components"]["responses"] = json!({
         "Refused": { "description": "The request is refused: `reason` and `code` say why.", "content": content },
-        // The HTTP server sends this before any handler has seen the request.
-        "HeadTooLarge": { "description": "The request line and the headers are too long. There is no body." },
         "Failed": {
             "description": "The cluster can't serve the request now: see `retryable` and `side_effects`.",
             "content": content,
@@ -68,7 +69,6 @@ fn complete(document: &utoipa::openapi::OpenApi) -> Value {
         let successes = responses.as_object().into_iter().flat_map(|responses| responses.values());
         returned.extend(successes.map(|response| response["content"]["application/json"]["schema"].clone()));
 
-        responses["431"] = json!({ "$ref": "#/components/responses/HeadTooLarge" });
         responses["4XX"] = json!({ "$ref": "#/components/responses/Refused" });
         responses["5XX"] = json!({ "$ref": "#/components/responses/Failed" });
     }
@@ -91,7 +91,7 @@ fn declare_binary_body(operation: &mut Value) {
 }
 
 /// The JSON pointer of a reference.
-fn target(schema: &Value) -> Option<&str> {
+pub(crate) fn target(schema: &Value) -> Option<&str> {
     schema["$ref"].as_str()?.strip_prefix('#')
 }
 
@@ -135,7 +135,6 @@ mod tests {
             assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{}", operation["operationId"]);
             assert!(operation["responses"]["4XX"].is_object(), "{operation}");
             assert!(operation["summary"].is_string(), "{operation}");
-            assert!(operation["responses"]["431"].is_object(), "{operation}");
             let types = operation["requestBody"]["content"].as_object();
             assert!(types.is_none_or(|types| types.values().any(|body| body["schema"].is_object())), "{operation}");
         }

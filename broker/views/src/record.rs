@@ -22,7 +22,8 @@ use crate::{
 
 /// The most headers of a record to publish, and of all records in a request.
 pub const HEADERS_MAX: usize = 300_000;
-const RECORD_KEYS: [&str; 7] = ["partition", "timestamp", "key", "key_base64", "headers", "value", "value_base64"];
+/// The keys of a record to publish.
+pub const RECORD_KEYS: [&str; 7] = ["partition", "timestamp", "key", "key_base64", "headers", "value", "value_base64"];
 /// Keys that `sub` and `dlq show` print about a record, and that a published record has no place for.
 const DESCRIPTIVE_KEYS: [&str; 6] = ["topic", "offset", "metadata", "story", "replayed", "discarded"];
 

@@ -69,9 +69,9 @@ pub enum SendError {
         /// The partition of the record's key.
         key_partition: u32,
     },
-    /// No group or queue could deliver the record: its delay is not shorter than the topic's retention time or its own
-    /// TTL, or its expiry is in seconds.
-    #[error("topic {topic:?} could never deliver the record, because {cause}")]
+    /// No group or queue could deliver the record as scheduled: its delay is not shorter than the topic's retention
+    /// time or its own TTL, or its delivery or expiry time is not in Unix milliseconds.
+    #[error("topic {topic:?} can't deliver the record as scheduled, because {cause}")]
     Undeliverable {
         /// The topic.
         topic: String,

@@ -1,7 +1,8 @@
 //! Checks a record's delivery and expiry times before the producer accepts it.
 //!
-//! An application's record that could never be delivered is refused. A relay, a copy, a replay or a dead letter carries
-//! a record whose publisher has gone, and a refusal would only hold up the records behind it. Those are stored.
+//! An application's record is refused if it could never be delivered, or has a time in the wrong unit or form. A relay,
+//! a copy, a replay or a dead letter carries a record whose publisher has gone, and a refusal would only hold up the
+//! records behind it. Those are stored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,6 +15,7 @@ use crate::{
     data_loss::{LossCounter, LossWarning, outlasts},
     error::SendError,
     record::Record,
+    schedule::WrongTime,
 };
 
 /// After this many confirmations in a row, refusals go unconfirmed until there has been none for [`PAUSE`]. Otherwise
@@ -43,15 +45,14 @@ impl Confirmations {
 #[derive(Debug, Default)]
 pub(crate) struct TimeWarnings {
     undeliverable: LossCounter,
-    malformed: LossCounter,
     in_seconds: LossCounter,
 }
 
-/// Why no group or queue could deliver a record.
+/// Why no group or queue would deliver a record as its publisher meant.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum Cause {
-    #[error("its busbar-expires-at is in 1970: it looks like Unix seconds, but must be milliseconds")]
-    ExpiryInSeconds,
+    #[error(transparent)]
+    WrongTime(WrongTime),
     #[error("it expires before it is due: the TTL counts from the send, and must be longer than the delay")]
     ExpiresBeforeDue,
     #[error("it is delayed beyond the topic's retention ({0:?}): shorten the delay or raise the retention")]
@@ -81,7 +82,7 @@ impl Core {
 }
 
 impl TimeChecks<'_> {
-    /// Refuses a record that could never be delivered, by the retention that the client knows.
+    /// Refuses a record that would not be delivered as scheduled, by the retention that the client knows.
     pub(super) fn check(self, record: &Record) -> Result<(), SendError> {
         let Some(cause) = self.cause(record).filter(|_| self.role.refuses_undeliverable()) else { return Ok(()) };
         Err(SendError::Undeliverable { topic: self.topic.name.to_string(), cause: cause.to_string() })
@@ -114,11 +115,8 @@ impl TimeChecks<'_> {
         }
 
         let topic: &str = &self.topic.name;
-        if let Some(header) = record.malformed_time_header() {
-            self.warnings.malformed.add(|records| LossWarning::MalformedTime { topic, header, records });
-        }
-        if let Some(field) = record.time_in_seconds() {
-            self.warnings.in_seconds.add(|records| LossWarning::TimeInSeconds { topic, field, records });
+        if record.has_timestamp_in_seconds() {
+            self.warnings.in_seconds.add(|records| LossWarning::TimestampInSeconds { topic, records });
         }
         if !self.role.refuses_undeliverable()
             && let Some(cause) = self.cause(record)
@@ -129,8 +127,8 @@ impl TimeChecks<'_> {
     }
 
     fn cause(self, record: &Record) -> Option<Cause> {
-        if record.has_expiry_in_seconds() {
-            return Some(Cause::ExpiryInSeconds);
+        if let Some(wrong) = record.wrong_time() {
+            return Some(Cause::WrongTime(wrong));
         }
 
         let now_ms = || self.cluster.time_ms_unless_wrong();

@@ -16,7 +16,7 @@ pub(crate) use self::{
     fetched::{AssignmentEpoch, FetchedBatch},
     null_header::{last_header, push_record},
 };
-use crate::schedule::ScheduleTime;
+use crate::schedule::{ScheduleTime, WrongTime};
 
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
 /// header count, each a varint at its longest.
@@ -223,27 +223,21 @@ impl Record {
         expiry.unix_ms(now_ms) <= due.unix_ms(now_ms)
     }
 
-    /// The name of a header with a delivery or expiry time that can't be parsed, unless a field overrides the header.
-    pub(crate) fn malformed_time_header(&self) -> Option<&'static str> {
-        for (header, field) in [(DELIVER_AT, self.deliver_at), (EXPIRES_AT, self.expires_at)] {
-            let Some((_, text)) = self.headers.iter().rfind(|(name, _)| name == header) else { continue };
-            if field.is_none() && times::parse(text).is_none() {
-                return Some(header);
-            }
-        }
-        None
+    /// The delivery or expiry time that is in the wrong unit or form, if there is one.
+    pub(crate) fn wrong_time(&self) -> Option<WrongTime> {
+        [(DELIVER_AT, self.deliver_at), (EXPIRES_AT, self.expires_at)].into_iter().find_map(|(header, field)| {
+            let time_ms = match field {
+                Some(ScheduleTime::In(_)) => return None,
+                Some(ScheduleTime::AtMs(time_ms)) => Some(time_ms),
+                None => times::parse(&self.headers.iter().rfind(|(name, _)| name == header)?.1),
+            };
+            WrongTime::of(header, time_ms)
+        })
     }
 
-    /// The name of a delivery time or a timestamp that is probably in seconds.
-    pub(crate) fn time_in_seconds(&self) -> Option<&'static str> {
-        if is_in_seconds(self.deliver_at.or_else(|| self.time_header(DELIVER_AT))) {
-            return Some(DELIVER_AT);
-        }
-        is_in_seconds(self.timestamp_ms.map(ScheduleTime::AtMs)).then_some("timestamp")
-    }
-
-    pub(crate) fn has_expiry_in_seconds(&self) -> bool {
-        is_in_seconds(self.expires_at.or_else(|| self.time_header(EXPIRES_AT)))
+    /// Whether the timestamp has ten digits. As seconds it is after 2001, and as milliseconds in early 1970.
+    pub(crate) fn has_timestamp_in_seconds(&self) -> bool {
+        matches!(self.timestamp_ms, Some(1_000_000_000..10_000_000_000))
     }
 
     fn time_header(&self, header: &str) -> Option<ScheduleTime> {
@@ -257,11 +251,6 @@ impl Record {
             self.headers.iter().map(|(name, value)| name.len() + value.len() + HEADER_FRAMING_BYTES_MAX).sum();
         FRAMING_BYTES_MAX + self.key.as_ref().map_or(0, Bytes::len) + self.value.len() + headers
     }
-}
-
-/// Whether a time has ten digits. As seconds it is after 2001, and as milliseconds in early 1970.
-fn is_in_seconds(time: Option<ScheduleTime>) -> bool {
-    matches!(time, Some(ScheduleTime::AtMs(1_000_000_000..10_000_000_000)))
 }
 
 impl From<Bytes> for Record {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, DeadLetterPolicy, Expired, Record, TrySendError};
+use busbar_client::{Client, DeadLetterPolicy, Expired, MemoryOutbox, Record, TrySendError};
 use tokio::time::Instant;
 
 use crate::{
@@ -43,8 +43,12 @@ async fn a_delayed_record_blocks_no_others_and_survives_a_restart() {
     let sent = Instant::now();
     let late = SHORT * 2;
     let malformed = plain("c").header("busbar-deliver-at", "soon").header("busbar-expires-at", "-1");
-    publish(&client, [plain("a").deliver_after(late), plain("b"), malformed, plain("d").deliver_at(cluster.now())])
-        .await;
+    publish(&client, [plain("a").deliver_after(late), plain("b")]).await;
+    // A producer refuses such a record, but a relay stores it.
+    let outbox = MemoryOutbox::new();
+    outbox.push("t", malformed).expect("room");
+    crate::outbox::finish(&client, outbox.clone(), &outbox).await;
+    publish(&client, [plain("d").deliver_at(cluster.now())]).await;
     let mut first = joined(member(&client)).await;
     assert_eq!([value(&mut first).await, value(&mut first).await, value(&mut first).await], ["b", "c", "d"]);
     assert!(sent.elapsed() < late, "the others waited for the delayed record");

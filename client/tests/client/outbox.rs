@@ -397,5 +397,5 @@ async fn a_row_that_can_never_be_delivered_is_stored_with_a_warning_and_holds_up
 
     finish(&client, outbox.clone(), &outbox).await;
     assert_eq!(cluster.values(0), numbers(2));
-    assert_eq!(logged.count("can never be delivered"), 1);
+    assert_eq!(logged.count("will not be delivered as scheduled"), 1);
 }

@@ -130,14 +130,13 @@ async fn likely_mistakes_get_a_warning() -> anyhow::Result<()> {
         ("sub t --partition 0 --exec false -n 1", "--exec is ignored"),
         ("pub t -k a --tombstone", "not compacted"),
         ("sub t -k a --last 1", "tombstone"),
-        ("pub t -H busbar-deliver-at=tomorrow x", "header busbar-deliver-at"),
         ("pub t --ttl 0s x", "--ttl of 0"),
-        ("pub t --deliver-at 1970-01-01T01:00:02+01:00 x", "has passed"),
+        ("pub t --deliver-at 2001-09-09T02:46:40+01:00 x", "has passed"),
     ] {
         let output = run(&busbar, line).await?;
         assert!(output.stderr.contains(want), "{line}: {output:?}");
     }
-    assert_eq!(run(&busbar, "sub t --last 1 --format {header:busbar-deliver-at}").await?.stdout, "2000\n");
+    assert_eq!(run(&busbar, "sub t --last 1 --format {header:busbar-deliver-at}").await?.stdout, "1000000000000\n");
 
     let exported = run(&busbar, "sub t --last 2 -o json").await?.stdout;
     for (input, want) in

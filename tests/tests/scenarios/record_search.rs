@@ -147,7 +147,6 @@ async fn each_records_own_time_counts_and_doubtful_times_get_warnings(busbar: &B
     for (line, want) in [
         ("sub times --from 2200-01-01T00:00Z -n 0", "in the future"),
         ("reply times --exec cat --from 2200-01-01T00:00Z -n 0", "in the future"),
-        ("pub times -H busbar-deliver-at=1900000000 x", "looks like Unix seconds"),
     ] {
         let output = run(busbar, line).await?;
         assert!(output.stderr.contains(want), "{line}: {output:?}");

@@ -45,7 +45,7 @@ export const topicConfigs = async (name, signal) =>
 export const changeTopicConfigs = (name, json) => request("PATCH", ["topics", name, "configs"], { json });
 
 /** @type {(name: string) => Promise<unknown>} */
-export const deleteTopic = (name) => request("DELETE", ["topics", name]);
+export const deleteTopic = (name) => request("DELETE", ["topics", name], { query: { confirm: name } });
 
 /** @type {(name: string, record: object) => Promise<Api.Position>} */
 export const publish = async (name, record) => {
@@ -130,7 +130,7 @@ export const pauseGroup = (name) => request("POST", ["groups", name, "pause"]);
 export const resumeGroup = (name) => request("POST", ["groups", name, "resume"]);
 
 /** @type {(name: string) => Promise<{ deleted_replays?: import("../lib/json.js").Int }>} */
-export const deleteGroup = (name) => request("DELETE", ["groups", name]);
+export const deleteGroup = (name) => request("DELETE", ["groups", name], { query: { confirm: name } });
 
 /** @type {(signal: AbortSignal) => Promise<Api.DeadLetterTopic[]>} */
 export const deadLetterTopics = async (signal) =>

@@ -76,7 +76,6 @@ struct UserPath {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
 struct Rotation {
     /// How long the replaced token stays valid, at most 30 days.
     overlap_ms: Option<u64>,
@@ -91,13 +90,7 @@ async fn rotate_token(
     caller: Caller,
     Path(path): Path<UserPath>,
     Query(rotation): Query<Rotation>,
-    body: Result<Json<serde_json::Value>, Problem>,
 ) -> Result<(Headers, Json<UserToken>), Problem> {
-    // This route has always ignored its body. But ignoring an overlap there would lock the user's clients out.
-    if body.is_ok_and(|Json(body)| body.get("overlap_ms").is_some() || body.get("overlap").is_some()) {
-        return Err(Problem::invalid("the overlap belongs in the query, such as ?overlap_ms=3600000"));
-    }
-
     let overlap = Duration::from_millis(rotation.overlap_ms.unwrap_or(0));
     let issued = caller.client().admin().users().rotate(path.user, overlap).await?;
     Ok((NO_STORE, Json(issued.into())))

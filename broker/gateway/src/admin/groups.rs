@@ -21,6 +21,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 use super::{PageInfo, PageOrder, Search, number_key, page};
 use crate::{
     caller::Caller,
+    confirmation::Confirmation,
     extract::{Json, Path, Query},
     paging::Paging,
     problem::Problem,
@@ -368,11 +369,13 @@ async fn resume_group(caller: Caller, Path(path): Path<GroupPath>) -> Result<Jso
 }
 
 /// Permanently delete a group without members, with its offsets and its waiting replays
-#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "groups", params(GroupPath),
+#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "groups", params(GroupPath, Confirmation),
     responses((status = OK, description = "The group is deleted.", body = DeletedGroup)))]
 async fn delete_group(
     caller: Caller,
     Path(GroupPath { group }): Path<GroupPath>,
+    Query(confirmation): Query<Confirmation>,
 ) -> Result<Json<DeletedGroup>, Problem> {
+    confirmation.check(&group, async { Ok(group == "evictions") }).await?;
     Ok(Json(DeletedGroup::delete(&caller.client().admin(), &group).await?))
 }

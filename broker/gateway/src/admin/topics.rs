@@ -19,6 +19,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 use super::{PageInfo, PageOrder, Search, number_key, page, within};
 use crate::{
     caller::Caller,
+    confirmation::Confirmation,
     extract::{Json, Path, Query},
     paging::Paging,
     problem::Problem,
@@ -308,9 +309,15 @@ async fn change_topic_configs(
 }
 
 /// Permanently delete a topic and its records
-#[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath),
+#[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath, Confirmation),
     responses((status = OK, description = "The topic is deleted.", body = Deleted)))]
-async fn delete_topic(caller: Caller, Path(TopicPath { topic }): Path<TopicPath>) -> Result<Json<Deleted>, Problem> {
+async fn delete_topic(
+    caller: Caller,
+    Path(TopicPath { topic }): Path<TopicPath>,
+    Query(confirmation): Query<Confirmation>,
+) -> Result<Json<Deleted>, Problem> {
+    let is_ambiguous = async { Ok(topic == "keys" || caller.client().admin().describe_topic(&topic).await?.key_index) };
+    confirmation.check(&topic, is_ambiguous).await?;
     caller.client().admin().delete_topic(&topic).await?;
     Ok(Json(Deleted { deleted: topic }))
 }

@@ -33,7 +33,7 @@ pub(crate) use self::{members::Members, queue::OpenQueue};
 use crate::{caller::Caller, problem::Problem, state::Gateway};
 
 /// Marks a request that is served where it arrives, even if the nodes disagree on who is alive.
-const FORWARDED: &str = "busbar-forwarded";
+pub(crate) const FORWARDED: &str = "busbar-forwarded";
 
 pub(crate) fn router() -> OpenApiRouter<Gateway> {
     OpenApiRouter::new()

@@ -12,7 +12,7 @@ use serde::{
 };
 use serde_json::value::RawValue;
 
-use crate::compression::Coding;
+use crate::{compression::Coding, options::nearest};
 
 /// How much of a message is kept. It may quote a whole value.
 const MESSAGE_BYTES_MAX: usize = 300;
@@ -70,7 +70,19 @@ pub(crate) fn explain(json: &[u8], error: &serde_json::Error) -> String {
     if let Some(name) = Coding::of_signature(json).map(Coding::name) {
         return format!("the input is compressed with {name}: send it with Content-Encoding: {name}");
     }
+    if let Some(message) = explain_unknown_field(error) {
+        return message;
+    }
     brief(error) + &busbar_views::json::advice(json, error)
+}
+
+/// Serde has the names only in its message, such as "unknown field `a`, expected `b` or `c`".
+fn explain_unknown_field(error: &serde_json::Error) -> Option<String> {
+    let message = error.to_string();
+    let (name, expected) = message.strip_prefix("unknown field `")?.rsplit_once("`, expected ")?;
+    let known = expected.split('`').skip(1).step_by(2);
+    let found = nearest(name, known.map(|known| (known, known)))?;
+    Some(format!("unknown field `{}`: did you mean `{found}`?", brief(name)))
 }
 
 /// The start of a message.

@@ -21,7 +21,7 @@ use busbar_client::{KeyError, Reason, Version};
 use busbar_views::keys::mismatch_text;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-pub(crate) use self::{path::is_key_path, preconditions::refuse_preconditions};
+pub(crate) use self::path::is_key_path;
 use crate::{problem::Problem, state::Gateway};
 
 pub(crate) fn router() -> OpenApiRouter<Gateway> {

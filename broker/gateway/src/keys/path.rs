@@ -13,6 +13,8 @@ use crate::{extract::Query, problem::Problem};
 pub(super) struct KeyPath {
     pub(super) topic: String,
     pub(super) key: Bytes,
+    /// Whether the path is also what a client makes of `keys/./record`.
+    pub(super) is_ambiguous: bool,
 }
 
 #[derive(IntoParams)]
@@ -40,9 +42,10 @@ impl<S: Sync> FromRequestParts<S> for KeyPath {
         let Query(encoding) = Query::<KeyEncoding>::from_request_parts(head, state).await?;
         let (topic, key) = segments(head.uri.path()).ok_or_else(|| Problem::unknown_path(head.uri.path()))?;
 
+        let is_ambiguous = key == "record";
         let key: Vec<u8> = percent_decode_str(key).collect();
         let key = if encoding.base64 == Some(true) { from_base64(&key)? } else { key };
-        Ok(Self { topic: percent_decode_str(topic).decode_utf8_lossy().into_owned(), key: key.into() })
+        Ok(Self { topic: percent_decode_str(topic).decode_utf8_lossy().into_owned(), key: key.into(), is_ambiguous })
     }
 }
 

@@ -1,10 +1,10 @@
 //! `If-Match` and `If-None-Match`, as section 13 of RFC 9110 defines them.
 //!
-//! Invariant: a precondition is either evaluated or refused. A write that ignored one would overwrite a newer record.
+//! `options` refuses them on any other path, because a write that ignored one would overwrite a newer record.
 
 use axum::http::{
-    HeaderMap, HeaderName,
-    header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE},
+    HeaderMap, HeaderName, HeaderValue,
+    header::{IF_MATCH, IF_NONE_MATCH},
 };
 use busbar_client::Version;
 use utoipa::IntoParams;
@@ -30,6 +30,7 @@ pub(super) struct PreconditionHeaders {
 pub(super) struct Preconditions {
     if_match: Option<Tags>,
     if_none_match: Option<Tags>,
+    has_weak_match: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -93,12 +94,23 @@ fn versions_in(list: &str, allows_weak: bool) -> Option<Vec<Version>> {
 
 impl Preconditions {
     pub(super) fn parse(headers: &HeaderMap) -> Result<Self, Problem> {
-        let if_match = Tags::parse(headers, &IF_MATCH)?;
-        // `If-Match` overrides a date.
-        if if_match.is_none() && headers.contains_key(IF_UNMODIFIED_SINCE) {
-            return Err(Problem::invalid("a key has a version, but no date: send If-Match, not If-Unmodified-Since"));
+        let is_weak = |line: &HeaderValue| line.as_bytes().windows(3).any(|start| start == b"W/\"");
+        Ok(Self {
+            if_match: Tags::parse(headers, &IF_MATCH)?,
+            if_none_match: Tags::parse(headers, &IF_NONE_MATCH)?,
+            has_weak_match: headers.get_all(IF_MATCH).iter().any(is_weak),
+        })
+    }
+
+    /// The problem for a key whose version `current` fails the preconditions. `state` describes the key.
+    pub(super) fn mismatch(&self, mut state: String, current: Option<Version>) -> Problem {
+        if self.has_weak_match && !self.passes_if_match(current) {
+            state.push_str(
+                "; If-Match has a weak tag, which never matches: a proxy that compresses responses adds W/ to a tag, \
+                 so remove that, or turn the proxy's compression off",
+            );
         }
-        Ok(Self { if_match, if_none_match: Tags::parse(headers, &IF_NONE_MATCH)? })
+        Problem::mismatch(state, current)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -135,13 +147,4 @@ impl Preconditions {
         };
         versions.iter().copied().map(Some).chain(self.requires_absence().then_some(None))
     }
-}
-
-/// Refuses the preconditions of a request whose path has no entity tag.
-pub(crate) fn refuse_preconditions(headers: &HeaderMap) -> Result<(), Problem> {
-    let names = [IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE];
-    let Some(name) = names.iter().find(|name| headers.contains_key(*name)) else { return Ok(()) };
-    Err(Problem::invalid(format_args!(
-        "this path can't check the header {name}: conditions are for /v1/topics/TOPIC/keys/KEY and its /record"
-    )))
 }

@@ -4,7 +4,7 @@ use axum::{
     extract::State,
     http::{
         HeaderMap, HeaderName, StatusCode,
-        header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE},
+        header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE},
     },
     response::{IntoResponse as _, Response},
 };
@@ -17,7 +17,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::{
     entity_tag,
     path::{KeyEncoding, KeyPath, KeySegments},
-    preconditions::{PreconditionHeaders, Preconditions, refuse_preconditions},
+    preconditions::{PreconditionHeaders, Preconditions},
 };
 use crate::{
     caller::Caller, events, extract::Query, json::RecordJson, paging::Paging, problem::Problem,
@@ -29,6 +29,9 @@ const ISOLATION: [(HeaderName, &str); 2] = [
     (CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'; sandbox"),
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
+
+/// A proxy that compresses a response makes its tag weak, and so useless for `If-Match`.
+const UNCHANGED: [(HeaderName, &str); 1] = [(CACHE_CONTROL, "no-store, no-transform")];
 
 /// A record, and the version that it gave its key. After a tombstone the key is absent, and no version matches.
 #[derive(Serialize, ToSchema)]
@@ -134,11 +137,11 @@ async fn get(
 
     let current = Some(record.version());
     if !preconditions.passes_if_match(current) {
-        return Err(Problem::mismatch(state_text(&path.key, current), current));
+        return Err(preconditions.mismatch(state_text(&path.key, current), current));
     }
     let is_known = !preconditions.hold_for(current);
     let response = if is_known { StatusCode::NOT_MODIFIED.into_response() } else { represent(&record)? };
-    Ok((entity_tag(record.version()), response).into_response())
+    Ok((entity_tag(record.version()), UNCHANGED, response).into_response())
 }
 
 /// A type under which no browser runs or renders a value. A publisher chooses the stated type, and the console shares
@@ -168,9 +171,7 @@ pub(super) async fn get_key_history(
     path: KeyPath,
     Query(paging): Query<Paging>,
     Query(order): Query<HistoryOrder>,
-    headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    refuse_preconditions(&headers)?;
     let after = paging.after.as_deref().filter(|after| !after.is_empty()).map(str::parse::<Version>).transpose();
     let after = after.map_err(|_| Problem::invalid("after must be the `next` of a page, or a version"))?;
 

@@ -1,112 +1,13 @@
 //! The paths of keys, on the broker in memory.
 
-use std::sync::Arc;
-
-use axum::{
-    Router,
-    body::{Body, to_bytes},
-    extract::Request,
-    http::{HeaderMap, request::Parts},
-    response::Response,
-};
-use busbar_client::{Client, ClientError, Reason, Refusal, TopicOptions, testing::TestBroker};
-use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture};
+use busbar_client::TopicOptions;
 use serde_json::{Value, json};
-use tower::Service as _;
 
-use crate::{Backend, Identity, IdentityKey, Options};
+use crate::testing::{Api, Reply};
 
 const KEY: &str = "/v1/topics/t/keys/k";
 
-/// A backend with one caller.
-#[derive(Clone)]
-struct Anyone(Client);
-
-impl Backend for Anyone {
-    fn identify<'a>(&'a self, _: &'a Parts) -> BoxFuture<'a, Result<Arc<dyn Identity>, Refusal>> {
-        async { Ok(Arc::new(self.clone()) as Arc<dyn Identity>) }.boxed()
-    }
-
-    fn home_of(&self, _: &str) -> Option<u64> {
-        None
-    }
-
-    fn node(&self) -> u64 {
-        0
-    }
-}
-
-impl Identity for Anyone {
-    fn key(&self) -> IdentityKey {
-        IdentityKey::default()
-    }
-
-    fn principal(&self) -> &str {
-        "anyone"
-    }
-
-    fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>> {
-        async { Ok(self.0.clone()) }.boxed()
-    }
-
-    fn forward(&self, _: u64, _: Request) -> BoxFuture<'_, Result<Response, Refusal>> {
-        async { Err(Refusal::new(Reason::UnknownNode, "there is one node")) }.boxed()
-    }
-}
-
-/// A gateway whose topic `t` has a key index.
-struct Api {
-    router: Router,
-    client: Client,
-    broker: TestBroker,
-}
-
-#[derive(Debug)]
-struct Reply {
-    status: u16,
-    headers: HeaderMap,
-    body: Bytes,
-}
-
-impl Reply {
-    fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    fn tag(&self) -> String {
-        self.headers.get("etag").unwrap_or_else(|| panic!("no ETag: {self:?}")).to_str().unwrap().to_owned()
-    }
-}
-
 impl Api {
-    async fn start() -> Self {
-        let broker = TestBroker::start();
-        let client = broker.client().await;
-        let api = Self { router: crate::router(Anyone(client.clone()), Options::default()), client, broker };
-        api.create_topic().await;
-        api
-    }
-
-    async fn create_topic(&self) {
-        let options = TopicOptions { key_index: true, partitions: 2, ..TopicOptions::default() };
-        self.client.ensure_topic("t", options).await.unwrap();
-    }
-
-    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
-        let mut request = Request::builder().method(method).uri(path);
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let request = request.body(Body::from(body.to_owned())).unwrap();
-        let (head, body) = self.router.clone().call(request).await.unwrap().into_parts();
-        Reply { status: head.status.as_u16(), headers: head.headers, body: to_bytes(body, usize::MAX).await.unwrap() }
-    }
-
-    async fn get(&self, path: &str) -> Reply {
-        self.send("GET", path, &[], "").await
-    }
-
     async fn put(&self, headers: &[(&str, &str)], value: &str) -> Reply {
         self.send("PUT", KEY, headers, value).await
     }
@@ -165,7 +66,8 @@ async fn preconditions_follow_rfc_9110() {
         ("if-match: ", [400, 400]),
         ("if-none-match: 7", [400, 400]),
         ("if-none-match: *, OLD", [400, 400]),
-        ("if-unmodified-since: Tue, 05 Jan 2027 00:00:00 GMT", [400, 400]),
+        ("if-unmodified-since: Tue, 05 Jan 2027 00:00:00 GMT", [200, 400]),
+        ("if-unmodified-since: Tue, 05 Jan 2027 00:00:00 GMT|if-match: NOW", [200, 200]),
     ] {
         let now = api.put(&[], "now").await.tag();
         let lines = headers.replace("OLD", &old).replace("NOW", &now).replace("BARE", now.trim_matches('"'));
@@ -190,20 +92,16 @@ async fn of_concurrent_writers_one_has_the_version_but_all_find_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_path_without_entity_tags_refuses_a_condition() {
+async fn a_mismatch_names_a_tag_that_a_proxy_has_made_weak() {
     let api = Api::start().await;
-    for (method, path, body) in [
-        ("POST", "/v1/topics/t/records", "a"),
-        ("POST", "/v1/topics/t/batch", r#"[{"value":"a"}]"#),
-        ("GET", "/v1/topics/t/keys/k/history", ""),
-        ("DELETE", "/v1/topics/t", ""),
-    ] {
-        for name in ["if-match", "if-none-match"] {
-            let reply = api.send(method, path, &[(name, "*"), ("busbar-key", "k")], body).await;
-            assert_eq!(reply.status, 400, "{path}: {reply:?}");
-        }
+    let old = api.put(&[], "a").await.tag();
+    let now = api.put(&[], "b").await.tag();
+    for (tag, is_weak) in [(format!("W/{now}"), true), (old, false)] {
+        let refused = api.put(&[("if-match", &tag)], "c").await;
+        assert_eq!(refused.status, 412);
+        assert_eq!(refused.detail().contains("weak tag"), is_weak, "{refused:?}");
     }
-    assert_eq!(api.history("").await.0, json!([]));
+    assert_eq!(api.get(KEY).await.headers["cache-control"], "no-store, no-transform");
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,8 +114,9 @@ async fn a_repetition_gets_the_first_result_whatever_the_key_has_become() {
         ("4", "DELETE", ("if-match", "*"), 204),
     ] {
         let headers = [("idempotency-key", id), condition];
-        let first = api.send(method, KEY, &headers, id).await;
-        let again = api.send(method, KEY, &headers, id).await;
+        let body = if method == "PUT" { id } else { "" };
+        let first = api.send(method, KEY, &headers, body).await;
+        let again = api.send(method, KEY, &headers, body).await;
         assert_eq!([first.status, again.status], [status; 2], "{id}: {first:?} {again:?}");
         assert_eq!(first.body, again.body);
     }

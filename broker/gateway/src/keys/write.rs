@@ -28,7 +28,7 @@ use crate::{
     problem::Problem,
     publish::{
         self,
-        input::{self, Input},
+        input::{self, Input, RecordHeaders},
     },
     state::Gateway,
 };
@@ -67,7 +67,7 @@ struct IdempotencyHeader {
     put,
     path = "/v1/topics/{topic}/keys/{key}",
     tag = "keys",
-    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader),
+    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader, RecordHeaders),
     request_body(content(("application/octet-stream"))),
     responses(
         (status = OK, description = "The record is stored. `ETag` has its version.", body = KeyVersion),
@@ -80,7 +80,19 @@ pub(super) async fn put_value(
     path: KeyPath,
     request: Request,
 ) -> Result<Response, Problem> {
-    write(caller, gateway, path, request, input::one_value).await
+    let parse: Parse = if path.is_ambiguous { value_unless_record } else { input::one_value };
+    write(caller, gateway, path, request, parse).await
+}
+
+/// Refuses a body that `put_key` would take, because the request may be meant for that: see `confirmation`.
+fn value_unless_record(headers: &HeaderMap, body: Bytes) -> Result<Record, Problem> {
+    if input::one_record(headers, &body).is_ok() {
+        return Err(Problem::invalid(
+            "to store this value under the key \"record\", send it to keys/cmVjb3Jk?base64=true: clients also send \
+             this request for keys/KEY/record if the key is `.` or empty; such a key needs base64=true",
+        ));
+    }
+    input::one_value(headers, body)
 }
 
 /// Publish a key's next record, in JSON
@@ -90,7 +102,7 @@ pub(super) async fn put_value(
     put,
     path = "/v1/topics/{topic}/keys/{key}/record",
     tag = "keys",
-    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader),
+    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader, RecordHeaders),
     request_body = NewRecord,
     responses(
         (status = OK, description = "The record is stored.", body = KeyVersion),
@@ -120,7 +132,7 @@ pub(super) async fn put_key(
     delete,
     path = "/v1/topics/{topic}/keys/{key}",
     tag = "keys",
-    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader),
+    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader, RecordHeaders),
     responses((status = NO_CONTENT, description = "The tombstone is stored."))
 )]
 pub(super) async fn delete_key(
@@ -135,7 +147,7 @@ pub(super) async fn delete_key(
 async fn write(
     caller: Caller,
     gateway: Gateway,
-    KeyPath { topic, key }: KeyPath,
+    KeyPath { topic, key, .. }: KeyPath,
     request: Request,
     parse: Parse,
 ) -> Result<Response, Problem> {
@@ -228,6 +240,6 @@ impl Write<'_> {
     }
 
     fn mismatch(&self, current: Option<Version>) -> Problem {
-        Problem::mismatch(mismatch_text(&self.key, current), current)
+        self.preconditions.mismatch(mismatch_text(&self.key, current), current)
     }
 }

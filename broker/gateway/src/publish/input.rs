@@ -7,17 +7,18 @@ use busbar_proto::time;
 use busbar_views::{
     bounded::Items,
     json::without_mark,
-    record::{HEADERS_MAX, NewRecord},
+    record::{HEADERS_MAX, NewRecord, RECORD_KEYS},
 };
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use crate::{
     body::{self, Reservation},
     events::{self, CloudEvent},
     json,
+    options::nearest,
     problem::Problem,
 };
 
@@ -32,10 +33,32 @@ const HEADER_BYTES: usize = 128;
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 /// Marks a CloudEvent in binary mode.
 const SPEC_VERSION: &str = "ce-specversion";
-const HEADER_PREFIX: &str = "busbar-header-";
+pub(crate) const HEADER_PREFIX: &str = "busbar-header-";
 /// Request headers that become record headers of the same name.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 const TIME_HEADERS: [&str; 2] = ["busbar-deliver-at", "busbar-expires-at"];
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header, rename_all = "kebab-case")]
+#[expect(dead_code, reason = "it describes the headers that `apply_headers` reads")]
+pub(crate) struct RecordHeaders {
+    /// The record's key.
+    #[param(nullable = false)]
+    busbar_key: Option<String>,
+    /// The key, if a header can't hold it.
+    #[param(nullable = false)]
+    busbar_key_base64: Option<String>,
+    /// By default the key chooses the partition.
+    #[param(nullable = false)]
+    busbar_partition: Option<u32>,
+    /// The time from which groups deliver the record, in RFC 3339 or in milliseconds since the Unix epoch. It must
+    /// come before the topic's retention ends and before the expiry, or the status is 400.
+    #[param(nullable = false)]
+    busbar_deliver_at: Option<String>,
+    /// The time from which they do not.
+    #[param(nullable = false)]
+    busbar_expires_at: Option<String>,
+}
 
 pub(crate) struct Input {
     pub(crate) records: Vec<Record>,
@@ -110,7 +133,7 @@ pub(crate) fn one_value(headers: &HeaderMap, body: Bytes) -> Result<Record, Prob
 /// The record of a body that is one [`NewRecord`].
 pub(crate) fn one_record(headers: &HeaderMap, body: &[u8]) -> Result<Record, Problem> {
     body::require_json(headers)?;
-    record_of_batch(without_mark(body)).map_err(|error| Problem::invalid(format_args!("the body: {error}")))
+    record_of(without_mark(body)).map_err(|error| Problem::invalid(format_args!("the body: {error}")))
 }
 
 /// Like [`parse`], for a [`BatchToPublish`] or a bare array of records.
@@ -128,7 +151,7 @@ pub(crate) fn parse_batch(headers: &HeaderMap, body: Bytes, mut reservation: Res
     // Generated clients send an empty list for the key that is not in use.
     let mut records = match (batch.records, batch.events) {
         (Some(records), events) if events.as_ref().is_none_or(|events| events.0.is_empty()) => {
-            list("record", numbered(&records), &mut reservation, record_of_batch)?
+            list("record", numbered(&records), &mut reservation, record_of)?
         }
         (records, Some(events)) if records.as_ref().is_none_or(|records| records.0.is_empty()) => {
             event_list(&body, &events, &mut reservation)?
@@ -148,8 +171,14 @@ fn check_batch_keys(body: &[u8]) -> Result<(), Problem> {
     let members: json::Members<'_, KEYS_MAX> = document(body)?;
     let Some(key) = members.0.keys().find(|key| !BATCH_KEYS.contains(&key.as_str())) else { return Ok(()) };
 
-    let advice = "check its spelling and case; options such as atomic belong in the query or the headers";
-    Err(Problem::invalid(format!("unknown key {:?}: {advice}", json::brief(key))))
+    Err(Problem::invalid(unknown_key(key, &BATCH_KEYS, "options such as atomic belong in the query or the headers")))
+}
+
+/// Names the nearest of the `known` keys, or else gives `advice`.
+fn unknown_key(key: &str, known: &[&str], advice: &str) -> String {
+    let found = nearest(key, known.iter().map(|known| (*known, known)));
+    let advice = found.map_or_else(|| advice.to_owned(), |found| format!("did you mean {found:?}?"));
+    format!("unknown key {:?}: {advice}", json::brief(key))
 }
 
 fn document<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
@@ -299,18 +328,14 @@ fn record_of_line(line: &[u8]) -> Result<Record, String> {
     record_of(line)
 }
 
-/// Refuses an unknown key. JSON lines still accept one, for compatibility.
-fn record_of_batch(text: &[u8]) -> Result<Record, String> {
-    let record = record_of(text)?;
-    let members: json::Members<'_, KEYS_MAX> = serde_json::from_slice(text).map_err(json::brief)?;
-    if let Some(key) = members.0.keys().find(|key| !NewRecord::is_known_key(key)) {
-        return Err(format!("unknown key {:?}: check its spelling and case, or remove it", json::brief(key)));
-    }
-    Ok(record)
-}
-
 fn record_of(text: &[u8]) -> Result<Record, String> {
     let parsed: NewRecord = serde_json::from_slice(text).map_err(|error| json::explain(text, &error))?;
+    let members: json::Members<'_, KEYS_MAX> = serde_json::from_slice(text).map_err(json::brief)?;
+    if let Some(key) = members.0.keys().find(|key| !NewRecord::is_known_key(key)) {
+        let advice = r#"remove it, or put it in "headers", which takes busbar-deliver-at and busbar-expires-at too"#;
+        return Err(unknown_key(key, &RECORD_KEYS, advice));
+    }
+
     let record = parsed.into_record()?;
     if record.timestamp_ms.is_some_and(|at| !(0..=time::MS_MAX).contains(&at)) {
         return Err("the timestamp must be in milliseconds, between the years 1970 and 9999".to_owned());
@@ -437,10 +462,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_batch_refuses_an_unknown_key() {
-        let miscased = br#"{"Key":"k","value":"x"}"#;
-        assert!(record_of_batch(miscased).unwrap_err().contains(r#"unknown key "Key""#));
-        assert!(record_of_line(miscased).is_ok());
-        assert!(record_of_batch(br#"{"topic":"t","offset":1,"value":"x"}"#).is_ok());
+    fn a_record_with_an_unknown_key_is_refused_in_every_format() {
+        for parse in [record_of, record_of_line] {
+            assert_eq!(parse(br#"{"Key":"k","value":"x"}"#).unwrap_err(), r#"unknown key "Key": did you mean "key"?"#);
+            assert!(parse(br#"{"value":"x","deliver_at":5}"#).unwrap_err().contains("busbar-deliver-at"));
+            assert!(parse(br#"{"topic":"t","offset":1,"value":"x"}"#).is_ok());
+        }
     }
 }

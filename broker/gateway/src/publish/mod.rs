@@ -19,7 +19,7 @@ use ring::digest::{self, Digest, SHA256};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use self::input::{BatchToPublish, Input};
+use self::input::{BatchToPublish, Input, RecordHeaders};
 pub(crate) use self::publisher::Publisher;
 use crate::{
     backend::{CallerRole, IdentityKey},
@@ -47,7 +47,7 @@ struct Stored {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     duplicate: Option<bool>,
-    /// Only if true: the timestamp or `busbar-deliver-at` is in 1970, so it is probably in seconds.
+    /// Only if true: the timestamp is in 1970, so it is probably in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     time_in_seconds: Option<bool>,
@@ -115,24 +115,8 @@ pub(crate) struct PublishOptions {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header, rename_all = "kebab-case")]
-#[expect(dead_code, reason = "it describes the headers that `input` reads")]
-struct PublishHeaders {
-    /// The record's key.
-    #[param(nullable = false)]
-    busbar_key: Option<String>,
-    /// The key, if a header can't hold it.
-    #[param(nullable = false)]
-    busbar_key_base64: Option<String>,
-    /// By default the key chooses the partition.
-    #[param(nullable = false)]
-    busbar_partition: Option<u32>,
-    /// The time from which groups deliver the record, in RFC 3339 or in milliseconds since the Unix epoch. It must
-    /// come before the topic's retention ends and before the expiry, or the status is 400.
-    #[param(nullable = false)]
-    busbar_deliver_at: Option<String>,
-    /// The time from which they do not.
-    #[param(nullable = false)]
-    busbar_expires_at: Option<String>,
+#[expect(dead_code, reason = "it describes the header that `input` reads")]
+struct IdempotencyHeader {
     /// A request of the same principal with the same key and record keys stores nothing again, on any node. If its
     /// values differ, the status is 422.
     #[param(nullable = false, min_length = 1, max_length = 255)]
@@ -156,7 +140,7 @@ struct PublishHeaders {
     post,
     path = "/v1/topics/{topic}/records",
     tag = "records",
-    params(("topic" = String, Path), PublishOptions, PublishHeaders),
+    params(("topic" = String, Path), PublishOptions, RecordHeaders, IdempotencyHeader),
     request_body(content(
         ("application/octet-stream"),
         (NewRecord = "application/x-ndjson"),
@@ -182,7 +166,7 @@ pub(crate) async fn publish(
     post,
     path = "/v1/topics/{topic}/batch",
     tag = "records",
-    params(("topic" = String, Path), PublishOptions, PublishHeaders),
+    params(("topic" = String, Path), PublishOptions, RecordHeaders, IdempotencyHeader),
     request_body = BatchToPublish,
     responses((status = OK, description = "All records are stored, with the topic's durability.", body = PublishedBatch))
 )]
@@ -255,7 +239,7 @@ async fn store(
 
         for (record, outcome) in input.records.iter().zip(&mut outcomes) {
             if let Ok(stored) = outcome {
-                stored.time_in_seconds = internal::time_in_seconds(record).map(|_| true);
+                stored.time_in_seconds = internal::has_timestamp_in_seconds(record).then_some(true);
             }
         }
         return respond(outcomes, input.is_list).map(|published| Json(published).into_response());

@@ -20,7 +20,6 @@ const PAGE_RECORDS_MAX: u64 = 10_000;
 pub(super) type Offsets = BTreeMap<u32, u64>;
 
 #[derive(Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct ReadQuery {
     /// Where to start in each partition: `earliest` (the default), `latest`, an offset, `-20` for the last 20 offsets, a
@@ -52,7 +51,6 @@ pub(crate) struct ReadQuery {
 }
 
 #[derive(Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct PageQuery {
     /// The `cursor` of the previous page, from any node. It replaces `from`.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     PASS_PARTITIONS,
     output::Framing,
-    params::{self, Offsets, Point, ReadQuery},
+    params::{self, Format, Offsets, Point, ReadQuery},
     topic::{Description, ReadTopic},
 };
 use crate::problem::Problem;
@@ -85,6 +85,9 @@ impl<'a> Wanted<'a> {
         let skips_removed = query.skip_removed.unwrap_or(follows_end && can_report);
         if skips_removed && !can_report {
             return Err(Problem::invalid("a batch of CloudEvents can't have skip_removed: ask for JSON lines"));
+        }
+        if framing == Framing::Batch && query.format == Some(Format::Record) {
+            return Err(Problem::invalid("a batch of CloudEvents can't have format=record: ask for JSON lines"));
         }
         Ok(Self { query, framing, last_event_id, from, until, skips_removed })
     }

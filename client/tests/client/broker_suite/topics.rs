@@ -118,6 +118,12 @@ pub(super) async fn a_record_that_could_never_be_delivered_is_refused(
         (late.clone(), "beyond the topic's retention"),
         (Record::new("x").deliver_after(hour).ttl(hour), "expires before it is due"),
         (Record::new("x").header("busbar-expires-at", "9000000000"), "Unix seconds"),
+        (Record::new("x").header("busbar-deliver-at", "1900000000"), "Unix seconds"),
+        (Record::new("x").deliver_at(std::time::UNIX_EPOCH + Duration::from_millis(1_900_000_000)), "Unix seconds"),
+        (Record::new("x").header("busbar-deliver-at", "3600"), "a delay"),
+        (Record::new("x").header("busbar-expires-at", "0"), "a delay"),
+        (Record::new("x").header("busbar-expires-at", "1900000000000000"), "microseconds"),
+        (Record::new("x").header("busbar-deliver-at", "2040-01-01T00:00:00Z"), "no whole number"),
     ] {
         let mut transaction = transactional.begin().await?;
         let errors = [

@@ -11,6 +11,7 @@ mod outage;
 mod python;
 mod queues;
 mod records;
+mod refusals;
 mod renewal;
 mod revocation;
 
