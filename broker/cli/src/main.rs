@@ -113,7 +113,7 @@ enum Command {
     /// Exits with 1 if any input was not published. The summary goes to stderr, or with `-o json` to stdout.
     ///
     /// Refuses a delay beyond the topic's retention or the TTL. Warns of likely mistakes, such as a tombstone in a
-    /// topic without compaction, or binary data that is split into lines.
+    /// topic without compaction.
     Pub(publish::Args),
     /// Print the records of one or more topics
     Sub(Box<subscribe::Args>),

@@ -50,6 +50,27 @@ fn numbered_lines(last: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_document_is_not_stored_as_fragments() -> anyhow::Result<()> {
+    let (cluster, busbar) = start(&["t"]).await?;
+    let document = b"{\n  \"id\": 7\n}\n";
+    for (flags, input) in [
+        (&[][..], &document[..]),
+        (&["--atomic"], document),
+        (&[], b"%PDF-1.7\nstream\n\x01\x02\n"),
+        (&["--key-separator", ","], b"\x1f\x8b,\x08\0\nb,c\n"),
+    ] {
+        let refused = busbar.run_with_input(&[&["pub", "t"], flags].concat(), input).await?;
+        ensure!(refused.code == Some(1), "exit code is not 1: {flags:?}: {refused:?}");
+        ensure!(refused.stderr.contains("--input raw"), "no remedy: {flags:?}: {refused:?}");
+    }
+    assert_eq!(busbar.text(&["sub", "t", "--until", "end"]).await?, "");
+
+    busbar.run_with_input(&["pub", "t", "--input", "lines"], document).await?.success()?;
+    assert_eq!(records(&busbar, "t").await?.len(), 3);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
 async fn an_outage_is_reported_and_loses_lines_only_with_a_timeout() -> anyhow::Result<()> {
     let (mut cluster, busbar) = start(&["kept", "timed", "stopped"]).await?;

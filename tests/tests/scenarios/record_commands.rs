@@ -137,14 +137,6 @@ async fn likely_mistakes_get_a_warning() -> anyhow::Result<()> {
         assert!(output.stderr.contains(want), "{line}: {output:?}");
     }
     assert_eq!(run(&busbar, "sub t --last 1 --format {header:busbar-deliver-at}").await?.stdout, "1000000000000\n");
-
-    let exported = run(&busbar, "sub t --last 2 -o json").await?.stdout;
-    for (input, want) in
-        [(&b"\x89PNG\r\n\0"[..], "--input raw"), (&b"{\n}"[..], "--input raw"), (exported.as_bytes(), "--input json")]
-    {
-        let output = busbar.run_with_input(&["pub", "t"], input).await?.success()?;
-        assert_eq!(output.stderr.matches(want).count(), 1, "{output:?}");
-    }
     cluster.finish().await
 }
 

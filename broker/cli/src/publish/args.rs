@@ -12,6 +12,7 @@ use super::{
     format::{Content, RecordParser, separator},
     input::Input,
     lines::{Split, Splitter},
+    not_lines::NotLines,
     pace::{self, Pace},
     positions::Positions,
 };
@@ -54,9 +55,9 @@ pub(crate) struct Args {
     #[arg(long, short = 'f', value_name = "FILE")]
     pub(super) file: Option<PathBuf>,
     /// lines: a value per line; json: records as `sub -o json` prints them, or an array of them; raw: the whole input is
-    /// one value
-    #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
-    input: InputFormat,
+    /// one value [default: lines, unless the input starts as binary data or a document, which is refused]
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    input: Option<InputFormat>,
     /// End each record at this text instead of a line end, and keep all other bytes as they are; such as '\n' or '\0'
     ///
     /// The text may contain `\n`, `\r`, `\t`, `\0`, `\\` and `\xHH`.
@@ -148,8 +149,8 @@ pub(crate) struct Args {
 impl Args {
     /// Refuses flags that do not fit the input format, which clap can't express.
     pub(super) fn check(&self) -> Result<(), UsageError> {
-        let is_lines = self.input == InputFormat::Lines;
-        let is_json = self.input == InputFormat::Json;
+        let is_lines = self.format() == InputFormat::Lines;
+        let is_json = self.format() == InputFormat::Json;
         let rules = [
             (self.delimiter.is_some() && !is_lines, "--delimiter needs --input lines"),
             (self.key_separator.is_some() && !is_lines, "--key-separator needs --input lines"),
@@ -165,8 +166,18 @@ impl Args {
         Ok(())
     }
 
+    fn format(&self) -> InputFormat {
+        self.input.unwrap_or_default()
+    }
+
+    /// The check for input that has no lines, unless the user has said how to split it.
+    pub(super) fn not_lines(&self) -> Option<NotLines> {
+        let is_stated = self.input.is_some() || self.delimiter.is_some();
+        (!is_stated).then(|| NotLines::new(self.key_separator.clone().unwrap_or_default()))
+    }
+
     pub(super) fn splitter(&self) -> Splitter {
-        match self.input {
+        match self.format() {
             InputFormat::Lines => {
                 Splitter::new(self.delimiter.clone().map_or(Split::Text, Split::Delimiter), LINE_BYTES_MAX)
             }
@@ -177,7 +188,7 @@ impl Args {
 
     /// The input that the arguments hold. In JSON, one argument may have several records.
     pub(super) fn message_input(&self) -> anyhow::Result<Input> {
-        if self.input != InputFormat::Json {
+        if self.format() != InputFormat::Json {
             return Ok(Input::of_messages(&self.messages));
         }
 
@@ -212,21 +223,19 @@ impl Args {
     }
 
     pub(super) fn parser(&self) -> Result<RecordParser, UsageError> {
-        let content = match self.input {
+        let content = match self.format() {
             InputFormat::Json => Content::Json { keep_partitions: self.keep_partitions },
             _ => self.key_separator.clone().map_or(Content::Value, Content::KeyAndValue),
         };
 
         let mut parser = RecordParser::new(content, self.template());
-        // Warn of input that looks like another format, but only if it is read in the default way.
-        parser.checks_format = self.input == InputFormat::Lines && self.delimiter.is_none() && self.messages.is_empty();
         parser.schemas = self.protobuf.schemas()?;
         parser.schema_ids = SchemaIds { key: self.key_schema_id, value: self.schema_id };
         if self.schema_id.is_some() && parser.schemas.value.is_none() {
             return Err(UsageError::new("--schema-id needs --message; --key-schema-id is for the keys"));
         }
         // Between JSON documents, a blank line means nothing. An empty argument or file is a mistake.
-        let has_lines = self.input == InputFormat::Lines && self.messages.is_empty() && !self.tombstone;
+        let has_lines = self.format() == InputFormat::Lines && self.messages.is_empty() && !self.tombstone;
         parser.skips_blank_lines = has_lines && parser.schemas.value.is_some();
         Ok(parser)
     }

@@ -4,11 +4,8 @@ use anyhow::Context;
 use busbar_client::Record;
 use bytes::Bytes;
 
-use super::{json, lines::Line, mistakes};
-use crate::{
-    output,
-    protobuf::{SchemaIds, Schemas},
-};
+use super::{json, lines::Line};
+use crate::protobuf::{SchemaIds, Schemas};
 
 /// What a line contains.
 pub(super) enum Content {
@@ -25,8 +22,6 @@ pub(super) enum Content {
 pub(super) struct RecordParser {
     content: Content,
     template: Record,
-    /// Whether to warn of a line that suggests another `--input`. The first warning turns this off.
-    pub(super) checks_format: bool,
     /// The Protobuf messages that keys and values are converted to from JSON, and the ids for Confluent's framing.
     pub(super) schemas: Schemas,
     pub(super) schema_ids: SchemaIds,
@@ -38,7 +33,6 @@ impl RecordParser {
         Self {
             content,
             template,
-            checks_format: false,
             schemas: Schemas::default(),
             schema_ids: SchemaIds::default(),
             skips_blank_lines: false,
@@ -52,15 +46,8 @@ impl RecordParser {
         Ok(Some(record))
     }
 
-    fn parse_line(&mut self, line: &Line, partitions: impl FnOnce() -> u32) -> anyhow::Result<Option<Record>> {
-        let Line { number, bytes } = line;
-        if self.checks_format
-            && let Some(warning) = mistakes::wrong_format(line)
-        {
-            output::diagnose(format_args!("warning: line {number}: {warning}"));
-            self.checks_format = false;
-        }
-
+    fn parse_line(&self, line: &Line, partitions: impl FnOnce() -> u32) -> anyhow::Result<Option<Record>> {
+        let bytes = &line.bytes;
         match &self.content {
             Content::Value if self.skips_blank_lines && bytes.trim_ascii().is_empty() => Ok(None),
             Content::Value => Ok(Some(Record { value: bytes.clone(), ..self.template.clone() })),

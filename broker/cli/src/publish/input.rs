@@ -13,7 +13,10 @@ use std::{
 use anyhow::Context;
 use tokio::sync::mpsc;
 
-use super::lines::{Line, Splitter};
+use super::{
+    lines::{Line, Splitter},
+    not_lines::NotLines,
+};
 
 const READ_BYTES: usize = 64 << 10;
 const CHUNKS_AHEAD: usize = 2;
@@ -47,7 +50,12 @@ impl Source {
     }
 
     /// Reads until the end, an error, or until the receiver is dropped.
-    fn read(mut self, mut splitter: Splitter, chunks: &mpsc::Sender<anyhow::Result<Chunk>>) -> anyhow::Result<()> {
+    fn read(
+        mut self,
+        mut splitter: Splitter,
+        mut not_lines: Option<NotLines>,
+        chunks: &mpsc::Sender<anyhow::Result<Chunk>>,
+    ) -> anyhow::Result<()> {
         let mut buffer = vec![0; READ_BYTES];
         let mut bytes_read = 0;
         loop {
@@ -59,6 +67,9 @@ impl Source {
 
             let mut lines = Vec::new();
             let fed = splitter.feed(&buffer[..count], &mut lines);
+            if let Some(not_lines) = &mut not_lines {
+                not_lines.check(&lines).with_context(|| self.name.clone())?;
+            }
             // The lines before an invalid one are still published, so the chunk is sent before `fed` is checked.
             let sent = chunks.blocking_send(Ok(Chunk { lines, bytes_read, has_open_line: splitter.has_open_line() }));
             fed.with_context(|| format!("{}, line {}", self.name, splitter.next_number()))?;
@@ -104,14 +115,14 @@ impl Input {
     }
 
     /// Starts reading, on a separate thread because a read can't be cancelled.
-    pub(super) fn read(source: Source, splitter: Splitter) -> Self {
+    pub(super) fn read(source: Source, splitter: Splitter, not_lines: Option<NotLines>) -> Self {
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let file_bytes = source.file.metadata().ok().filter(|metadata| metadata.is_file()).map(|file| file.len());
         let name = source.name.clone();
         let is_stream = source.is_stdin && file_bytes.is_none();
 
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = source.read(splitter, &sender) {
+            if let Err(error) = source.read(splitter, not_lines, &sender) {
                 // Without a receiver, the command is ending for another reason.
                 let _ = sender.blocking_send(Err(error));
             }

@@ -38,7 +38,7 @@ pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Record> {
     ensure!(!is_miscased, r#"no "value": write a record's keys in lower case"#);
     ensure!(
         record.has_value(),
-        r#"no "value" or "value_base64"; to publish each line as it is, leave out --input json"#
+        r#"no "value" or "value_base64"; --input raw publishes the whole input as one value, and --input lines each line"#
     );
 
     // A misspelled key would publish the record without that part. `busbar key` prints `version`, like `offset`.

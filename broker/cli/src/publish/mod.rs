@@ -6,7 +6,7 @@
 //! | `input` | reading, with backpressure |
 //! | `encoding`, `lines`, `json_items`, `format`, `json` | from bytes to text, lines and records |
 //! | `pace`, `positions` | `--rate`; `--positions` |
-//! | `mistakes` | warnings about likely mistakes |
+//! | `not_lines`, `mistakes` | refusing input that has no lines; warnings about likely mistakes |
 //! | `publisher` | sending, and stopping early |
 //! | `atomic`, `conditional` | sending in one transaction; in one conditional publish |
 //! | `outage`, `tally` | reporting outages; counting and reporting outcomes |
@@ -25,6 +25,7 @@ mod json;
 mod json_items;
 mod lines;
 mod mistakes;
+mod not_lines;
 mod outage;
 mod pace;
 mod positions;
@@ -67,7 +68,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     // Reading starts only now, so that a failed start takes nothing from a pipe.
     let mut input = match source {
-        Some(source) => Input::read(source, args.splitter()),
+        Some(source) => Input::read(source, args.splitter(), args.not_lines()),
         None if args.tombstone => Input::of_messages(&[String::new()]),
         None => args.message_input()?,
     };
