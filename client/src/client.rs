@@ -520,7 +520,11 @@ impl ClientBuilder {
         }
 
         let flags = Flags { server: self.servers.take(), ..Flags::default() };
-        let Target { servers, mut credentials, source } = Target::choose(flags, target::has_argument)?;
+        let target = Target::choose(flags, target::has_argument)?;
+        if let Some(choice) = target.choice() {
+            tracing::warn!("cluster: {choice}");
+        }
+        let Target { servers, mut credentials, source, .. } = target;
 
         // A broker prefers a token to a certificate, so the environment's token must not join the code's certificate.
         if self.token.is_some() || self.tls.identity.is_some() {

@@ -1,5 +1,7 @@
 //! The flags that name a cluster. The client's module `target` ranks them with variables and contexts.
 
+use std::sync::Once;
+
 pub(crate) use busbar_client::internal::{CONTEXT_VARIABLE, SERVER_VARIABLE, Target};
 use busbar_client::{Client, EnvironmentError, internal::Flags};
 
@@ -10,7 +12,7 @@ use crate::{connection, credentials::CredentialArgs, dev, output};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServerArgs {
     /// Nodes to connect to, comma-separated; any one is enough to find the whole cluster [env: BUSBAR_SERVER] [default:
-    /// the current context, otherwise the local cluster running in this directory, otherwise 127.0.0.1:7400 to 7402]
+    /// the local cluster running in this directory, otherwise the current context, otherwise 127.0.0.1:7400 to 7402]
     #[arg(long, value_name = "ADDRESS,..")]
     server: Option<String>,
     /// Connect to the cluster of this name; see `busbar context` [env: BUSBAR_CONTEXT]
@@ -31,9 +33,14 @@ impl ServerArgs {
         if self.names_cluster() { self } else { Self { server: Some(address), ..self } }
     }
 
+    /// The cluster to use. Says which it is, if both the directory and the current context have one.
     pub(crate) fn target(&self) -> Result<Target, EnvironmentError> {
         let Self { server, context, credentials } = self.clone();
-        Target::choose(Flags { server, context, credentials: credentials.into() }, dev::has_argument)
+        let target = Target::choose(Flags { server, context, credentials: credentials.into() }, dev::has_argument)?;
+        if let Some(choice) = target.choice() {
+            announce(&choice);
+        }
+        Ok(target)
     }
 
     /// Says which cluster a command is about to destroy something in, if a context has chosen it. The current context
@@ -43,7 +50,7 @@ impl ServerArgs {
         if let Ok(target) = self.target()
             && let Some(context) = target.context()
         {
-            output::diagnose(format_args!("cluster: {context} ({})", target.servers));
+            announce(&format!("{context} ({})", target.servers));
         }
     }
 
@@ -51,4 +58,10 @@ impl ServerArgs {
         let Target { servers, credentials, .. } = self.target()?;
         connection::connect(&servers, &credentials).await
     }
+}
+
+/// Prints the cluster's line once, although a command may choose its target several times.
+fn announce(cluster: &str) {
+    static ANNOUNCED: Once = Once::new();
+    ANNOUNCED.call_once(|| output::diagnose(format_args!("cluster: {cluster}")));
 }

@@ -12,6 +12,11 @@ pub fn default_servers() -> String {
     [0, 1, 2].map(|node| format!("127.0.0.1:{}", DEFAULT_PORT + node)).join(",")
 }
 
+/// Whether the current directory or one above it has a local cluster, running or not.
+pub(super) fn is_near() -> bool {
+    std::env::current_dir().is_ok_and(|dir| dir.ancestors().any(|dir| dir.join(LOCAL_DIR).exists()))
+}
+
 /// The addresses of the running nodes of the local cluster in the current directory, if there are any.
 #[cfg(feature = "contexts")]
 pub(super) fn servers(has_argument: fn(u32, &str) -> bool) -> Option<String> {

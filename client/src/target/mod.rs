@@ -2,8 +2,9 @@
 //! [`Client::from_env`](crate::Client::from_env) both decide here. Only the command may use this module, which changes
 //! with it.
 //!
-//! The first of these names the cluster: `--server`, `--context`, `BUSBAR_SERVER`, `BUSBAR_CONTEXT`, the current context,
-//! the local cluster in this directory, the default addresses.
+//! The first of these names the cluster: `--server`, `--context`, `BUSBAR_SERVER`, `BUSBAR_CONTEXT`, the local cluster
+//! that runs in this directory, the current context, the default addresses. The directory comes before the current
+//! context, because commands that are meant for a trial must not reach production.
 //!
 //! Credentials follow the same order: flags, the context that `--context` names, variables, any other context. Those of
 //! a context go only to its own addresses.
@@ -63,6 +64,16 @@ pub struct Target {
     pub credentials: Credentials,
     /// Where the addresses come from.
     pub(crate) source: Source,
+    /// The other cluster that the user may have meant.
+    rival: Option<Rival>,
+}
+
+/// The loser between the directory's cluster and the current context. Neither shows on a command line.
+#[derive(Debug)]
+enum Rival {
+    CurrentContext(String),
+    /// A local cluster that is stopped, or belongs to a directory above.
+    LocalCluster,
 }
 
 #[derive(Debug)]
@@ -110,16 +121,29 @@ impl Target {
         if let Source::Context(name) = &self.source { Some(name) } else { None }
     }
 
+    /// Says which cluster was chosen, if the directory has a local cluster and there is a current context too.
+    pub fn choice(&self) -> Option<String> {
+        let servers = &self.servers;
+        Some(match self.rival.as_ref()? {
+            Rival::CurrentContext(name) => {
+                format!("the local one in {LOCAL_DIR} ({servers}), not the current context {name}")
+            }
+            Rival::LocalCluster => {
+                format!("{} ({servers}), because no local cluster runs in this directory", self.context()?)
+            }
+        })
+    }
+
     /// The addresses, with the credentials of their context. The file of contexts is read only if it can matter.
     fn cluster(flags: &Flags, has_argument: fn(u32, &str) -> bool) -> Result<Self, EnvironmentError> {
-        let bare = |servers, source| Self { servers, credentials: Credentials::default(), source };
+        let bare = |servers, source| Self { servers, credentials: Credentials::default(), source, rival: None };
         let name = flags.context.clone().or_else(|| variable(CONTEXT_VARIABLE).filter(|name| !name.is_empty()));
         if let Some(servers) = &flags.server {
             // A token must not be sent to another cluster.
             let context = Self::of_context(name).ok().flatten();
             let own = context.filter(|context| has_all(&context.servers, servers));
             let credentials = own.map(|context| context.credentials).unwrap_or_default();
-            return Ok(Self { servers: servers.clone(), credentials, source: Source::Flag });
+            return Ok(Self { credentials, ..bare(servers.clone(), Source::Flag) });
         }
         if flags.context.is_none()
             && let Some(servers) = variable(SERVER_VARIABLE)
@@ -127,12 +151,17 @@ impl Target {
             return Ok(bare(servers, Source::Variable));
         }
 
-        if let Some(target) = Self::of_context(name)? {
-            return Ok(target);
+        let is_named = name.is_some();
+        if !is_named && let Some(servers) = local::servers(has_argument) {
+            // The context is not used, so a fault in its file is no error.
+            let current = Self::of_context(None).ok().flatten();
+            let rival = current.as_ref().and_then(Self::context).map(|name| Rival::CurrentContext(name.to_owned()));
+            return Ok(Self { rival, ..bare(servers, Source::LocalCluster) });
         }
 
-        let local = local::servers(has_argument).map(|servers| bare(servers, Source::LocalCluster));
-        Ok(local.unwrap_or_else(|| bare(default_servers(), Source::Default)))
+        let Some(target) = Self::of_context(name)? else { return Ok(bare(default_servers(), Source::Default)) };
+        let rival = (!is_named && local::is_near()).then_some(Rival::LocalCluster);
+        Ok(Self { rival, ..target })
     }
 
     /// The named context, or else the current one.
@@ -145,6 +174,7 @@ impl Target {
             servers: context.server.clone(),
             credentials: context.credentials(),
             source: Source::Context(name),
+            rival: None,
         }))
     }
 

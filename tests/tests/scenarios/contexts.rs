@@ -7,6 +7,7 @@ use anyhow::ensure;
 use busbar_client::{Client, Permission};
 use busbar_tests::{
     cli::{CommandOutput, command, wait_for_output},
+    dev::DevCluster,
     node::free_address,
     process::ProcessCluster,
     secure::create_user,
@@ -91,6 +92,46 @@ async fn a_flag_beats_a_variable_which_beats_the_current_context() -> anyhow::Re
     }
     assert_eq!(fs::read_to_string(&path)?, "current = live");
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_running_cluster_of_the_directory_beats_the_current_context() -> anyhow::Result<()> {
+    let production = ProcessCluster::start(1).await?;
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path().canonicalize()?;
+    let here = async |variables: &[(&str, &str)], arguments: &[&str]| {
+        let mut command = command(arguments);
+        command.current_dir(&dir).env("XDG_CONFIG_HOME", &dir).envs(variables.iter().copied());
+        wait_for_output(command.spawn()?, &arguments.join(" ")).await?.success()
+    };
+    let mut local = DevCluster::new()?;
+    local.dir = dir.join(".busbar-dev").display().to_string();
+    local.up(&["-n", "1"]).await?.success()?;
+    let added = here(&[], &["context", "add", "prod", "--server", &production.servers(), "--use"]).await?;
+    ensure!(added.stderr.contains("not the current context prod"), "no warning: {added:?}");
+
+    let created = here(&[], &["topic", "create", "trial"]).await?;
+    let line = format!("cluster: the local one in .busbar-dev ({}), not the current context prod", local.server());
+    assert_eq!(created.stderr.lines().next(), Some(line.as_str()));
+    assert!(here(&[], &["topic", "list"]).await?.stdout.contains("trial"));
+    let said = application(&dir, &[]).await?;
+    ensure!(said.contains("servers from the local cluster"), "the application: {said}");
+
+    for (variables, flags) in [(&[][..], &["--context", "prod"][..]), (&[("BUSBAR_CONTEXT", "prod")], &[])] {
+        let listed = here(variables, &[&["topic", "list"], flags].concat()).await?;
+        ensure!(!listed.stdout.contains("trial"), "the named context is not used: {listed:?}");
+        ensure!(!listed.stderr.contains("cluster:"), "a named context needs no line: {listed:?}");
+    }
+
+    let mut below = command(&["topic", "list"]);
+    below.current_dir(&local.dir).env("XDG_CONFIG_HOME", &dir);
+    let listed = wait_for_output(below.spawn()?, "topic list").await?;
+    ensure!(listed.stderr.starts_with("cluster: prod ("), "in a subdirectory: {listed:?}");
+
+    local.dev(&["down"]).await?.success()?;
+    let listed = here(&[], &["topic", "list"]).await?;
+    ensure!(listed.stderr.starts_with("cluster: prod ("), "the context is not named: {listed:?}");
+    production.finish().await
 }
 
 /// Set for a copy of the next test that acts as an application, since a test can't change its own environment.

@@ -72,7 +72,7 @@ struct UseArgs {
     /// The context's name
     #[arg(required_unless_present = "none")]
     name: Option<String>,
-    /// Have no current context, so that commands use the local cluster again
+    /// Have no current context, so that commands use the default addresses again
     #[arg(long, conflicts_with = "name")]
     none: bool,
     #[command(flatten)]
@@ -274,6 +274,9 @@ fn context_in_use() -> anyhow::Result<String> {
     if std::env::var_os(SERVER_VARIABLE).is_some() {
         bail!("commands use no context, because {SERVER_VARIABLE} sends them to {}", target.servers);
     }
+    if let Some(choice) = target.choice() {
+        bail!("commands in this directory use no context: their cluster is {choice}");
+    }
     bail!("there is no current context; name one, or see `busbar context list`")
 }
 
@@ -307,11 +310,16 @@ fn table(contexts: &[ContextView]) -> String {
     table.to_string()
 }
 
-/// Warns if a variable overrides the current context, to which the user would expect commands to go.
+/// Warns if a variable or the local cluster overrides the current context, to which the user would expect commands to go.
 fn warn_if_overridden() {
     let is_set = |variable: &&str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
     if let Some(variable) = [SERVER_VARIABLE, CONTEXT_VARIABLE].into_iter().find(is_set) {
         output::diagnose(format_args!("warning: {variable} is set, and overrides the current context"));
+    } else if let Ok(target) = Target::choose(Flags::default(), dev::has_argument)
+        && target.context().is_none()
+        && let Some(choice) = target.choice()
+    {
+        output::diagnose(format_args!("warning: in this directory the cluster is {choice}; --context overrides that"));
     }
 }
 
