@@ -1,4 +1,4 @@
-//! Files that hold secrets: they are replaced atomically, and read up to a limit.
+//! Files that hold secrets or records. Those with secrets are replaced atomically, and read up to a limit.
 
 use std::{
     fs::{DirBuilder, File, Permissions},
@@ -6,6 +6,8 @@ use std::{
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::Path,
 };
+
+use rustix::{fs::Mode, process::umask};
 
 /// Only the owner may read the file.
 pub(crate) const PRIVATE: u32 = 0o600;
@@ -24,6 +26,13 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist(path)?;
     File::open(dir)?.sync_all()
+}
+
+/// Extends the umask, so that no file of this process is open to everyone. That covers RocksDB's files too, and a data
+/// directory whose own mode keeps nobody out. Call it before other threads create files.
+pub(crate) fn hide_new_files_from_others() {
+    let inherited = umask(Mode::RWXO);
+    umask(inherited | Mode::RWXO);
 }
 
 /// Reads a text file of at most 1 MiB.

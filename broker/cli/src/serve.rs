@@ -21,7 +21,7 @@ use crate::{
     config_flags::{self, ConfigArgs},
     gateway::{Gateway, browser_check},
     logging::{self, FilterHandle, LogFormat},
-    output,
+    output, private_file,
     signals::ShutdownSignals,
 };
 
@@ -62,6 +62,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     }
 
     abort_on_panic();
+    private_file::hide_new_files_from_others();
     let log_filter = logging::start(args.log_format)?;
     config_flags::log_memory(&config, memory);
 

@@ -22,6 +22,28 @@ async fn expect_refusal(command: &str, paths: &[&Path], why: &str) -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_file_of_a_node_is_open_to_everyone() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start(1).await?;
+    cluster.stop(1).await?;
+    let mut paths = vec![cluster.node(1)?.data()];
+    let mut files = 0;
+    while let Some(path) = paths.pop() {
+        let metadata = path.metadata()?;
+        if metadata.is_file() {
+            ensure!(metadata.mode() & 0o007 == 0, "{} has the mode {:o}", path.display(), metadata.mode());
+            files += 1;
+            continue;
+        }
+        for entry in fs::read_dir(&path)? {
+            paths.push(entry?.path());
+        }
+    }
+    assert!(files > 3, "only {files} files");
+    cluster.restart(1).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_directory_is_copied_in_maintenance_and_its_copy_serves() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     cli::run(&["topic", "create", "t", "--replicas", "1", "--server", &cluster.servers()]).await?.success()?;

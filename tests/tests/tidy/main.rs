@@ -10,6 +10,7 @@ mod errors_page;
 mod features;
 mod layers;
 mod links;
+mod recipes;
 mod shape;
 mod source;
 mod tuples;
@@ -90,6 +91,12 @@ fn the_manual_keeps_its_budget() {
     let pages = pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     let words = budgets::words(&pages);
     assert!(words <= budgets::TOTAL, "the hand-written pages have {words} words, {} are allowed", budgets::TOTAL);
+}
+
+#[test]
+fn recipes_keep_tokens_and_records_private() {
+    let pages = pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    fail_on(pages.iter().flat_map(recipes::public_files).collect());
 }
 
 fn pages(root: &Path) -> Vec<links::Page> {
