@@ -14,7 +14,7 @@ from processes import eventually, output_of
 RELEASED = TARGET / "released" / RELEASE_VERSION
 OLD_CHART = str(RELEASED / "src" / CHART.relative_to(ROOT))
 TOO_LOW = LOWEST_LEVEL - 1
-OPEN = "--set=security.mode=open"
+OPEN = "--set=security.mode=open,networkPolicy=false"
 
 
 class FeatureLevel(unittest.TestCase):

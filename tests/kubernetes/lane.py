@@ -42,6 +42,7 @@ DOMAIN = "busbar.test"
 # What differs from the chart's defaults. The feature level is lower, so that raising it is a real step.
 VALUES: Object = {
     "security": {"mode": "open"},
+    "allowedClients": [{"podSelector": {}}],
     "listenHost": "$(POD_IP)",
     "featureLevel": LOWEST_LEVEL,
     "openShift": True,
@@ -144,7 +145,8 @@ class Lane:
         """Installs the latest release. Its record must outlast the block, and the cluster is then erased."""
         self.write_values()
         flags = f"--values values.yaml --set featureLevel={level},stopWaitSeconds=5"
-        self.shell(f"helm install busbar {OLD_CHART} {flags} --wait")
+        # The release's chart does not know the values that an upgrade from it must add.
+        self.shell(f"helm install busbar {OLD_CHART} {flags} --skip-schema-validation --wait")
         self.shell("kubectl exec busbar-0 -- busbar pub audit kept")
         yield
         expect(self.shell("kubectl exec busbar-0 -- busbar sub audit --until end"), "kept\n", "the records")

@@ -24,10 +24,11 @@ IPV6 = "fd00:10:244::27"
 NODES = "StatefulSet/shop-busbar"
 CHECK = "Job/shop-busbar-check-config"
 SETTINGS = {"topics": {"orders": {"partitions": 3}}}
-OPEN: Object = {"security": {"mode": "open"}}
+OPEN: Object = {"security": {"mode": "open"}, "allowedClients": "anyone"}
 EVERYTHING: Object = {
     "settings": {"file": SETTINGS},
     "security": {"mode": "enforced"},
+    "allowedClients": [{"podSelector": {}}],
     "tls": {"enabled": True, "certManager": True},
     "external": {"enabled": True, "domain": "bus.example.com"},
     "monitoring": {"serviceMonitor": True, "alerts": True, "tokenSecret": "scraper", "labels": {"release": "main"}},
@@ -211,8 +212,7 @@ class Chart(unittest.TestCase):
         nodes = objects[NODES]["spec"]["selector"]
         self.assertEqual((policy["podSelector"], policy["policyTypes"]), (nodes, ["Ingress"]))
         peers, others = policy["ingress"]
-        self.assertEqual(peers, {"from": [{"podSelector": nodes}], "ports": [{"protocol": "TCP", "port": 7500}]})
-        self.assertNotIn("from", others)
+        self.assertEqual(peers, {"from": [{"podSelector": nodes}]})
         tcp = [each for each in others["ports"] if each["protocol"] == "TCP"]
         allowed = {port for each in tcp for port in range(each["port"], each.get("endPort", each["port"]) + 1)}
         self.assertEqual(set(range(1, 65536)) - allowed, {7500})
@@ -221,7 +221,23 @@ class Chart(unittest.TestCase):
         self.assertEqual(served - {each["port"] for each in tcp}, {7500}, "a plugin may ignore endPort")
 
         self.assertIn("NetworkPolicy/shop-busbar", render({"networkPolicy": None}))
-        self.assertNotIn("NetworkPolicy/shop-busbar", render({"networkPolicy": False}))
+        self.assertNotIn("NetworkPolicy/shop-busbar", render({"networkPolicy": False, "allowedClients": None}))
+
+    def test_only_the_stated_clients_and_the_jobs_are_admitted(self) -> None:
+        def sources(clients: object) -> object:
+            objects = render({**EVERYTHING, "allowedClients": clients})
+            return objects["NetworkPolicy/shop-busbar"]["spec"]["ingress"][1].get("from")
+
+        labels = {"app.kubernetes.io/name": "busbar-job", "app.kubernetes.io/instance": "shop"}
+        jobs = [each for each in render(EVERYTHING).values() if each["kind"] == "Job"]
+        self.assertEqual(
+            [labels.items() <= job["spec"]["template"]["metadata"]["labels"].items() for job in jobs], [True] * 2
+        )
+        own = {"podSelector": {"matchLabels": labels}}
+        stated: list[Object] = [{"podSelector": {}}, {"ipBlock": {"cidr": "192.0.2.0/24"}}]
+        self.assertEqual(sources(stated), [own, *stated])
+        self.assertEqual(sources([]), [own])
+        self.assertIsNone(sources("anyone"))
 
     def test_openshift_assigns_the_ids_that_the_user_has_not_chosen(self) -> None:
         def ids(values: Object, *flags: str) -> set[int]:
@@ -273,6 +289,12 @@ class Chart(unittest.TestCase):
             ({"security": {"mode": "strict"}}, "mode"),
             ({"security": {}}, "set security.mode.*`open` keeps.*through `permissive`"),
             ({"security": {}, "tls": {"enabled": True}}, "set security.mode"),
+            ({"allowedClients": None}, "set allowedClients"),
+            ({"allowedClients": ""}, "set allowedClients"),
+            ({"allowedClients": "all"}, "allowedClients"),
+            ({"allowedClients": [{}]}, "allowedClients"),
+            ({"allowedClients": [{"podSelector": {"app": "shop"}}]}, "allowedClients"),
+            ({"allowedClients": [], "networkPolicy": False}, "keeps nobody out"),
             ({"config": {"node": {"id": 1}}}, "config.node"),
             ({"config": {"cluster": {"initial_nodes": []}}}, "config.cluster"),
             ({"remote": {"region": "eu-west-1"}}, "set remote.url"),

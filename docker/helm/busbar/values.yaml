@@ -63,8 +63,13 @@ security:
   mode: ""
   admins: [admin]
 
-# A NetworkPolicy lets only the nodes reach the peer port, and everyone reach the other ports. Policies add up, so turn
-# it off if yours restrict these pods: it would allow what they keep out.
+# Required with the NetworkPolicy: who may reach the ports other than the peers'. Remember Prometheus, and the networks of
+# external clients. One of:
+# - a list of a NetworkPolicy's sources, such as `[{podSelector: {}}]` for this namespace;
+# - `[]`, which leaves it to your own policies;
+# - `anyone`. Policies add up, so this also opens a namespace that denies by default.
+allowedClients: ""
+# The NetworkPolicy also keeps all but the nodes from the peer port.
 networkPolicy: true
 
 # Has a service mesh carry gRPC and HTTP as plain TCP, as it does the peers' and Kafka's protocols.

@@ -31,6 +31,16 @@ app.kubernetes.io/name: busbar
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{- define "busbar.jobSelector" -}}
+app.kubernetes.io/name: busbar-job
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* After an upgrade with --reuse-values, the key may be missing. */}}
+{{- define "busbar.hasNetworkPolicy" -}}
+{{ if ne (toString .Values.networkPolicy) "false" }}true{{ end }}
+{{- end }}
+
 {{- define "busbar.labels" -}}
 {{ include "busbar.selector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}

@@ -71,7 +71,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- define "busbar.jobMetadata" -}}
 {{- $root := first . }}
 {{- $jobs := $root.Values.jobs }}
-{{- $own := dict "app.kubernetes.io/name" "busbar-job" "app.kubernetes.io/instance" $root.Release.Name }}
+{{- $own := include "busbar.jobSelector" $root | fromYaml }}
 {{- $labels := merge $own (index . 1) ($jobs.podLabels | default dict) }}
 {{- dict "labels" $labels "annotations" (merge (last .) ($jobs.podAnnotations | default dict)) | toYaml }}
 {{- end }}

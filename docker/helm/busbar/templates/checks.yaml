@@ -3,6 +3,13 @@
 {{- if not .security.mode }}
 {{- fail "set security.mode. `open` keeps the behaviour that the chart has had so far: anyone who reaches a pod can do anything. `enforced` requires TLS, credentials and rights, and a running cluster passes through `permissive` to get there: see docs/operating/KUBERNETES.md" }}
 {{- end }}
+{{- $hasClients := or (kindIs "slice" .allowedClients) .allowedClients }}
+{{- if and (include "busbar.hasNetworkPolicy" $) (not $hasClients) }}
+{{- fail "set allowedClients to those who may connect: a list of a NetworkPolicy's sources, such as [{podSelector: {}}] for this namespace; [] to leave that to your own policies; or `anyone`, which also overrides a namespace that denies by default. See docs/operating/KUBERNETES.md" }}
+{{- end }}
+{{- if and (not (include "busbar.hasNetworkPolicy" $)) (kindIs "slice" .allowedClients) }}
+{{- fail "allowedClients keeps nobody out without the NetworkPolicy: remove it, or set networkPolicy to true" }}
+{{- end }}
 {{- if and (not .tls.enabled) (or (ne .security.mode "open") .tls.certManager .external.tlsSecret) }}
 {{- fail "set tls.enabled: tls.certManager, external.tlsSecret and any security.mode but open need it" }}
 {{- end }}
