@@ -122,6 +122,7 @@ pub(crate) fn can_ask() -> bool {
 
 /// Asks on the terminal. Anything but a yes is a no.
 pub(crate) fn ask(question: &str) -> io::Result<bool> {
+    crate::stderr::flush(std::time::Duration::MAX);
     write!(io::stderr(), "{question} [y/N] ")?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

@@ -6,7 +6,7 @@ use std::{io::IsTerminal, sync::Arc};
 use anyhow::Context;
 use busbar_broker::service::{
     audit,
-    diagnostics::{LogFilter, RecentLog},
+    diagnostics::{DroppedLines, LogFilter, RecentLog},
 };
 use tracing::{Level, Metadata};
 use tracing_subscriber::{
@@ -17,6 +17,8 @@ use tracing_subscriber::{
     reload,
     util::SubscriberInitExt as _,
 };
+
+use crate::stderr::{self, Stderr};
 
 /// The variable with the log filter, such as `info,busbar_raft=debug`.
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
@@ -83,12 +85,25 @@ pub(crate) fn start(format: LogFormat) -> anyhow::Result<FilterHandle> {
     let recent = Arc::new(RecentLog::default());
     let copy = fmt::layer().with_ansi(false).with_writer(recent.clone().with_filter(is_own));
     let subscriber = tracing_subscriber::registry().with(filter).with(copy);
-    let output = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
+    let audit = (|| Stderr::Audit).with_filter(|line: &Metadata<'_>| line.target() == audit::TARGET);
+    let output =
+        fmt::layer().with_writer(audit.or_else(|| Stderr::Diagnostic)).with_ansi(std::io::stderr().is_terminal());
     match format {
         LogFormat::Text => subscriber.with(output).init(),
         LogFormat::Json => subscriber.with(output.json()).init(),
     }
+    stderr::report_drops_with(report_drops);
     Ok(FilterHandle { configured, handle, recent })
+}
+
+/// A gap in the audit records is itself one, so that a search for them finds it.
+fn report_drops(DroppedLines { diagnostics, audit_records }: DroppedLines) {
+    if diagnostics > 0 {
+        tracing::warn!(lines = diagnostics, "log lines were dropped, because stderr did not take them");
+    }
+    if audit_records > 0 {
+        tracing::error!(target: audit::TARGET, records = audit_records, "dropped records");
+    }
 }
 
 /// Whether the node itself logs a line. Only those lines leave the node, because libraries may log headers or records.

@@ -58,6 +58,7 @@ mod shadow;
 mod signals;
 mod stakes;
 mod staleness;
+mod stderr;
 mod subscribe;
 mod top;
 mod topic;
@@ -67,7 +68,7 @@ mod user;
 mod view;
 mod why;
 
-use std::{future::Future, process::ExitCode};
+use std::{future::Future, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -225,6 +226,8 @@ fn main() -> ExitCode {
     let matches = help::with_headings(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let command = cli.command.unwrap_or_else(|| Command::Dev(dev::Args::default()));
+    // A supervisor can restart a service only once it has exited, so its last lines must not hold it for long.
+    let is_service = matches!(command, Command::Serve(_) | Command::Push(_) | Command::Reply(_));
     let outcome = match command {
         Command::Serve(args) => serve::run(args),
         Command::CheckConfig(args) => block_on(config_flags::check(&args)),
@@ -263,7 +266,7 @@ fn main() -> ExitCode {
         Command::Completions(args) => completions::run(&args, Cli::command()),
     };
 
-    outcome.unwrap_or_else(|error| {
+    let code = outcome.unwrap_or_else(|error| {
         if output::is_closed(&error) {
             return ExitCode::SUCCESS;
         }
@@ -272,7 +275,9 @@ fn main() -> ExitCode {
             || error.is::<output::UsageError>()
             || error.is::<busbar_client::EnvironmentError>();
         if is_usage { ExitCode::from(2) } else { ExitCode::FAILURE }
-    })
+    });
+    stderr::flush(if is_service { stderr::EXIT_WAIT } else { Duration::MAX });
+    code
 }
 
 /// Runs an administrative command, and warns if what it has read is possibly stale.

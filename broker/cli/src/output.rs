@@ -11,7 +11,7 @@ pub(crate) use busbar_views::text::{count, list, printable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
-use crate::{batching, progress, staleness};
+use crate::{batching, progress, staleness, stderr::Stderr};
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -62,18 +62,18 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     line(serde_json::to_string(value)?)
 }
 
-/// Prints one diagnostic line to stderr. A write error is ignored, because there is nowhere to report it.
+/// Prints one diagnostic line to stderr.
 pub(crate) fn diagnose(text: impl fmt::Display) {
     // Both streams may go to one terminal or file, where their order shows.
     batching::flush();
-    progress::suspend(|| drop(writeln!(io::stderr().lock(), "{text}")));
+    progress::suspend(|| Stderr::Diagnostic.print(format!("{text}\n").into_bytes()));
 }
 
 /// Prints the client's warnings that an action will discard or overwrite records, as they arise. Call it at most once.
 pub(crate) fn report_data_loss() {
     let message = tracing_subscriber::fmt::format::debug_fn(|line, _, text| write!(line, "warning: {text:?}"));
     let log = tracing_subscriber::fmt().without_time().with_level(false).with_target(false).with_ansi(false);
-    let log = log.log_internal_errors(false).fmt_fields(message).with_writer(io::stderr);
+    let log = log.log_internal_errors(false).fmt_fields(message).with_writer(|| Stderr::Diagnostic);
     log.with_env_filter("busbar_client::data_loss=warn").init();
 }
 

@@ -23,6 +23,7 @@ use crate::{
     logging::{self, FilterHandle, LogFormat},
     output, private_file,
     signals::ShutdownSignals,
+    stderr,
 };
 
 /// How long remaining tasks may take to exit after the node has shut down.
@@ -89,6 +90,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
     };
 
+    stderr::flush(stderr::EXIT_WAIT);
     // A normal exit would run RocksDB's static destructors, and a thread that still uses it would abort the process.
     signal_hook::low_level::exit(code)
 }
@@ -122,6 +124,7 @@ async fn serve(config: Config, log_filter: FilterHandle) -> anyhow::Result<Stop>
 
     node.broker().diagnostics.attach_recent_log(log_filter.recent.clone());
     node.broker().diagnostics.attach_log_filter(Box::new(log_filter));
+    node.broker().monitoring.watch_log(stderr::dropped);
     gateway.attach(&node);
     if let Some(http) = &http {
         http.attach(node.broker().clone());
@@ -176,12 +179,9 @@ async fn announce(node: &Node, http: Option<&HttpServer>) -> std::io::Result<()>
     node.broker().monitoring.wait_for_cluster().await;
     let http = http.map(|http| format!(" http={}", http.address())).unwrap_or_default();
     let kafka = node.kafka_address().map(|address| format!(" kafka={address}")).unwrap_or_default();
-    output::line(format_args!(
-        "ready node={} address={} peer={}{http}{kafka}",
-        node.id(),
-        node.address(),
-        node.peer_address()
-    ))
+    let line = format!("ready node={} address={} peer={}{http}{kafka}", node.id(), node.address(), node.peer_address());
+    // A reader that hangs must not keep this task from signals and fatal errors.
+    tokio::task::spawn_blocking(|| output::line(line)).await?
 }
 
 /// Refuses to start as a new node while the default directory holds one. Images of the first release used that
@@ -205,6 +205,13 @@ fn check_data_not_left_behind(default: &Path, configured: &Path) -> anyhow::Resu
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        // The report waits for the reader of stderr, which may hang.
+        let (_reporting, reported) = std::sync::mpsc::sync_channel::<()>(0);
+        drop(std::thread::Builder::new().spawn(move || {
+            let _ = reported.recv_timeout(2 * stderr::EXIT_WAIT);
+            std::process::abort();
+        }));
+        stderr::flush(stderr::EXIT_WAIT);
         report(panic);
         std::process::abort();
     }));

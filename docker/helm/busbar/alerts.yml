@@ -102,6 +102,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged entries: check its disk."
+      - alert: BusbarLogLinesDropped
+        expr: increase(busbar_log_dropped_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped {{ $labels.kind }} lines of its log: check the reader of its stderr."
 
   - name: busbar-remote-storage
     rules:

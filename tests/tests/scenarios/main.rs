@@ -49,6 +49,7 @@ mod hibernation;
 mod hostile;
 mod http;
 mod http_admin;
+mod hung_log;
 mod in_memory_broker;
 mod independent_clients;
 mod jwt;

@@ -165,7 +165,7 @@ The label `limit` is the limit's key in the policy, such as `publish_records_per
 corresponding key per second. Kafka's quotas count as the policy `client quota`.",
         prefixes: &["throttled_", "storage_quota_", "injected_"],
     },
-    Section { text: "Security", prefixes: &["audit_", "tls_", "jwt_"] },
+    Section { text: "Security", prefixes: &["audit_", "log_dropped_", "tls_", "jwt_"] },
     Section {
         text: "Node and process",
         prefixes: &["build_", "node_", "feature_", "supported_", "ready", "readiness_", "memory_", "process_"],

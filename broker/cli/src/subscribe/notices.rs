@@ -80,7 +80,11 @@ pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
 /// a header in the filter that no record has, about an eviction or an expired session, and about
 /// a change of the group's filter.
 pub(super) fn report_retries() {
-    let log = tracing_subscriber::fmt().without_time().with_target(false).with_ansi(false).with_writer(std::io::stderr);
+    let log = tracing_subscriber::fmt()
+        .without_time()
+        .with_target(false)
+        .with_ansi(false)
+        .with_writer(|| crate::stderr::Stderr::Diagnostic);
     let filter = "busbar_client::consumer::core=warn,busbar_client::group::partition::reader=warn,\
                   busbar_client::group::partition::solo=info,busbar_client::group::dead_letter=warn,\
                   busbar_client::group::dead_letter::task=off,busbar_client::eviction=warn,\

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `clients` | the producers, members and workers that use the node |
 //! | `config` | the node's configuration, without secrets |
+//! | `dropped_lines` | the count of lines that the log has lost |
 //! | `log_level` | a raised log level, and its expiry |
 //! | `recent_log` | the newest log lines |
 
 mod clients;
 mod config;
+mod dropped_lines;
 mod log_level;
 mod recent_log;
 
@@ -21,6 +23,7 @@ pub(crate) use self::clients::ProducerRegistrations;
 use self::log_level::LogLevel;
 pub use self::{
     clients::{Activity, ClientDirectory, Registration, Role},
+    dropped_lines::DroppedLines,
     log_level::LogFilter,
     recent_log::RecentLog,
 };

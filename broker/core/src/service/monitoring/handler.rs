@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, floor},
-    service::{RequestContext, authentication::Authenticator, authorization::Authorizer},
+    service::{RequestContext, authentication::Authenticator, authorization::Authorizer, diagnostics::DroppedLines},
     telemetry::{exposition::Exposition, metrics::ConnectionStats, process},
 };
 
@@ -40,12 +40,13 @@ pub struct MonitoringHandler {
     groups: GroupMetrics,
     queues: Arc<QueueMetrics>,
     connections: OnceLock<ConnectionSource>,
+    dropped_lines: OnceLock<fn() -> DroppedLines>,
     pub traffic: Arc<TrafficHandler>,
 }
 
 impl MonitoringHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authenticator: Arc<Authenticator>, authorizer: Arc<Authorizer>) -> Self {
-        let (recovery, is_stopping, queues, connections) = Default::default();
+        let (recovery, is_stopping, queues, connections, dropped_lines) = Default::default();
         node.tasks.spawn("track recovery", Recovery::track(Arc::clone(&recovery), node.clone()));
         node.tasks.spawn("sample queues", QueueMetrics::refresh(Arc::clone(&queues), node.clone()));
 
@@ -53,7 +54,18 @@ impl MonitoringHandler {
         node.tasks.spawn("look up oldest records", oldest.clone().refresh(node.clone()));
         let groups = GroupMetrics::new(oldest.clone());
         let traffic = TrafficHandler::start(node.clone(), authorizer.clone(), GroupMetrics::new(oldest));
-        Self { node, authenticator, authorizer, recovery, is_stopping, groups, queues, connections, traffic }
+        Self {
+            node,
+            authenticator,
+            authorizer,
+            recovery,
+            is_stopping,
+            groups,
+            queues,
+            connections,
+            dropped_lines,
+            traffic,
+        }
     }
 
     /// Waits until a topic can be created through this node. Returns early if it can't reach a quorum, because the
@@ -70,6 +82,11 @@ impl MonitoringHandler {
     /// Sets where the state of the client connections comes from. Only the first source is kept.
     pub fn watch_connections(&self, source: impl Fn() -> ConnectionStats + Send + Sync + 'static) {
         drop(self.connections.set(Box::new(source)));
+    }
+
+    /// Sets where the count of dropped log lines comes from. Only the first source is kept.
+    pub fn watch_log(&self, source: fn() -> DroppedLines) {
+        self.dropped_lines.get_or_init(|| source);
     }
 
     /// Runs all checks.
@@ -94,6 +111,7 @@ impl MonitoringHandler {
         table_metrics::export(&self.node, out);
         remote_metrics::export(&self.node, out);
         self.authorizer.audit().export(out);
+        self.dropped_lines.get().map(|source| source()).unwrap_or_default().export(out);
         self.authenticator.export(out);
         self.node.tls.export(out);
     }
