@@ -5,9 +5,10 @@
 use anyhow::Context as _;
 use prost::Message as _;
 use prost_reflect::{
-    DescriptorPool, DynamicMessage,
+    DescriptorPool, DynamicMessage, ReflectMessage as _,
     prost_types::{
-        DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet,
+        DescriptorProto, EnumDescriptorProto, EnumValueDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+        FileDescriptorSet, UninterpretedOption,
         field_descriptor_proto::{Label, Type},
     },
 };
@@ -33,9 +34,45 @@ pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<Option<Vec<FileDescriptorPr
             let features = Features::default().within(&whole);
             features.apply_to_messages(&mut file.message_type, children(&whole, "message_type"));
             features.apply_to_fields(&mut file.extension, children(&whole, "extension"), &[]);
+            file.enum_type.iter_mut().for_each(start_at_zero);
         }
     }
     Ok(Some(set.file))
+}
+
+/// Applies the features of an edition's source, which was parsed as proto3.
+pub(super) fn of_edition(mut file: FileDescriptorProto) -> anyhow::Result<FileDescriptorProto> {
+    file.syntax = Some("editions".to_owned());
+    let files = decode(&FileDescriptorSet { file: vec![file] }.encode_to_vec())?;
+    files.into_iter().flatten().next().context("its messages are nested too deeply")
+}
+
+/// A closed enum may start with any number, but one of proto3 starts with 0.
+fn start_at_zero(values: &mut EnumDescriptorProto) {
+    let zero = match values.value.iter().position(|value| value.number() == 0) {
+        Some(at) => values.value.remove(at),
+        None => {
+            EnumValueDescriptorProto { name: Some(format!("{}_0_", values.name())), number: Some(0), options: None }
+        }
+    };
+    values.value.insert(0, zero);
+}
+
+/// A feature as a source states it: `features.NAME = VALUE`, or `features = {NAME: VALUE}`.
+fn feature_in_source(options: &DynamicMessage, name: &str) -> Option<i32> {
+    let features = options.descriptor().parent_pool().get_message_by_name("google.protobuf.FeatureSet")?;
+    let kind = features.get_field_by_name(name)?.kind();
+    let number_in = |option: &DynamicMessage| {
+        let option: UninterpretedOption = option.transcode_to().ok()?;
+        let mut words: Vec<&str> = option.name.iter().map(|part| part.name_part.as_str()).collect();
+        words.push(option.identifier_value());
+        words.extend(option.aggregate_value().split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
+        words.retain(|word| !word.is_empty());
+
+        let value = words.strip_prefix(&["features"])?.windows(2).find(|pair| pair[0] == name)?[1];
+        Some(kind.as_enum()?.get_value_by_name(value)?.number())
+    };
+    children(options, "uninterpreted_option").iter().find_map(number_in)
 }
 
 fn children(parent: &DynamicMessage, name: &str) -> Vec<DynamicMessage> {
@@ -59,8 +96,12 @@ struct Features {
 impl Features {
     /// These features, with those that a file or a field sets.
     fn within(self, element: &DynamicMessage) -> Self {
-        let stated = child(element, "options").and_then(|options| child(&options, "features"));
-        let get = |name: &str| stated.as_ref()?.get_field_by_name(name)?.as_enum_number().filter(|number| *number != 0);
+        let Some(options) = child(element, "options").filter(|_| element.has_field_by_name("options")) else {
+            return self;
+        };
+        let compiled = |name: &str| child(&options, "features")?.get_field_by_name(name)?.as_enum_number();
+        let get =
+            |name: &str| compiled(name).filter(|number| *number != 0).or_else(|| feature_in_source(&options, name));
         Self {
             presence: get("field_presence").unwrap_or(self.presence),
             repeated_encoding: get("repeated_field_encoding").unwrap_or(self.repeated_encoding),
@@ -78,6 +119,7 @@ impl Features {
             self.apply_to_fields(&mut message.field, children(&whole, "field"), &maps);
             self.apply_to_fields(&mut message.extension, children(&whole, "extension"), &[]);
             self.apply_to_messages(&mut message.nested_type, children(&whole, "nested_type"));
+            message.enum_type.iter_mut().for_each(start_at_zero);
         }
     }
 

@@ -10,16 +10,18 @@ use std::{
 };
 
 use anyhow::ensure;
-use busbar_proto::text;
-use prost_reflect::{FileDescriptor, prost_types::FileDescriptorProto};
+use prost_reflect::{DescriptorPool, FileDescriptor, prost_types::FileDescriptorProto};
 use protox::{
     Compiler, Error,
     file::{File, FileResolver, GoogleFileResolver},
 };
 
-use super::descriptor_set;
+use super::{any, descriptor_set, source::parse};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The files of protoc that only define options, and that the library lacks.
+const OPTION_FILES: [&str; 3] =
+    ["google/protobuf/cpp_features.proto", "google/protobuf/go_features.proto", "google/protobuf/java_features.proto"];
 
 /// Compiles the files at `paths` into one pool. Returns the sources among them, and the files of each descriptor set
 /// that no other file of the set imports. An error names the file and the line.
@@ -39,7 +41,7 @@ pub(super) fn compile(paths: &[PathBuf], import_dirs: &[PathBuf]) -> Result<Vec<
         format!("{text}{}", if error.is_file_not_found() { hint } else { "" })
     })?;
 
-    let pool = compiler.descriptor_pool();
+    let pool = with_built_in_types(compiler.descriptor_pool());
     let mut files = Vec::new();
     for name in &names {
         let file = pool.get_file_by_name(aliases.borrow().get(name).unwrap_or(name));
@@ -51,26 +53,29 @@ pub(super) fn compile(paths: &[PathBuf], import_dirs: &[PathBuf]) -> Result<Vec<
     Ok(files)
 }
 
+/// Adds the types that an `Any` may hold although no file imports them.
+fn with_built_in_types(mut pool: DescriptorPool) -> DescriptorPool {
+    let global = DescriptorPool::global();
+    let well_known = ["any", "duration", "empty", "field_mask", "struct", "timestamp", "wrappers"]
+        .into_iter()
+        .filter_map(|name| global.get_file_by_name(&format!("google/protobuf/{name}.proto")))
+        .map(|file| file.file_descriptor_proto().clone());
+
+    for file in well_known.chain([any::placeholder_file()]) {
+        // This fails if the user's files define the same types under another file name.
+        let mut larger = pool.clone();
+        if larger.add_file_descriptor_proto(file).is_ok() {
+            pool = larger;
+        }
+    }
+    pool
+}
+
 fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
     Ok(bytes)
-}
-
-fn parse(name: &str, bytes: &[u8]) -> Result<File, Error> {
-    // Like protoc, accept comments in an old encoding. Names are ASCII.
-    let source = text::decode_lossy(bytes);
-    let names_edition = |line: &str| line.split('=').next().is_some_and(|word| word.trim() == "edition");
-    File::from_source(name, &source).map_err(|error| {
-        if !source.lines().any(names_edition) {
-            return error;
-        }
-        Error::new(format!(
-            "{name}: editions are supported only in a descriptor set: give --proto the output of `protoc \
-             --include_imports -o FILE.binpb`"
-        ))
-    })
 }
 
 /// Gives the compiler the files of the command line, and finds their imports.
@@ -130,15 +135,23 @@ impl FileResolver for Resolver {
     }
 
     fn open_file(&self, name: &str) -> Result<File, Error> {
-        if let Some(file) = self.compiled.get(name) {
-            return Ok(File::from_file_descriptor_proto(file.clone()));
-        }
         if let Some(bytes) = self.sources.get(name) {
             return self.alias(name, Path::new(name)).map_or_else(|| parse(name, bytes), Ok);
         }
 
+        // The library works only with its own version of Google's files, whichever version a directory has.
+        if let Ok(built_in) = GoogleFileResolver::new().open_file(name) {
+            return Ok(built_in);
+        }
+        if OPTION_FILES.contains(&name) {
+            return File::from_source(name, "");
+        }
+        if let Some(file) = self.compiled.get(name) {
+            return Ok(File::from_file_descriptor_proto(file.clone()));
+        }
+
         let Some(path) = self.dirs.iter().map(|dir| dir.join(name)).find(|path| path.is_file()) else {
-            return GoogleFileResolver::new().open_file(name);
+            return Err(Error::file_not_found(name));
         };
         let bytes = read(&path).map_err(|error| Error::new(format!("can't read {}: {error}", path.display())))?;
         self.alias(name, &path).map_or_else(|| parse(name, &bytes), Ok)

@@ -1,8 +1,10 @@
 //! Converts keys and values between Protobuf and its standard JSON form, by files that are read at run time.
 
+mod any;
 mod confluent;
 mod descriptor_set;
 mod files;
+mod source;
 mod validity;
 
 use std::{path::PathBuf, sync::Once};
@@ -109,10 +111,16 @@ fn find_message(files: &[FileDescriptor], name: Option<&str>) -> Result<MessageD
     }
 
     let own = files.iter().flat_map(|file| file.messages());
-    let candidates: Vec<_> = match name {
+    let mut candidates: Vec<_> = match name {
         Some(name) => pool.all_messages().filter(|found| found.full_name().ends_with(&format!(".{name}"))).collect(),
         None => files.iter().flat_map(|file| file.messages()).collect(),
     };
+    // The pool always has the well-known types, whose short names must not make the user's own ambiguous.
+    let is_own = |message: &MessageDescriptor| !message.package_name().starts_with("google.protobuf");
+    if candidates.iter().any(is_own) {
+        candidates.retain(is_own);
+    }
+
     let path = if let [only] = files { only.name() } else { "--proto" };
     match (&candidates[..], name) {
         ([only], _) => Ok(only.clone()),
@@ -146,10 +154,7 @@ impl Schema {
     pub(crate) fn encode(&self, json: &[u8], schema_id: Option<u32>) -> anyhow::Result<Bytes> {
         let part = self.part;
         let text = busbar_proto::text::decode(json).with_context(|| format!("the {part} is no JSON text"))?;
-        let mut parser = serde_json::Deserializer::from_str(&text);
-        let parsed = DynamicMessage::deserialize(self.message.clone(), &mut parser);
-        let message =
-            parsed.and_then(|message| parser.end().map(|()| message)).map_err(|error| self.misfit(&text, &error))?;
+        let message = self.parse(&text)?;
 
         let payload = message.encode_to_vec();
         let name = self.message.full_name();
@@ -157,6 +162,30 @@ impl Schema {
 
         let prefix = schema_id.map_or_else(Vec::new, |id| confluent::prefix(id, &self.indexes));
         Ok([prefix, payload].concat().into())
+    }
+
+    fn parse(&self, text: &str) -> anyhow::Result<DynamicMessage> {
+        let mut parser = serde_json::Deserializer::from_str(text);
+        let parsed = DynamicMessage::deserialize(self.message.clone(), &mut parser);
+        let error = match parsed.and_then(|message| parser.end().map(|()| message)) {
+            Ok(message) => return Ok(message),
+            Err(error) => error,
+        };
+
+        // The text is read first as it is, because only then does an error have its position.
+        let Ok(written) = serde_json::from_str::<serde_json::Value>(text) else {
+            return Err(self.misfit(text, &error));
+        };
+        let mut filled = written.clone();
+        any::fill_json(&mut filled, &self.message);
+        if filled == written {
+            return Err(self.misfit(text, &error));
+        }
+
+        let parsed = DynamicMessage::deserialize(self.message.clone(), filled);
+        let mut message = parsed.map_err(|error| self.misfit(text, &error))?;
+        any::clear_message(&mut message)?;
+        Ok(message)
     }
 
     fn misfit(&self, json: &str, error: &serde_json::Error) -> anyhow::Error {
@@ -182,12 +211,14 @@ impl Schema {
         }
 
         let message = DynamicMessage::decode(self.message.clone(), payload);
-        let message = message.with_context(|| format!("the {part} is no {name}"))?;
+        let mut message = message.with_context(|| format!("the {part} is no {name}"))?;
         if has_unknown_fields(&message) {
             self.unknown_fields_warning.call_once(|| {
                 diagnose(format_args!("warning: fields that {name} lacks are left out; check --proto and {flag}"));
             });
         }
+
+        any::fill_message(&mut message).with_context(|| format!("the {part} is no {name}"))?;
 
         // With its defaults, a field that is 0 or false can be seen and searched for.
         let options = SerializeOptions::new().skip_default_fields(false);
@@ -197,7 +228,7 @@ impl Schema {
                 if error.to_string().ends_with("not found") { "; add its file with another --proto" } else { "" };
             anyhow!("{error}{hint}")
         })?;
-        Ok(json.into())
+        Ok(any::clear_json(&String::from_utf8(json)?).into())
     }
 }
 

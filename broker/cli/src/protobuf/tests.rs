@@ -110,7 +110,9 @@ fn a_wrong_file_or_name_is_explained() {
         ("syntax = \"proto3\";\nmessage {", None, "shop.proto:2:"),
         ("syntax = \"proto3\"; import \"absent.proto\";", None, "--proto-path"),
         ("", None, "defines no message"),
-        ("// new\nedition = \"2023\"; message A {}", None, "editions are supported only in a descriptor set"),
+        ("// new\nedition = \"2099\"; message A {}", None, "is supported only in a descriptor set"),
+        ("edition = '2023'; option features.message_encoding = DELIMITED;", None, "only in a descriptor set"),
+        ("edition = '2023';\nmessage A {\nreserved a; Absent b = 1; }", None, "shop.proto:3:"),
     ] {
         let error = load(source.as_bytes(), name).err().unwrap();
         assert!(error.contains(want), "{source}: {error}");
@@ -208,4 +210,84 @@ fn a_required_field_of_an_edition_takes_only_a_known_number_of_its_enum() {
 
     let error = format!("{:#}", item.encode(br#"{"kind":7}"#, None).unwrap_err());
     assert!(error.contains("which is no Kind"), "{error}");
+}
+
+#[test]
+fn an_empty_any_is_an_empty_object_wherever_it_is() {
+    let source = r#"syntax = "proto2"; import "google/protobuf/any.proto";
+        message Item { optional google.protobuf.Any one = 1; }
+        message Many { repeated google.protobuf.Any list = 1; }
+        message Named { map<string, google.protobuf.Any> map = 1; }
+        message Open { extensions 1; }
+        extend Open { optional google.protobuf.Any more = 1; }"#;
+    for (name, json, bytes) in [
+        ("Item", r#"{"one":{}}"#, &b"\x0a\x00"[..]),
+        ("Many", r#"{"list":[{},{}]}"#, b"\x0a\x00\x0a\x00"),
+        ("Named", r#"{"map":{"a":{}}}"#, b"\x0a\x03\x0a\x01a"),
+        ("Open", r#"{"[more]":{}}"#, b"\x0a\x00"),
+        ("Item", r#"{"one":{"@type":"/Item","one":{}}}"#, b"\x0a\x0b\x0a\x05/Item\x12\x02\x0a\x00"),
+    ] {
+        let schema = load(source.as_bytes(), Some(name)).unwrap();
+        assert_eq!(schema.decode(bytes).unwrap(), json);
+        assert_eq!(schema.decode(&schema.encode(json.as_bytes(), None).unwrap()).unwrap(), json);
+    }
+
+    let item = load(source.as_bytes(), Some("Item")).unwrap();
+    assert_eq!(item.encode(br#"{"one":{}}"#, None).unwrap(), &b"\x0a\x00"[..]);
+    item.encode(br#"{"one":{"@type":"/google.protobuf.Empty"}}"#, None).unwrap();
+    item.encode(br#"{"one":{"@type":"/google.protobuf.Duration","value":"1s"}}"#, None).unwrap();
+    assert!(item.encode(br#"{"one":{"two":2}}"#, None).is_err());
+}
+
+#[test]
+fn anys_that_are_nested_without_end_are_refused() {
+    let any = load(br#"syntax = "proto3"; import "google/protobuf/any.proto";"#, Some("Any")).unwrap();
+    let mut value = Vec::new();
+    for _ in 0..200 {
+        let type_url = "/google.protobuf.Any".to_owned();
+        value = prost_reflect::prost_types::Any { type_url, value }.encode_to_vec();
+    }
+
+    let error = format!("{:#}", any.decode(&value).unwrap_err());
+    assert!(error.contains("nested too deeply"), "{error}");
+}
+
+#[test]
+fn neither_options_nor_a_newer_copy_of_googles_files_keep_a_file_from_compiling() {
+    let dir = tempfile::tempdir().unwrap();
+    let google = dir.path().join("google/protobuf");
+    fs::create_dir_all(&google).unwrap();
+    fs::write(google.join("descriptor.proto"), "a later syntax").unwrap();
+
+    let source = r#"syntax = "proto3";
+        import "google/protobuf/descriptor.proto"; import "google/protobuf/go_features.proto";
+        option later_option = true;
+        extend google.protobuf.FieldOptions { bool personal = 50001; }
+        enum Kind { option allow_alias = true; A = 0; B = 0 [later_option = 1]; }
+        message Value { string buyer = 1 [(personal) = true, json_name = "who", later_option = {a: 1}]; }"#;
+    let path = dir.path().join("order.proto");
+    fs::write(&path, source).unwrap();
+    assert_eq!(load_files(vec![path], Some("Value")).unwrap().decode(b"\x0a\x01a").unwrap(), r#"{"who":"a"}"#);
+}
+
+#[test]
+fn a_source_of_an_edition_gives_the_bytes_of_protoc() {
+    let source = r#"/* edition = "1"; */ edition = "2024";
+        import option "absent.proto";
+        local enum Kind { option features.enum_type = CLOSED; BIG = 2; reserved SMALL, TINY; reserved 5 to max; }
+        export message Order {
+            reserved old;
+            int32 explicit = 1 [default = 7];
+            int32 implicit = 2 [features = {field_presence: IMPLICIT}];
+            string id = 3 [features.field_presence = LEGACY_REQUIRED, default = "; \" reserved a"];
+            repeated int32 packed = 4;
+            repeated int32 expanded = 5 [features.repeated_field_encoding = EXPANDED];
+            Kind kind = 6;
+        }"#;
+    let order = load(source.as_bytes(), None).unwrap();
+
+    let json = br#"{"explicit":0,"implicit":0,"id":"","packed":[1,2],"expanded":[1,2],"kind":"BIG"}"#;
+    let want = b"\x08\x00\x1a\x00\x22\x02\x01\x02\x28\x01\x28\x02\x30\x02";
+    assert_eq!(order.encode(json, None).unwrap(), &want[..]);
+    assert!(order.encode(b"{}", None).is_err());
 }
