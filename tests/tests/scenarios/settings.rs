@@ -108,6 +108,8 @@ async fn a_file_does_not_lock_out_its_caller() -> anyhow::Result<()> {
         ensure!(refused.code == Some(1), "exit code is not 1: {refused:?}");
         ensure!(refused.stderr.contains("lock out 'deploy'"), "no \"lock out 'deploy'\" in: {refused:?}");
     }
+    let revoking = busbar.run_with_input(&["apply", "-f", "-"], b"rules: {deploy: {allow: {monitor: true}}}").await?;
+    ensure!(revoking.stderr.contains("lock out 'deploy'"), "an entry without `admin` is not refused: {revoking:?}");
     assert_eq!(busbar.text(&["export"]).await?, before);
     cluster.finish().await
 }

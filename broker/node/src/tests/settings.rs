@@ -346,3 +346,135 @@ async fn an_export_applies_with_a_default_local_retention_of_zero() {
     node.broker().catalog().submit(Command::ConfigureEntity(change)).await.map(drop).unwrap();
     assert_eq!(apply(&node, &export(&node).await, "prune").await, Ok(ApplySettingsResponse::default()));
 }
+
+/// The subjects of the deletions that a file makes, after its dry run has shown the same.
+async fn deletions(node: &Node, file: &str) -> Vec<String> {
+    let planned = subjects(node, file, "dry").await;
+    let changes = apply(node, file, "").await.unwrap().changes;
+    assert_eq!(changes.iter().map(|change| change.subject.clone()).collect::<Vec<_>>(), planned);
+    changes.into_iter().filter(|change| change.action == "delete").map(|change| change.subject).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listed_subject_has_only_the_rules_of_its_entry() {
+    let node = single_node().await;
+    for section in ["rules", "roles"] {
+        let all = "{a: {allow: {subscribe: [kept, pay], monitor: true}, deny: {publish: [x, y]}}, \
+                   other: {allow: {monitor: true}}}";
+        apply(&node, &format!("{section}: {all}"), "").await.unwrap();
+
+        let refused = apply(&node, &format!("{section}: {{a: {{}}}}"), "").await.unwrap_err();
+        assert!(refused.contains("`deny: {}`"), "{refused}");
+
+        for (entry, removed) in [
+            ("{allow: {subscribe: [kept], monitor: true}, deny: {publish: [x, y]}}", "pay"),
+            ("{allow: {subscribe: [kept], monitor: false}, deny: {publish: [x, y]}}", "monitor"),
+            ("{allow: {subscribe: [kept]}, deny: {publish: [x]}}", "'y'"),
+            ("{allow: {subscribe: [kept]}, deny: {}}", "'x'"),
+            ("{}", "kept"),
+        ] {
+            let found = deletions(&node, &format!("{section}: {{a: {entry}}}")).await;
+            assert!(matches!(&found[..], [only] if only.contains(removed)), "{section} {entry}: {found:?}");
+        }
+        assert_eq!(apply(&node, &format!("{section}: {{a: {{}}}}"), "").await.unwrap().unlisted.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listed_principal_has_only_the_kafka_acls_of_the_file() {
+    let node = single_node().await;
+    let file = |acls: &[(&str, &str, &str)]| {
+        let acls = acls.iter().map(|(effect, user, name)| {
+            format!("{{effect: {effect}, principal: 'User:{user}', operation: read, resource: topic, name: {name}}}")
+        });
+        format!("kafka_acls: [{}]", acls.collect::<Vec<_>>().join(", "))
+    };
+    let all = [("allow", "a", "kept"), ("allow", "a", "pay"), ("allow", "b", "other"), ("deny", "b", "secret")];
+    apply(&node, &file(&all), "").await.unwrap();
+
+    let found = deletions(&node, &file(&all[..1])).await;
+    assert!(matches!(&found[..], [only] if only.contains("pay")), "{found:?}");
+    assert!(apply(&node, &file(&all[..3]), "").await.unwrap_err().contains("busbar acl remove"));
+
+    let warnings = apply(&node, "rules: {a: {}}", "").await.unwrap().warnings;
+    assert!(matches!(&warnings[..], [only] if only.contains("kept")), "{warnings:?}");
+    assert_eq!(deletions(&node, "{rules: {a: {}}, kafka_acls: []}").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_taken_off_a_queue_or_a_topics_configs_returns_to_its_default() {
+    let node = single_node().await;
+    let fewer = "{topics: {t: {configs: {segment.ms: 1000}}}, queues: {q: {lease: 2m}}}";
+    apply(&node, fewer, "").await.unwrap();
+    let before = export(&node).await;
+    let more = "{topics: {t: {configs: {segment.ms: 1000, message.timestamp.type: LogAppendTime}}}, \
+                queues: {q: {lease: 2m, dead_letter: off, configs: {share.isolation.level: read_committed}}}}";
+    apply(&node, more, "loss").await.unwrap();
+
+    assert!(subjects(&node, "topics: {t: {}}", "").await.is_empty());
+    assert_eq!(subjects(&node, fewer, "").await, ["queue q", "topic t"]);
+    assert_eq!(export(&node).await, before);
+}
+
+/// The path of each list in a schema. `*` stands for a name, and `-` for an item.
+fn lists_of(root: &serde_json::Value, schema: &serde_json::Value, path: &str, found: &mut Vec<String>) {
+    if let Some(target) = schema["$ref"].as_str() {
+        return lists_of(root, root.pointer(&target[1..]).unwrap(), path, found);
+    }
+    for choice in ["allOf", "anyOf", "oneOf"].iter().filter_map(|key| schema[key].as_array()).flatten() {
+        lists_of(root, choice, path, found);
+    }
+    for (key, property) in schema["properties"].as_object().into_iter().flatten() {
+        lists_of(root, property, &format!("{path}/{key}"), found);
+    }
+    if schema["additionalProperties"].is_object() {
+        lists_of(root, &schema["additionalProperties"], &format!("{path}/*"), found);
+    }
+    if schema["items"].is_object() {
+        found.push(path.to_owned());
+        lists_of(root, &schema["items"], &format!("{path}/-"), found);
+    }
+}
+
+/// The schema of the settings includes that of a policy.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_list_is_refused_or_stands_for_nothing() {
+    use serde_json::json;
+
+    let schema = settings::schema();
+    let mut paths = Vec::new();
+    lists_of(&schema, &schema, "", &mut paths);
+    assert!(paths.len() >= 26, "{paths:?}");
+
+    let node = single_node().await;
+    let mut refused = Vec::new();
+    for path in &paths {
+        let mut file = json!([]);
+        for step in path[1..].rsplit('/') {
+            file = match step {
+                "*" => json!({"a": file}),
+                "-" => {
+                    file["name"] = json!("p");
+                    json!([file])
+                }
+                key => json!({key: file}),
+            };
+        }
+
+        match apply(&node, &file.to_string(), "dry").await {
+            Ok(response) => {
+                let mut effects =
+                    response.changes.iter().filter(|it| it.subject != "policy p" || !it.differences.is_empty());
+                assert_eq!(effects.next(), None, "{path}");
+            }
+            Err(message) => {
+                assert!(message.contains("the list is empty"), "{path}: {message}");
+                refused.push(path.as_str());
+            }
+        }
+    }
+
+    // Any other list in a policy needs a decision, because a policy acts on everything that it does not narrow.
+    let in_policies = paths.iter().map(String::as_str).filter(|path| path.starts_with("/policies/"));
+    assert_eq!(in_policies.filter(|path| !refused.contains(path)).collect::<Vec<_>>(), ["/policies/-/split"]);
+}

@@ -7,7 +7,7 @@ use busbar_proto::Refusal;
 
 use super::{
     file::{Configs, mapping},
-    plan::{Action, Plan, describe},
+    plan::{Action, Listing, Plan, describe},
     topics::TopicSpec,
     units::{Size, SizeLimit, TimeLimit},
 };
@@ -74,7 +74,7 @@ pub(super) fn export(catalog: &Catalog) -> DefaultsSpec {
 
 pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &DefaultsSpec) -> Result<(), Refusal> {
     let before = export(&plan.catalog);
-    let edits = plan.edits("defaults", &before.to_configs()?, &wanted.to_configs()?);
+    let edits = plan.edits("defaults", &before.to_configs()?, &wanted.to_configs()?, Listing::Partial);
     if edits.is_empty() {
         return Ok(());
     }

@@ -40,6 +40,15 @@ pub(super) enum Action {
     DeletePolicy(String),
 }
 
+/// What the file says about the items that it leaves out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// An entry of the file states all of its subject's items, so the others are removed.
+    Whole,
+    /// The others are removed only by a plan that prunes.
+    Partial,
+}
+
 pub(super) struct Step {
     pub(super) action: Action,
     pub(super) changes: Vec<SettingsChange>,
@@ -133,11 +142,17 @@ impl<'a> Plan<'a> {
     }
 
     /// The changes from `current` to `wanted`. `None` removes a value.
-    pub(super) fn edits(&mut self, subject: &str, current: &Configs, wanted: &Configs) -> SettingChanges {
+    pub(super) fn edits(
+        &mut self,
+        subject: &str,
+        current: &Configs,
+        wanted: &Configs,
+        listing: Listing,
+    ) -> SettingChanges {
         let changed = wanted.iter().filter(|(name, value)| current.get(*name) != Some(*value));
         let mut edits: SettingChanges = changed.map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
         for name in current.keys().filter(|name| !wanted.contains_key(*name)) {
-            if self.prunes(&format!("{name} of {subject}")) {
+            if listing == Listing::Whole || self.prunes(&format!("{name} of {subject}")) {
                 edits.insert(name.clone(), None);
             }
         }

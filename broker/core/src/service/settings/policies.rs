@@ -74,8 +74,7 @@ async fn plan_changes(
     current: &BTreeMap<String, Policy>,
     wanted: &[Policy],
 ) -> Result<(), Refusal> {
-    // One step changes as many policies as fit, so that a topic can pass from one policy to another. An unchanged
-    // policy is left out, because applying it would start its expired fault again.
+    // One step changes as many policies as fit, so that a topic can pass from one policy to another.
     let mut batches: Vec<(String, Vec<SettingsChange>)> = Vec::new();
     for policy in wanted.iter().filter(|policy| current.get(&policy.name) != Some(*policy)) {
         let canary_group = CanaryGroup::find(plan.broker.node(), policy);

@@ -9,7 +9,7 @@ use busbar_proto::{GroupName, Refusal};
 use super::{
     file::{Configs, OtherConfigs, joined, mapping},
     invalid,
-    plan::{Action, Plan, describe, within},
+    plan::{Action, Listing, Plan, describe, within},
     units::{Time, parse_time, time_text},
 };
 use crate::{
@@ -23,7 +23,7 @@ const OFF: [&str; 2] = ["off", "false"];
 const SWITCH_LIKE: [&str; 9] = ["no", "n", "none", "disabled", "yes", "y", "on", "true", "enabled"];
 
 mapping! {
-    /// The settings of a queue.
+    /// All the settings of a queue. What is left out returns to its default.
     QueueSpec {
         /// Whether a record is leased only once the previous one with its key is done.
         key_order: bool,
@@ -146,7 +146,7 @@ async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSp
     let group = validate::group_name(name)?;
     let before = stored(&plan.catalog, name);
     let wanted = spec.to_texts()?;
-    let mut edits = plan.edits(subject, &before, &wanted);
+    let mut edits = plan.edits(subject, &before, &wanted, Listing::Whole);
 
     let mut note = None;
     // Dead letters are written as the principal that chose their topic. If that principal is gone, setting the

@@ -1,6 +1,9 @@
 //! The sections `rules`, `roles` and `kafka_acls` of a settings file: their export, and the steps that apply them.
 //!
-//! Invariant: no step takes away the caller's right to administer the cluster.
+//! Invariants:
+//! - No step takes away the caller's right to administer the cluster.
+//! - A subject that the file lists has no grant but those in the file, as far as the file has their sections.
+//! - Without pruning, a denial is lifted only by an entry that states `deny`. It may have been added in an incident.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +23,11 @@ use super::{
 use crate::service::policies::warnings::unknown_user;
 
 mapping! {
-    /// The rules of one principal or role.
+    /// All the rules of one principal or role.
     RulesSpec {
-        /// What it may do.
+        /// What it may do. Its other grants are revoked.
         allow: Permissions,
-        /// What it may not do, whatever other rules allow.
+        /// What it may not do, whatever other rules allow. Its other denials are lifted.
         deny: Permissions,
     }
 }
@@ -185,8 +188,9 @@ pub(super) async fn plan(plan: &mut Plan<'_>, file: &SettingsFile) -> Result<(),
         }
     }
 
+    let subjects = ListedSubjects::of(file);
     for effect in [Effect::Allow, Effect::Deny] {
-        remove_unlisted(plan, &titles, effect, file).await?;
+        remove_unlisted(plan, &titles, effect, &subjects).await?;
     }
     Ok(())
 }
@@ -259,25 +263,99 @@ fn creation(title: &str) -> SettingsChange {
     describe(title, None, Some(&()))
 }
 
-/// Plans to remove the rules with one effect that the file does not list, or reports them if the plan does not prune.
-/// A section that the file leaves out is not touched.
+/// What the file says about a rule that it lacks.
+enum Omission {
+    /// The file has neither the rule's section nor its subject.
+    Untouched,
+    /// The file has the rule's section, but not its subject.
+    OfOtherSubject,
+    /// The subject's entry replaces the rule.
+    Replaced,
+    /// A denial of a listed subject, whose entry does not say whether the denial is to go. Has the remedy.
+    Ambiguous(&'static str),
+    /// A Kafka ACL that allows something to a listed principal, in a file without `kafka_acls`.
+    GrantElsewhere,
+}
+
+/// The principals and roles that a file lists.
+struct ListedSubjects<'a> {
+    file: &'a SettingsFile,
+    /// As Kafka's ACLs name them, such as `User:shop`.
+    kafka_principals: BTreeSet<String>,
+}
+
+impl<'a> ListedSubjects<'a> {
+    fn of(file: &'a SettingsFile) -> Self {
+        let of_rules = file.rules.iter().flatten().map(|(name, _)| format!("User:{}", name.as_str()));
+        let of_acls = file.kafka_acls.iter().flatten().map(|spec| spec.principal.clone());
+        Self { file, kafka_principals: of_rules.chain(of_acls).collect() }
+    }
+
+    fn omission_of(&self, rule: &AnyRule) -> Omission {
+        match rule {
+            AnyRule::Native(rule) => self.native_omission(rule.effect, &rule.subject),
+            AnyRule::Kafka(rule) => self.kafka_omission(&rule.acl),
+        }
+    }
+
+    fn native_omission(&self, effect: Effect, subject: &Subject) -> Omission {
+        let section = if subject.is_role() { &self.file.roles } else { &self.file.rules };
+        let Some(section) = section else { return Omission::Untouched };
+        match section.get(subject.name()) {
+            None => Omission::OfOtherSubject,
+            Some(entry) if effect == Effect::Allow || entry.deny.is_some() => Omission::Replaced,
+            Some(_) => Omission::Ambiguous("add it under `deny`, or write `deny: {}` to lift it"),
+        }
+    }
+
+    fn kafka_omission(&self, acl: &KafkaAcl) -> Omission {
+        let has_section = self.file.kafka_acls.is_some();
+        let is_listed = self.kafka_principals.contains(&acl.principal);
+        match (has_section, is_listed, acl.effect) {
+            (true, false, _) => Omission::OfOtherSubject,
+            (true, true, Effect::Allow) => Omission::Replaced,
+            (true, true, Effect::Deny) => Omission::Ambiguous("add it to `kafka_acls`, or use `busbar acl remove`"),
+            (false, true, Effect::Allow) => Omission::GrantElsewhere,
+            (false, ..) => Omission::Untouched,
+        }
+    }
+}
+
+fn effect_of(rule: &AnyRule) -> Effect {
+    match rule {
+        AnyRule::Native(rule) => rule.effect,
+        AnyRule::Kafka(rule) => rule.acl.effect,
+    }
+}
+
+/// Plans to remove the rules with one effect that the file does not list, or reports those that stay.
 async fn remove_unlisted(
     plan: &mut Plan<'_>,
     titles: &Titles,
     effect: Effect,
-    file: &SettingsFile,
+    subjects: &ListedSubjects<'_>,
 ) -> Result<(), Refusal> {
     for (title, rule) in &titles.current {
-        let is_in_scope = match rule {
-            AnyRule::Native(rule) if rule.subject.is_role() => file.roles.is_some() && rule.effect == effect,
-            AnyRule::Native(rule) => file.rules.is_some() && rule.effect == effect,
-            AnyRule::Kafka(rule) => file.kafka_acls.is_some() && rule.acl.effect == effect,
-        };
-        if !is_in_scope || titles.listed.contains(title) {
+        if effect_of(rule) != effect || titles.listed.contains(title) {
             continue;
         }
 
-        if plan.prunes(title) {
+        let is_removed = match subjects.omission_of(rule) {
+            Omission::Untouched => false,
+            Omission::OfOtherSubject => plan.prunes(title),
+            Omission::Replaced => true,
+            Omission::Ambiguous(_) if plan.prunes => true,
+            Omission::Ambiguous(remedy) => {
+                return Err(within(title)(invalid(format!(
+                    "the file lists its subject without this denial: {remedy}"
+                ))));
+            }
+            Omission::GrantElsewhere => {
+                plan.warnings.push(format!("{title} stays, because the file has no section `kafka_acls`"));
+                false
+            }
+        };
+        if is_removed {
             rehearse(plan, AclCommand::Remove { ids: vec![rule.id()] }).await.map_err(within(title))?;
             plan.push(Action::RemoveRule(rule.clone()), describe(title, Some(&()), None));
         }

@@ -1,7 +1,8 @@
 //! The section `topics` of a settings file: its export, and the steps that apply it. Planning changes nothing: a step
 //! is only rehearsed on `plan.catalog`, a copy of the catalog.
 //!
-//! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default.
+//! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default. The
+//! key `configs` is one value, so a config that it lacks is reset.
 //!
 //! Moves can give partitions more replicas than their topic's stored `config.replicas`. `replicas_of` returns the
 //! largest of these numbers, and a resolved topic has that number in its config.
@@ -17,7 +18,7 @@ use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits}
 use super::{
     file::{Configs, OtherConfigs, SettingsFile, joined, mapping},
     invalid,
-    plan::{Action, Plan, describe, within},
+    plan::{Action, Listing, Plan, describe, within},
     units::{Size, SizeLimit, TimeLimit},
 };
 use crate::{
@@ -368,7 +369,8 @@ fn can_finish_raise(catalog: &Catalog, topic: &Topic) -> bool {
 fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<Topic, Refusal> {
     let node = plan.broker.config();
     let mut configs = TopicConfigs::of(node, topic);
-    for (name, edit) in plan.edits(subject, &other_configs(&configs), &spec.to_configs()?) {
+    let listing = if spec.configs.is_some() { Listing::Whole } else { Listing::Partial };
+    for (name, edit) in plan.edits(subject, &other_configs(&configs), &spec.to_configs()?, listing) {
         match edit {
             Some(value) => configs.set(&name, &value)?,
             None => configs.reset(&name)?,
