@@ -392,7 +392,7 @@ fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Comm
             is_paused = wants_pause && has_stable_member(group);
         }
 
-        let rule = rules.remove(name.as_str()).map(|rule| canary::wanted_rule(group.canary(), rule, is_paused));
+        let rule = canary::wanted_rule(group.canary(), rules.remove(name.as_str()), is_paused);
         if group.canary().map(|canary| &canary.rule) != rule.as_ref() {
             changes.push(Command::SetCanary { group: name.clone(), revision, rule });
         }

@@ -5,7 +5,8 @@
 //! A canary makes no dead letters. When it has given records up it is *paused*: its share is 0 for a while, so that the
 //! stable members deliver those records.
 //!
-//! Invariant: the rule of a canary that is rolled back is not replaced by one with the same version.
+//! Invariant: the rule of a canary that is rolled back is neither removed nor replaced by one with the same version.
+//! Members of that version may still run, or restart, when their policy is deleted.
 
 use std::{
     collections::BTreeSet,
@@ -179,16 +180,16 @@ pub(crate) fn may_roll_back(section: &policy::Canary) -> bool {
     section.rollback_above_failure_percent.is_some() || section.rollback_after_stall.is_some()
 }
 
-/// The rule that a group should have while its policy says `rule`.
-pub(crate) fn wanted_rule(current: Option<&Canary>, rule: CanaryRule, is_paused: bool) -> CanaryRule {
-    // A version that was rolled back keeps its rule, because a new rule would undo the rollback.
+/// The rule that a group should have while its policies say `rule`.
+pub(crate) fn wanted_rule(current: Option<&Canary>, rule: Option<CanaryRule>, is_paused: bool) -> Option<CanaryRule> {
+    // A version that was rolled back keeps its rule, because any other rule, or none, would undo the rollback.
     if let Some(current) = current
-        && current.rule.version == rule.version
+        && rule.as_ref().is_none_or(|rule| rule.version == current.rule.version)
         && current.rollback.is_some()
     {
-        return current.rule.clone();
+        return Some(current.rule.clone());
     }
-    if is_paused { CanaryRule { percent: Percent::default(), ..rule } } else { rule }
+    rule.map(|rule| if is_paused { CanaryRule { percent: Percent::default(), ..rule } } else { rule })
 }
 
 #[cfg(test)]
@@ -210,9 +211,11 @@ mod tests {
         let current = Canary { rule: rule("a", 1, "v2"), rollback };
         for (next, is_paused) in [(rule("a", 2, "v2"), false), (rule("b", 1, "v2"), false), (rule("a", 1, "v2"), true)]
         {
-            assert_eq!(wanted_rule(Some(&current), next, is_paused), current.rule);
+            assert_eq!(wanted_rule(Some(&current), Some(next), is_paused).as_ref(), Some(&current.rule));
         }
-        assert_eq!(wanted_rule(Some(&current), rule("a", 2, "v3"), false), rule("a", 2, "v3"));
+        assert_eq!(wanted_rule(Some(&current), None, false).as_ref(), Some(&current.rule));
+        assert_eq!(wanted_rule(Some(&current), Some(rule("a", 2, "v3")), false), Some(rule("a", 2, "v3")));
+        assert_eq!(wanted_rule(Some(&Canary { rollback: None, ..current }), None, false), None);
     }
 
     #[test]

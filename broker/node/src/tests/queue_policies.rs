@@ -72,7 +72,7 @@ async fn a_waiting_request_gets_the_job_of_a_deleted_fault_under_the_new_setting
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_canary_is_rolled_back_until_its_policy_is_deleted() {
+async fn a_stalled_canary_is_rolled_back_until_that_is_lifted() {
     let node = start_queue().await;
     let broker = node.broker();
     apply(broker, "canary: {group: q, version: v2, percent: 100, rollback_after_stall: 1s}").await;
@@ -87,6 +87,12 @@ async fn a_stalled_canary_is_rolled_back_until_its_policy_is_deleted() {
     // No worker has joined the queue, as with HTTP.
     broker.policies.delete(&CONTEXT, "p", Default::default()).await.unwrap();
     publish(&[broker], TOPIC, b"next").await;
+    assert!(pull(broker, "v2", Duration::from_secs(3)).await.is_none());
+    let status = canary(broker).await.unwrap();
+    assert!(status.summary.contains("lift-rollback"), "{status:?}");
+
+    assert!(broker.canaries.lift_rollback(&CONTEXT, &group()).await.unwrap());
+    assert_eq!(canary(broker).await, None);
     pull(broker, "v2", TIMEOUT).await.expect("the former canary gets a job");
     node.shutdown().await;
 }

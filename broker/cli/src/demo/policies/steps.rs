@@ -175,8 +175,7 @@ impl Steps<'_> {
         Ok(self.measured(open_seconds.is_some() && dead_letters == 0, result))
     }
 
-    /// Adds a failing member of version v2, and waits for the rollback. The policy is not deleted afterwards, because
-    /// the failing member would get partitions again.
+    /// Adds a failing member of version v2, and waits for the rollback.
     pub(super) async fn canary(&mut self) -> anyhow::Result<Measured<CanaryResult>> {
         let canary = format!("canary: {{group: {GROUP}, version: v2, percent: 25, rollback_above_failure_percent: 5}}");
         self.apply("canary", &[&canary]).await?;

@@ -109,7 +109,11 @@ impl CanaryHandler {
 
         shard.canaries().lock().remove(name);
         let revision = shard.read().policies_revision();
-        let current = self.rollbacks.policy(name, &rule.version).map_or(rule, |(current, _)| current);
+        let Some((current, _)) = self.rollbacks.policy(name, &rule.version) else {
+            // The rollback has outlasted its policy, so the version becomes a stable one.
+            shard.propose(&Command::SetCanary { group: name.clone(), revision, rule: None }).await.map(drop)?;
+            return Ok(true);
+        };
         // The shard clears a rollback only when the rule changes. So set a placeholder rule with policy version 0,
         // which no policy has, and then the real rule.
         for rule in [CanaryRule { policy_version: 0, ..current.clone() }, current] {
@@ -151,14 +155,18 @@ impl CanaryHandler {
         status.topics_without_stable_members.retain(may_see);
 
         // The shard's rule has no share during a pause.
-        let rule =
-            self.rollbacks.policy(name, &canary.rule.version).map_or_else(|| canary.rule.clone(), |(rule, _)| rule);
+        let stated = self.rollbacks.policy(name, &canary.rule.version).map(|(rule, _)| rule);
+        let has_policy = stated.is_some();
+        let rule = stated.unwrap_or_else(|| canary.rule.clone());
         status.percent = rule.percent.into();
         let sample = shard.canaries().lock().get(name).map(|state| state.failure_rate.sample(&rule));
         let Outcomes { deliveries, failures } = sample.unwrap_or_default();
         status.deliveries = deliveries;
         status.failures = failures;
         status.summary = summary(&status, &canary, reach);
+        if !has_policy && canary.rollback.is_some() {
+            status.summary += "; no policy names it, and it gets no records until `busbar group lift-rollback`";
+        }
         response.canary = Some(status);
         Ok(response)
     }
