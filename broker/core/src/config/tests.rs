@@ -452,3 +452,25 @@ proptest! {
         let _ = (ByteSize::from_text(&text), Millis::from_text(&text), HostPort::from_text(&text), InitialNode::from_text(&text));
     }
 }
+
+/// The default of each list is "none", so an empty list can't open or select anything.
+#[test]
+fn an_empty_list_is_the_default_or_refused() {
+    let mut lists = Vec::new();
+    for key in Config::KEYS {
+        let Ok(config) = load(&format!("{} = []", key.path), &[], &[]) else { continue };
+        assert_eq!(config, Config::default(), "{}", key.path);
+        lists.push(key.path);
+    }
+
+    let none_by_default = [
+        "cluster.initial_nodes",
+        "cluster.join",
+        "cluster.seeds",
+        "listen.http_hosts",
+        "listen.named",
+        "security.admins",
+        "jwt.providers",
+    ];
+    assert_eq!(lists, none_by_default);
+}

@@ -158,8 +158,8 @@ struct ResetOptions {
     /// In place of `to`: saved offsets, such as the `partitions` of a group.
     to_offsets: Option<Vec<SavedOffset>>,
     /// Only these topics. Default: all of the group.
-    #[serde(default)]
-    topics: Vec<String>,
+    #[schema(min_items = 1)]
+    topics: Option<Vec<String>>,
     /// Only this partition.
     partition: Option<u32>,
     /// Reset even if the group has members. They restart at the new position.
@@ -191,7 +191,11 @@ async fn reset_group(
         (None, None, Some(offsets)) => Target::Saved(offsets),
         _ => return Err(Problem::invalid("give exactly one of to, to_group and to_offsets")),
     };
-    let selection = Selection { topics: BTreeSet::from_iter(options.topics), partition: options.partition };
+    if options.topics.as_ref().is_some_and(Vec::is_empty) {
+        return Err(Problem::invalid("topics is empty; to select all topics of the group, leave it out"));
+    }
+    let topics = options.topics.into_iter().flatten().collect();
+    let selection = Selection { topics, partition: options.partition };
 
     let admin = caller.client().admin();
     let mut reset = Reset::plan_confirmed(&admin, &path.group, to, &selection, options.confirmed.as_deref()).await?;

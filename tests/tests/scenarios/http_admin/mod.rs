@@ -4,6 +4,7 @@ mod access;
 mod data_loss;
 mod declared;
 mod diagnostics;
+mod empty_lists;
 mod figures;
 mod resources;
 mod traffic;

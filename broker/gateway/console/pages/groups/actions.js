@@ -61,7 +61,7 @@ export function openReset(group, onReset) {
   const run = async () => {
     const reset = {
       to: position(),
-      topics: values.topic ? [values.topic] : [],
+      topics: values.topic ? [values.topic] : undefined,
       partition: values.partition === "" ? null : Number(values.partition),
       // Only members that the user is warned of are interrupted.
       force: group.members.length > 0,
