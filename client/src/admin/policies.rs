@@ -79,8 +79,16 @@ impl Policies {
         self
     }
 
-    /// Stores the documents of a YAML or JSON file: all of them or none. An unchanged document gets no new version,
-    /// unless its fault has expired.
+    /// Makes [`Self::apply`] start the file's faults again although they are unchanged. Other changes are then refused,
+    /// as is a file without a fault.
+    #[must_use]
+    pub fn restart_fault(mut self, restart_fault: bool) -> Self {
+        self.options.restart_fault = restart_fault;
+        self
+    }
+
+    /// Stores the documents of a YAML or JSON file: all of them or none. An unchanged document gets no new version, and
+    /// an unchanged fault does not start again.
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`](crate::Reason::InvalidArgument) names the line of a mistake.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Breaker, Canary, Fault, RateLimit, Redelivery, Retries, Shadow, Split, StorageQuota, Timeouts};
 use crate::NamePattern;
 
-/// Settings for the topics, principals and groups that the selectors match. An empty selector matches all.
+/// Settings for the topics, principals and groups that the selectors match. A selector that is left out matches all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -14,12 +14,15 @@ pub struct Policy {
     pub name: String,
     /// Topic names or prefixes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(length(min = 1)))]
     pub topics: Vec<NamePattern>,
     /// Principal names or prefixes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(length(min = 1)))]
     pub principals: Vec<NamePattern>,
     /// Consumer group names or prefixes. A policy that names groups does not apply to producers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(length(min = 1)))]
     pub groups: Vec<NamePattern>,
     /// Timeouts of producers.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -30,7 +30,7 @@ pub struct Fault {
     /// The share of Kafka producers' batches that are stored, and reported as timed out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_response_percent: Option<Percent>,
-    /// The faults end this long after the policy is applied.
+    /// The faults end this long after this section is first applied, or changed.
     pub expires_after: Period,
 }
 

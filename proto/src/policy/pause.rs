@@ -1,7 +1,6 @@
 //! The pause of a consumer group.
 //!
-//! `busbar group pause` stores a policy of its own, so the group's other policies keep their versions. A new version
-//! would restart an expired fault, and lift a canary's rollback.
+//! `busbar group pause` stores a policy of its own, so the group's other policies keep their versions.
 
 use std::sync::Arc;
 

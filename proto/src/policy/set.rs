@@ -34,7 +34,8 @@ impl fmt::Display for PolicyRef {
 pub struct ActivePolicy {
     /// The policy's name and version.
     pub id: PolicyRef,
-    /// When this version was applied, in milliseconds since the Unix epoch by the brokers' clock.
+    /// When this version was applied, in milliseconds since the Unix epoch by the brokers' clock. A policy with a fault
+    /// has the start of the fault here, which may be that of an earlier version.
     pub applied_at_ms: i64,
     /// The document.
     pub policy: Policy,

@@ -118,10 +118,39 @@ async fn explain_names_the_source_of_each_value() -> anyhow::Result<()> {
     }
     let again = apply(&busbar, file, &[]).await?.success()?.stdout;
     ensure!(again.contains("shop unchanged"), "no \"shop unchanged\" in: {again}");
-    ensure!(
-        again.contains("version 2, which starts its expired fault"),
-        "no \"version 2, which starts its expired fault\" in: {again}"
-    );
+    ensure!(again.contains("billing unchanged"), "no \"billing unchanged\" in: {again}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_does_not_move_the_end_of_a_fault() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let busbar = Busbar::new(cluster.servers());
+    let drill = |delivery: &str| {
+        format!("{{name: p, timeouts: {{delivery: {delivery}}}, fault: {{delay: 1s, expires_after: 1ms}}}}")
+    };
+    let end = async || {
+        let stored = policy_json(&busbar, &["get", "p"]).await?;
+        ensure!(stored["document"].get("fault_started_at_ms").is_none(), "{stored}");
+        stored["fault_expires_at_ms"].as_i64().context("no end")
+    };
+    apply(&busbar, &drill("1m"), &[]).await?.success()?;
+    let first_end = end().await?;
+
+    let edited = apply(&busbar, &drill("2m"), &[]).await?.success()?;
+    ensure!(edited.stderr.contains("--restart-fault"), "no advice in: {edited:?}");
+    let settings = format!("policies: [{}]", drill("3m"));
+    busbar.run_with_input(&["apply", "-f", "-"], settings.as_bytes()).await?.success()?;
+    busbar.text(&["policy", "rollback", "p"]).await?;
+    assert_eq!(end().await?, first_end);
+
+    let running = cluster.client().await?.policies().await?.current();
+    assert_eq!(running.policies()[0].id.version, 4);
+    assert_eq!(running.policies()[0].applied_at_ms + 1, first_end);
+
+    let restarted = apply(&busbar, &drill("2m"), &["--restart-fault"]).await?.success()?;
+    ensure!(restarted.stdout.contains("version 5, which starts its fault"), "no restart in: {restarted:?}");
+    assert!(end().await? > first_end);
     cluster.finish().await
 }
 

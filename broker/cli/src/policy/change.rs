@@ -15,10 +15,10 @@ use crate::output::{diagnose, printable};
 /// The most that is read of a file. The JSON that `get` prints holds a document twice.
 const READ_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
 
-pub(super) async fn apply(path: &Path, args: &ChangeArgs) -> anyhow::Result<()> {
+pub(super) async fn apply(path: &Path, restart_fault: bool, args: &ChangeArgs) -> anyhow::Result<()> {
     let name = if path == "-" { "stdin".to_owned() } else { path.display().to_string() };
     let file = read(path).with_context(|| format!("can't read {name}"))?;
-    let policies = policies(args).await?;
+    let policies = policies(args).await?.restart_fault(restart_fault);
     let changes = policies.apply(file).await.with_context(|| format!("can't apply {name}"))?;
     print(changes, &policies, args).await
 }
@@ -77,8 +77,8 @@ fn change_text(change: &PolicyChange) -> String {
     let mut text = format!("policy {name} {would}{result}: version {version}");
     if let Some(earlier) = change.rollback_of {
         text += &format!(", a copy of version {earlier}");
-    } else if *result == "changed" && change.diff.is_empty() {
-        text += ", which starts its expired fault again";
+    } else if *result == "changed" && change.starts_fault {
+        text += ", which starts its fault";
     }
     if change.dry_run {
         text += " (dry run)";

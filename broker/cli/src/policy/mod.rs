@@ -29,6 +29,9 @@ enum Command {
         /// The file; - = stdin
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
+        /// Start the file's faults again although they are unchanged
+        #[arg(long)]
+        restart_fault: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -104,7 +107,7 @@ struct ChangeArgs {
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        Command::Apply { file, change } => change::apply(&file, &change).await?,
+        Command::Apply { file, restart_fault, change } => change::apply(&file, restart_fault, &change).await?,
         Command::Delete { name, change } => change::delete(&name, &change).await?,
         Command::Rollback { name, to, change } => change::rollback(&name, to, &change).await?,
         Command::List(common) => show::list(&common).await?,

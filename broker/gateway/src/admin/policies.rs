@@ -80,6 +80,9 @@ struct PolicyFile {
     /// One or more documents, in YAML or JSON.
     #[schema(example = "{name: orders, topics: [orders], timeouts: {delivery: 10s}}")]
     text: String,
+    /// Start the documents' faults again although they are unchanged.
+    #[serde(default)]
+    restart_fault: bool,
     /// Run all checks and return the differences, but store nothing.
     #[serde(default)]
     dry_run: bool,
@@ -91,7 +94,8 @@ struct PolicyFile {
 #[utoipa::path(post, path = "/v1/policies", tag = "policies", request_body = PolicyFile,
     responses((status = OK, description = "One change for each document.", body = PolicyChanges)))]
 async fn apply_policies(caller: Caller, Json(file): Json<PolicyFile>) -> Result<Json<PolicyChanges>, Problem> {
-    let applied = policies(&caller, file.dry_run, file.expected_version).apply(file.text).await?;
+    let policies = policies(&caller, file.dry_run, file.expected_version).restart_fault(file.restart_fault);
+    let applied = policies.apply(file.text).await?;
     Ok(changes(&caller, applied, file.dry_run).await)
 }
 

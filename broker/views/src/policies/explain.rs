@@ -123,7 +123,7 @@ fn policy_values(section: &str, stored: &ops::PolicyVersion, scope: Scope<'_>, n
     }
 
     let (active, note) = match section {
-        "fault" => fault_note(&policy, stored.applied_at_ms, now_ms),
+        "fault" => fault_note(&policy, super::fault_start_ms(stored), now_ms),
         _ => section_note(section, &policy, scope),
     };
 
@@ -144,9 +144,9 @@ fn policy_values(section: &str, stored: &ops::PolicyVersion, scope: Scope<'_>, n
 }
 
 /// Whether the fault still acts, where, and until when.
-fn fault_note(policy: &Policy, applied_at_ms: i64, now_ms: i64) -> (bool, Option<String>) {
+fn fault_note(policy: &Policy, start_ms: i64, now_ms: i64) -> (bool, Option<String>) {
     let Some(fault) = &policy.fault else { return (false, None) };
-    let end_ms = fault.expires_at_ms(applied_at_ms);
+    let end_ms = fault.expires_at_ms(start_ms);
     let target = if !fault.acts_on(policy, FaultTarget::Publish) {
         "delivery"
     } else if fault.acts_on(policy, FaultTarget::Delivery) {

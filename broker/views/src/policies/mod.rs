@@ -60,6 +60,7 @@ impl From<ops::StorageUsage> for StorageUsage {
 impl From<ops::PolicyVersion> for PolicyVersion {
     fn from(stored: ops::PolicyVersion) -> Self {
         let document = parse_document(&stored.document);
+        let fault_expires_at_ms = fault_expiry_ms(&document, fault_start_ms(&stored));
         Self {
             name: stored.name,
             version: stored.version,
@@ -68,7 +69,7 @@ impl From<ops::PolicyVersion> for PolicyVersion {
             rollback_of: stored.rollback_of,
             deleted_by: stored.deleted_at_ms.map(|_| stored.deleted_by),
             deleted_at_ms: stored.deleted_at_ms,
-            fault_expires_at_ms: fault_expiry_ms(&document, stored.applied_at_ms),
+            fault_expires_at_ms,
             document,
             text: stored.text,
             storage_usage: stored.storage_usage.map(StorageUsage::from),
@@ -87,6 +88,8 @@ pub struct PolicyChange {
     pub previous_version: Option<u64>,
     #[schema(required)]
     pub rollback_of: Option<u64>,
+    /// Whether the change starts a fault.
+    pub starts_fault: bool,
     pub dry_run: bool,
     /// The number of changes to the cluster's policies.
     pub revision: u64,
@@ -135,14 +138,30 @@ impl PolicyChange {
             _ => None,
         };
 
-        // A fault that was just applied has not expired.
-        let before_any_expiry_ms = i64::MIN;
-        let reach = Reach::new(after.as_slice(), before_any_expiry_ms, nodes, ClientFilter::default());
+        let start_before_ms = before.as_ref().map(fault_start_ms);
+        let start_ms = after.as_ref().and_then(|after| after.fault_started_at_ms);
+        // A rollback restores the start that its version had.
+        let starts_fault = start_ms.is_some() && start_ms != start_before_ms && rollback_of.is_none();
+
+        let applied_at_ms = after.as_ref().map_or(0, |after| after.applied_at_ms);
+        let reach = Reach::new(after.as_slice(), applied_at_ms, nodes, ClientFilter::default());
 
         let old_document = parse_document(&before.unwrap_or_default().document);
         let new_document = parse_document(&after.unwrap_or_default().document);
         let diff = differences(&old_document, &new_document);
-        Self { name, result, version, previous_version, rollback_of, dry_run, revision, diff, warnings, reach }
+        Self {
+            name,
+            result,
+            version,
+            previous_version,
+            rollback_of,
+            starts_fault,
+            dry_run,
+            revision,
+            diff,
+            warnings,
+            reach,
+        }
     }
 }
 
@@ -177,8 +196,13 @@ fn settings(document: &Value) -> Vec<(String, Value)> {
     found
 }
 
+/// The time from which the fault of a version expires.
+fn fault_start_ms(version: &ops::PolicyVersion) -> i64 {
+    version.fault_started_at_ms.unwrap_or(version.applied_at_ms)
+}
+
 /// When the fault of a document ends, if it has one.
-fn fault_expiry_ms(document: &Value, applied_at_ms: i64) -> Option<i64> {
+fn fault_expiry_ms(document: &Value, start_ms: i64) -> Option<i64> {
     let lasts = busbar_proto::duration::parse(document["fault"]["expires_after"].as_str()?).ok()?;
-    Some(applied_at_ms.saturating_add(i64::try_from(lasts.as_millis()).ok()?))
+    Some(start_ms.saturating_add(i64::try_from(lasts.as_millis()).ok()?))
 }

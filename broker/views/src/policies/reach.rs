@@ -114,7 +114,7 @@ impl Reach {
 
         for version in versions {
             let Ok(mut policy) = Policy::from_json(&version.document) else { continue };
-            policy.fault.take_if(|fault| fault.expires_at_ms(version.applied_at_ms) <= now_ms);
+            policy.fault.take_if(|fault| fault.expires_at_ms(super::fault_start_ms(version)) <= now_ms);
             for ((section, reason), clients) in gaps(&policy, &listed, only) {
                 let client_count = clients.len();
                 let clients = clients.into_iter().take(NAMED_MAX).collect();

@@ -158,7 +158,11 @@ impl InspectionHandler {
         let mut pause = GroupPause::default();
         pause.policy = active.id.name.to_string();
         pause.policy_version = active.id.version;
-        pause.since_ms = active.applied_at_ms;
+        // A policy that also has a fault counts from the start of that, so the time comes from the stored version.
+        let stored = self.node.catalog.read(|catalog| {
+            catalog.policies().versions(&active.id.name).rfind(|it| it.version == active.id.version).cloned()
+        });
+        pause.since_ms = stored.map_or(active.applied_at_ms, |stored| stored.applied.at_ms);
         pause.until_ms = active.policy.paused_until_ms.map(|end_ms| i64::try_from(end_ms).unwrap_or(i64::MAX));
 
         // A queue's workers need not confirm, because the brokers lease them nothing.

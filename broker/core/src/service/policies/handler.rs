@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::{
     clients::Clients,
-    document,
+    document, fault_starts,
     faults::{self, BatchFaults},
     kafka_clients::{KafkaClients, KafkaRegistration},
     visibility,
@@ -142,10 +142,8 @@ impl PolicyHandler {
         action: Result<PolicyAction, Refusal>,
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
-        let command = match action {
-            Ok(action) => self.command(context, action, options.expected_version),
-            Err(refusal) => Err(refusal),
-        };
+        let action = async { self.with_fault_starts(action?, &options).await }.await;
+        let command = action.and_then(|action| self.command(context, action, options.expected_version));
         if options.dry_run {
             return self.dry_run(command?);
         }
@@ -159,13 +157,29 @@ impl PolicyHandler {
         Ok(self.with_warnings(changes))
     }
 
+    async fn with_fault_starts(
+        &self,
+        action: PolicyAction,
+        options: &ops::PolicyChangeOptions,
+    ) -> Result<PolicyAction, Refusal> {
+        // A node that lags could take an expired fault for a new one. A dry run is a read, and may be stale.
+        if !options.dry_run && fault_starts::is_concerned(&action) && !self.node.catalog.catch_up().await {
+            let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
+            return Err(Refusal::new(Reason::NoLeader, message));
+        }
+
+        let now_ms = self.node.clock.unix_ms();
+        self.node.catalog.read(|catalog| fault_starts::fix(action, catalog.policies(), options.restart_fault, now_ms))
+    }
+
     fn with_warnings(&self, mut changes: ops::PolicyChanges) -> ops::PolicyChanges {
         for change in &mut changes.changes {
-            let policy = change.after.as_ref().and_then(|after| Policy::from_json(&after.document).ok());
-            let Some(policy) = policy else { continue };
+            let Some(after) = &change.after else { continue };
+            let Ok(policy) = Policy::from_json(&after.document) else { continue };
 
             let canary_group = CanaryGroup::find(&self.node, &policy);
             change.warnings = self.node.catalog.read(|catalog| warnings::of_policy(&policy, &canary_group, catalog));
+            change.warnings.extend(fault_starts::expiry_warning(&policy, after, self.node.clock.unix_ms()));
         }
         changes
     }
@@ -350,9 +364,10 @@ fn view(stored: &PolicyVersion) -> ops::PolicyVersion {
     let mut version = ops::PolicyVersion::default();
     version.name = stored.document.name.clone();
     version.version = stored.version;
-    version.document = stored.document.json.clone();
+    version.document = stored.document.policy_json().into_owned();
     version.text = stored.document.text.clone();
     version.applied_at_ms = stored.applied.at_ms;
+    version.fault_started_at_ms = stored.document.fault_start_ms();
     version.author = stored.applied.author.clone();
     version.rollback_of = stored.rollback_of;
     if let Some(deleted) = &stored.deleted {

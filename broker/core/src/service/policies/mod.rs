@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`document`] | reads and validates YAML and JSON; the JSON Schema |
 //! | `handler` | apply, rollback, delete, list and history |
+//! | `fault_starts` | when the fault of a new version starts |
 //! | `warnings` | likely mistakes in a valid policy |
 //! | `watch` | one client's stream of policies |
 //! | `visibility` | what a caller may see of a policy |
@@ -13,6 +14,7 @@
 
 mod clients;
 pub mod document;
+mod fault_starts;
 pub mod faults;
 pub(crate) mod handler;
 pub mod kafka_clients;

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::service::authorization::visible_names::VisibleNames;
 
 /// The JSON of `document` for one caller. It is edited as JSON, so that fields of a newer node are kept.
-/// `None` if a selector excludes the caller. Borrowed if there is nothing to hide.
+/// `None` if a selector excludes the caller. Borrowed if it is the stored JSON.
 pub(super) fn visible_json<'a>(document: &'a PolicyDocument, names: &VisibleNames<'_>) -> Option<Cow<'a, str>> {
     let footprint = &document.footprint;
     let principals = narrow(&footprint.principals, |pattern| pattern.matches(names.principal()))?;
@@ -27,10 +27,10 @@ pub(super) fn visible_json<'a>(document: &'a PolicyDocument, names: &VisibleName
     let hides_canary = canary_group.is_some_and(|group| !names.includes_group(&group));
     let hides_target = footprint.targets.iter().any(|target| is_hidden(target, names));
     if !hides_patterns && !hides_canary && !hides_target {
-        return Some(Cow::Borrowed(&document.json));
+        return Some(document.policy_json());
     }
 
-    let mut fields: Map<String, Value> = serde_json::from_str(&document.json).ok()?;
+    let mut fields: Map<String, Value> = serde_json::from_str(&document.policy_json()).ok()?;
     for (selector, visible_patterns) in [("principals", principals), ("topics", topics), ("groups", groups)] {
         if !visible_patterns.is_empty() {
             fields.insert(selector.to_owned(), json!(visible_patterns));

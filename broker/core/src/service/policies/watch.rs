@@ -169,11 +169,11 @@ impl Visible {
     }
 
     fn to_wire(&self) -> ops::PolicyVersion {
-        let PolicyVersion { version: number, applied, document, .. } = &*self.stored;
+        let PolicyVersion { version: number, document, .. } = &*self.stored;
         let mut version = ops::PolicyVersion::default();
         version.name = document.name.clone();
         version.version = *number;
-        version.applied_at_ms = applied.at_ms;
+        version.applied_at_ms = self.stored.fault_start_ms();
         version.document = self.edited.as_ref().unwrap_or(&document.json).clone();
         version
     }

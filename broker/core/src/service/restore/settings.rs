@@ -294,7 +294,7 @@ fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
         let applied = &version.applied;
         let own = trial.catalog.policies().in_force().find(|own| own.document.name == document.name);
         match own {
-            Some(own) if own.document.json == document.json => {}
+            Some(own) if own.document.policy_json() == document.policy_json() => {}
             Some(_) => skip(&mut trial.report, "policy", &document.name, EXISTS),
             None => {
                 let command = Command::Policies(PolicyCommand {

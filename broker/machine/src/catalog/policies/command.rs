@@ -1,8 +1,13 @@
 //! The command that changes policies, and its outcome. The serde names are stored data.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::Footprint;
+
+/// Precedes the start of a fault, as the last member of a document's JSON. In a JSON string, the quotes would be escaped.
+const FAULT_START_MEMBER: &str = r#","fault_started_at_ms":"#;
 
 /// A change of the policies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,10 +54,37 @@ pub struct PolicyDocument {
     pub name: String,
     /// The document as it was written.
     pub text: String,
-    /// The parsed document. It is opaque to apply, so a new field needs no feature level.
+    /// The parsed document. It is opaque to apply, so a new field needs no feature level. It may end with the start of
+    /// the fault; see [`Self::policy_json`].
     pub json: String,
     /// What apply checks.
     pub footprint: Footprint,
+}
+
+impl PolicyDocument {
+    /// The policy as its author stated it, without the start of its fault.
+    pub fn policy_json(&self) -> Cow<'_, str> {
+        self.split_json().map_or(Cow::Borrowed(self.json.as_str()), |(members, _)| Cow::Owned(format!("{members}}}")))
+    }
+
+    /// When the fault started, in milliseconds since the Unix epoch. Documents from before 0.8.0 do not say.
+    pub fn fault_start_ms(&self) -> Option<i64> {
+        self.split_json().map(|(_, start_ms)| start_ms)
+    }
+
+    /// Fixes the start of the fault, so that no later version of the policy moves it.
+    pub fn set_fault_start(&mut self, start_ms: i64) {
+        let policy = self.policy_json().into_owned();
+        let members = policy.strip_suffix('}').unwrap_or(&policy);
+        self.json = format!("{members}{FAULT_START_MEMBER}{start_ms}}}");
+        // With this, apply would store an unchanged document as a new version once the fault has expired.
+        self.footprint.expires_after_ms = None;
+    }
+
+    fn split_json(&self) -> Option<(&str, i64)> {
+        let (members, rest) = self.json.rsplit_once(FAULT_START_MEMBER)?;
+        Some((members, rest.strip_suffix('}')?.parse().ok()?))
+    }
 }
 
 /// The result of a [`PolicyCommand`].

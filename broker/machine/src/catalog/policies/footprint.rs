@@ -33,7 +33,7 @@ pub struct Footprint {
     /// The topics that the document's splits and shadows write to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub targets: Vec<String>,
-    /// How long the document's fault lasts.
+    /// How long the document's fault lasts. Only documents from before 0.8.0 have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_after_ms: Option<u64>,
 }

@@ -45,6 +45,11 @@ pub struct Authorship {
 }
 
 impl PolicyVersion {
+    /// The time from which the version's fault expires. Without a fault, it is the time of the version.
+    pub fn fault_start_ms(&self) -> i64 {
+        self.document.fault_start_ms().unwrap_or(self.applied.at_ms)
+    }
+
     /// Whether the version has a fault that has ended.
     pub(super) fn has_expired(&self, now_ms: i64) -> bool {
         let lasts = self.document.footprint.expires_after_ms;

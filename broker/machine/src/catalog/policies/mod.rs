@@ -153,7 +153,8 @@ impl Policies {
         Ok(Applied::changed_if(self.revision() != before, Outcome::Policies(outcome)))
     }
 
-    /// Stores a new version, unless the same document is in force and its fault, if any, still lasts.
+    /// Stores a new version, unless the same document is in force. A document from before 0.8.0 is also stored again if
+    /// its fault has expired, as it was when its entry was first applied.
     fn store(&mut self, document: PolicyDocument, rollback_of: Option<u64>, change: &Authorship) -> PolicyChange {
         let name = document.name.clone();
         let current = self.history.current(&name);
@@ -175,7 +176,10 @@ impl Policies {
 
     /// The version that a rollback copies. The default is the version before the one in force, or the last version of
     /// a deleted policy.
-    fn rollback_target(&self, name: &str, to: Option<u64>) -> Result<&Arc<PolicyVersion>, Refusal> {
+    ///
+    /// # Errors
+    /// The history lacks that version.
+    pub fn rollback_target(&self, name: &str, to: Option<u64>) -> Result<&Arc<PolicyVersion>, Refusal> {
         let oldest = self.versions(name).next().ok_or_else(|| self.not_found(name))?.version;
         let found = match to {
             Some(to) => self.versions(name).find(|kept| kept.version == to),
@@ -213,7 +217,7 @@ impl Policies {
             let same = known.find(|known| *known.id.name == stored.document.name && known.id.version == stored.version);
             same.cloned().or_else(|| {
                 let policy = Policy::from_json(&stored.document.json).ok()?;
-                Some(Arc::new(ActivePolicy::new(policy, stored.version, stored.applied.at_ms)))
+                Some(Arc::new(ActivePolicy::new(policy, stored.version, stored.fault_start_ms())))
             })
         };
         self.active = Arc::new(PolicySet::new(revision, self.in_force().filter_map(parse).collect()));

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 pub(super) use rules::{is_policy_name, sections};
 
-use crate::yaml::{self, Problem, Tree, Value, quoted};
+use crate::yaml::{self, Node, Problem, Tree, Value, quoted};
 
 /// The JSON Schema of a policy document.
 pub fn schema() -> serde_json::Value {
@@ -50,6 +50,7 @@ pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Prob
     }
 
     let mut policy = Policy::deserialize(&root).map_err(|problem| suggest_hourly_rate(problem).at(root.line))?;
+    check_no_empty_selector(&root)?;
     rules::check(&policy).map_err(|rules::Violation { path, message }| {
         // The message names only the keys of a path such as `split.0.topic`. The line identifies the list entry.
         let keys = path.split('.').filter(|key| !key.is_empty() && key.parse::<usize>().is_err());
@@ -61,6 +62,15 @@ pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Prob
         limit.per.take_if(|key| *key == LimitKey::Group);
     }
     Ok(PolicyDocument { json: policy.to_json(), footprint: footprint(&policy), name: policy.name, text })
+}
+
+/// The stored form can't tell an empty selector from a missing one, which selects everything. But a template writes an
+/// empty list where it means nothing.
+fn check_no_empty_selector(root: &Node) -> Result<(), Problem> {
+    let is_empty = |key: &&str| matches!(root.get(key), Some(Value::List(items)) if items.is_empty());
+    let Some(key) = ["topics", "principals", "groups"].into_iter().find(is_empty) else { return Ok(()) };
+    let message = format!("the list is empty: name some {key}, or leave the key out to select all");
+    Err(Problem { line: Some(root.line_of(key)), path: vec![key.to_owned()], message })
 }
 
 /// Names the key for low rates if a rate per second is not a whole number.
@@ -83,7 +93,6 @@ fn footprint(policy: &Policy) -> Footprint {
         _ => "rate_limit per topic",
     });
     let exclusive = sections(policy).filter(|section| !matches!(*section, "rate_limit" | "canary"));
-    let lasts = policy.fault.as_ref().map(|fault| fault.expires_after.get().as_millis());
     Footprint {
         topics: policy.topics.clone(),
         principals: policy.principals.clone(),
@@ -91,6 +100,6 @@ fn footprint(policy: &Policy) -> Footprint {
         sections: exclusive.chain(rate_limit).map(str::to_owned).collect(),
         canary_group: policy.canary.as_ref().map(|canary| canary.group.clone()),
         targets: rules::targets(policy).map(str::to_owned).collect(),
-        expires_after_ms: lasts.map(|ms| u64::try_from(ms).unwrap_or(u64::MAX)),
+        expires_after_ms: None,
     }
 }

@@ -35,7 +35,7 @@ fn a_document_has_its_text_and_its_footprint() {
     let sections = ["timeouts", "retries", "breaker", "redelivery", "split", "shadow", "fault", "rate_limit per topic"];
     assert_eq!(footprint.sections, sections);
     assert_eq!(footprint.targets, ["orders.v2", "orders.shadow"]);
-    assert_eq!((footprint.canary_group.as_deref(), footprint.expires_after_ms), (Some("billing"), Some(600_000)));
+    assert_eq!(footprint.canary_group.as_deref(), Some("billing"));
 }
 
 #[test]
@@ -108,6 +108,7 @@ fn a_mistake_names_its_line() {
         ("breaker: {failures:5}", "line 2: breaker: unknown key `failures:5`: write a space after the colon"),
         ("topics: [a]\ntopics: [b]", "line 3: duplicate key `topics`: it is also in line 2"),
         ("topics:", "line 2: topics: expected a list, such as [a, b], found no value"),
+        ("topics: []", "line 2: topics: the list is empty"),
         ("topics: orders", "line 2: topics: expected a list"),
         ("topics:\n- a\n- a*b", "line 4: topics: \"a*b\" is no name or prefix"),
         ("topics:\n- a\n- a b", "line 4: topics: `a b` matches no name"),
