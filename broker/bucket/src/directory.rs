@@ -3,11 +3,15 @@
 //!
 //! The directory must exist and have an entry, such as [`MARKER`]: an empty one may be the mount point of a share that
 //! is not mounted. Names that start with a dot are not objects.
+//!
+//! Invariant: only the node's user can open what is created here, whatever the umask. The bucket has the same records
+//! and verifiers as a data directory.
 
 use std::{
-    fs::{self, File},
+    fs::{self, DirBuilder, File, Permissions},
     io::{self, BufWriter, ErrorKind, Read as _, Seek as _, Write as _},
     ops::Range,
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -35,16 +39,27 @@ const STAGING: &str = ".staging";
 /// and tries again.
 const STAGED_AGE_MAX: Duration = Duration::from_secs(600);
 const THREADS_MAX: usize = 16;
+const FILE_MODE: u32 = 0o600;
+const DIR_MODE: u32 = 0o700;
 /// How many times a put tries to create the object's directory and rename the staged file. A concurrent deletion may
 /// remove the still empty directory between the two steps.
 const RENAME_ATTEMPTS: usize = 8;
+
+/// Creates a directory and its parents, unless they exist, and makes it a bucket.
+///
+/// # Errors
+/// The directory can't be created, or is read-only.
+pub fn create_directory(root: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(DIR_MODE).create(root)?;
+    mark_directory(root)
+}
 
 /// Makes an existing directory a bucket.
 ///
 /// # Errors
 /// The directory is missing or read-only.
 pub fn mark_directory(root: &Path) -> io::Result<()> {
-    File::options().create(true).append(true).open(root.join(MARKER))?;
+    File::options().create(true).append(true).mode(FILE_MODE).open(root.join(MARKER))?;
     File::open(root)?.sync_all()
 }
 
@@ -153,7 +168,12 @@ impl Files {
     }
 
     fn unavailable(&self, error: &io::Error) -> BucketError {
-        self.check_root().err().unwrap_or_else(|| BucketError::Unavailable(error.to_string()))
+        let advice = if error.kind() == ErrorKind::PermissionDenied {
+            ": a bucket's files are private, so all that use the directory must run as the user who owns them"
+        } else {
+            ""
+        };
+        self.check_root().err().unwrap_or_else(|| BucketError::Unavailable(format!("{error}{advice}")))
     }
 
     /// The directories between the root and `path`, innermost first.
@@ -211,8 +231,7 @@ impl Files {
         create_dir(&staging)?;
         remove_stale(&staging)?;
 
-        // Nodes may run as different users, so the mode follows the umask.
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        let mode = Permissions::from_mode(FILE_MODE);
         let staged = tempfile::Builder::new().rand_bytes(16).permissions(mode).tempfile_in(&staging)?;
         let mut writer = BufWriter::with_capacity(32 << 10, staged.as_file());
         chunks.iter().try_for_each(|chunk| writer.write_all(chunk))?;
@@ -267,7 +286,8 @@ fn create_parents(parents: &[&Path]) -> io::Result<()> {
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {
-    fs::create_dir(dir).or_else(|error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+    let created = DirBuilder::new().mode(DIR_MODE).create(dir);
+    created.or_else(|error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
 }
 
 /// Syncs `dir`. A missing directory is not an error, because a concurrent deletion removes the directories it empties.
@@ -348,6 +368,19 @@ mod tests {
         };
         tokio::join!(churn("a/b/1"), churn("a/b/2"));
         assert!(!root.path().join("a").exists());
+    }
+
+    #[tokio::test]
+    async fn all_that_is_created_is_private() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("new/bucket");
+        create_directory(&root).unwrap();
+        Directory::new(root.clone()).put("a/b/object", vec!["record".into()]).await.unwrap();
+
+        for path in ["..", "", MARKER, STAGING, "a", "a/b", "a/b/object"] {
+            let mode = fs::metadata(root.join(path)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "'{path}' has the mode {mode:o}");
+        }
     }
 
     #[tokio::test]

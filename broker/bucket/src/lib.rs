@@ -17,7 +17,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use busbar_env::{Bucket, BucketError, BucketUrl, Buckets};
 
-pub use directory::mark_directory;
+pub use directory::{create_directory, mark_directory};
 
 /// How to reach object stores. This type has no `Debug`, because `variables` holds secrets.
 #[derive(Clone, Default)]

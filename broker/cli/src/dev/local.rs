@@ -199,8 +199,7 @@ fn choose_bucket(earlier: Option<String>, wanted: Option<String>) -> anyhow::Res
     }
 
     if let BucketUrl::Directory(root) = url {
-        std::fs::create_dir_all(root)
-            .and_then(|()| busbar_bucket::mark_directory(root.as_ref()))
+        busbar_bucket::create_directory(root.as_ref())
             .with_context(|| format!("can't create the bucket's directory {root}"))?;
     }
     Ok(Some(wanted))
