@@ -25,7 +25,7 @@ const RETRY: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(5),
 };
 
-/// The value of `AWS_CHECKSUM_ALGORITHM` for a service that refuses uploads with a checksum.
+/// The value of `AWS_CHECKSUM_ALGORITHM` for a service that refuses requests with a checksum.
 const NO_CHECKSUM: &str = "none";
 
 /// The library's options that turn off TLS or certificate checks. A variable that was set for another program must not
@@ -115,11 +115,17 @@ fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
 
+    let mut has_checksums = true;
     for (key, value) in keys {
-        let disables_checksum = key == AmazonS3ConfigKey::Checksum && value == NO_CHECKSUM;
-        if !disables_checksum {
+        if key == AmazonS3ConfigKey::Checksum && value.eq_ignore_ascii_case(NO_CHECKSUM) {
+            has_checksums = false;
+        } else {
             builder = builder.with_config(key, value);
         }
+    }
+    if !has_checksums {
+        // The library adds a checksum to every bulk deletion, whatever the setting for uploads is.
+        builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
     }
 
     if let Some(endpoint) = &settings.endpoint {

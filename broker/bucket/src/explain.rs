@@ -4,7 +4,7 @@
 //! response's body, in which S3 repeats the key's id and the session token. Only a status, an error code, a region, the
 //! service's message and the cause of a failed connection are extracted.
 
-use std::{error::Error, iter::successors};
+use std::{error::Error, io, iter::successors};
 
 use busbar_env::bucket_url::Provider;
 use object_store::client::{HttpError, HttpErrorKind};
@@ -14,6 +14,10 @@ const CAUSE_CHARS_MAX: usize = 200;
 const MESSAGE_CHARS_MAX: usize = 400;
 /// A longer word in a message may be a token or a signature.
 const MESSAGE_WORD_BYTES_MAX: usize = 160;
+/// The types of Google's credential files that the library does not know. The first two are Workload and Workforce
+/// Identity Federation.
+const UNSUPPORTED_GOOGLE_TYPES: [&str; 3] =
+    ["external_account", "external_account_authorized_user", "impersonated_service_account"];
 
 /// What may be shown of an error.
 #[derive(Debug, Default)]
@@ -25,6 +29,8 @@ pub(crate) struct Failure {
     /// The region that the service expects.
     region: Option<String>,
     is_redirect: bool,
+    /// Whether the file with an identity's token can't be read.
+    lacks_token_file: bool,
     /// Why there was no response.
     transport: Option<(HttpErrorKind, String)>,
 }
@@ -74,6 +80,7 @@ impl Failure {
             message: message_in(&text),
             region: word_between(&text, "<Region>", "<"),
             is_redirect: matches!(status, Some(301 | 307)) || text.contains("redirect without LOCATION"),
+            lacks_token_file: status.is_none() && text.contains(" token file "),
             transport: None,
         }
     }
@@ -94,11 +101,19 @@ impl Failure {
         matches!(self.code.as_deref(), Some("NoSuchBucket" | "ContainerNotFound" | "InvalidBucketName"))
     }
 
+    /// Whether the service objects to a checksum's presence or absence. A wrong checksum shows damage in transit.
+    fn is_about_checksum(&self) -> bool {
+        let is_mismatch = self.code.as_deref().is_some_and(|code| code == "BadDigest" || code.ends_with("Mismatch"));
+        let names_checksum = self.message.as_ref().is_some_and(|text| text.to_ascii_lowercase().contains("checksum"));
+        matches!(self.status, Some(400 | 501)) && names_checksum && !is_mismatch
+    }
+
     fn detail(&self) -> String {
         match (&self.transport, &self.code, self.status) {
             (Some((_, cause)), ..) => cause.clone(),
             (_, Some(code), _) => code.clone(),
             (_, _, Some(status)) => format!("HTTP {status}"),
+            _ if self.lacks_token_file => "the token file can't be read".to_owned(),
             _ => "no valid response".to_owned(),
         }
     }
@@ -114,10 +129,23 @@ fn variables(provider: Provider) -> &'static str {
 
 /// Explains why a client can't be built. The text of `error` is left out, because a parser's error may quote a key.
 pub(crate) fn setup(provider: Provider, error: &object_store::Error) -> String {
-    if causes(error).any(|cause| cause.to_string().contains("No CA certificates")) {
+    let mentions = |text: &str| causes(error).any(|cause| cause.to_string().contains(text));
+    let is_unknown_type = |kind: &&str| mentions(&format!("unknown variant `{kind}`"));
+    let variables = variables(provider);
+
+    if mentions("No CA certificates") {
         "this system has no CA certificates: install them, or set remote.ca_file".to_owned()
+    } else if let Some(kind) = UNSUPPORTED_GOOGLE_TYPES.into_iter().find(is_unknown_type) {
+        format!(
+            "Google's credentials of the type {kind} are not supported: set GOOGLE_APPLICATION_CREDENTIALS to a \
+             service account's key file, or unset it to use the instance's account"
+        )
+    } else if let Some(unreadable) = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()) {
+        format!("the file with the credentials can't be read ({}): check {variables}", unreadable.kind())
+    } else if mentions("Account must be specified") {
+        "the storage account is not named: set AZURE_STORAGE_ACCOUNT_NAME, also for a managed identity".to_owned()
     } else {
-        format!("the provider's variables are incomplete or invalid: check {}", variables(provider))
+        format!("the provider's variables are incomplete or invalid: check {variables}")
     }
 }
 
@@ -126,6 +154,8 @@ pub(crate) struct Target {
     pub(crate) provider: Provider,
     pub(crate) bucket: String,
     pub(crate) endpoint: Option<String>,
+    /// See [`identity`](crate::credentials::identity).
+    pub(crate) identity: Option<&'static str>,
     /// Texts that no message may show.
     pub(crate) secrets: Vec<String>,
 }
@@ -133,6 +163,10 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn explain_login(&self, failure: &Failure) -> String {
         let detail = failure.detail();
+        if let Some(identity) = self.identity {
+            return format!("got no credentials for {identity} ({detail})");
+        }
+
         let variables = variables(self.provider);
         format!("found no credentials ({detail}): set {variables}, or give the machine or pod a role")
     }
@@ -187,6 +221,13 @@ impl Target {
             format!("the session token is wrong or has expired ({detail}): renew the credentials")
         } else if is_key_refused || failure.status == Some(401) {
             format!("the credentials are wrong ({detail}): check {variables}")
+        } else if code == "RetentionPolicyNotMet" || code.starts_with("BlobImmutable") {
+            format!("the bucket {bucket} locks its objects ({detail}): use one without a retention policy or a hold")
+        } else if matches!(self.provider, Provider::S3) && failure.is_about_checksum() {
+            format!(
+                "{service} refuses the request ({detail}): set AWS_CHECKSUM_ALGORITHM=none for a service without \
+                 checksums, and unset it for Object Lock"
+            )
         } else if code == "AccessDenied" || failure.status == Some(403) {
             format!("access is denied ({detail}): let the credentials get, put, list and delete in {bucket}")
         } else if matches!(failure.status, Some(429 | 500..)) {
@@ -201,12 +242,11 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
     fn target() -> Target {
-        Target { provider: Provider::S3, bucket: "b".to_owned(), endpoint: None, secrets: vec!["SECRET".to_owned()] }
+        let secrets = vec!["SECRET".to_owned()];
+        Target { provider: Provider::S3, bucket: "b".to_owned(), endpoint: None, identity: None, secrets }
     }
 
     fn response(status: &str, body: &str) -> Failure {
@@ -231,6 +271,9 @@ mod tests {
                 "<Code>A</Code><Message>Key SECRET in ?sig=1 is old\nId:1</Message>",
                 "Key ... in is old\"",
             ),
+            ("403 Forbidden", "<Code>RetentionPolicyNotMet</Code>", "b locks its objects (RetentionPolicyNotMet)"),
+            ("409 Conflict", "<Code>BlobImmutableDueToPolicy</Code>", "b locks its objects"),
+            ("501 Not Implemented", "<Code>A</Code><Message>x-amz-checksum</Message>", "AWS_CHECKSUM_ALGORITHM=none"),
             ("503 Service Unavailable", "<Code>SlowDown</Code>", "overloaded or failing (SlowDown)"),
         ] {
             let failure = response(status, body);
@@ -241,6 +284,7 @@ mod tests {
             assert!(!failure.is_missing_object(), "{body}");
         }
         assert!(response("404 Not Found", "<Code>NoSuchKey</Code>").is_missing_object());
+        assert!(!response("400 Bad Request", "<Code>BadDigest</Code><Message>checksum</Message>").is_about_checksum());
     }
 
     #[test]

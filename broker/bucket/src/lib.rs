@@ -3,15 +3,19 @@
 //! | module | owns |
 //! |---|---|
 //! | `connect` | a provider's client, from the settings and the environment variables |
+//! | `credentials` | which kind of credentials the variables select |
 //! | `service` | the requests to an object store |
 //! | `explain` | the messages for failed requests, without secrets |
 //! | `directory`, `listing` | a directory as a bucket |
 
 mod connect;
+mod credentials;
 mod directory;
 mod explain;
 mod listing;
 mod service;
+#[cfg(test)]
+mod tests;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -43,10 +47,11 @@ impl Buckets for SystemBuckets {
         match BucketUrl::parse(url).map_err(|rule| BucketError::Unavailable(format!("the URL {rule}")))? {
             BucketUrl::Directory(root) => Ok(Arc::new(directory::Directory::new(root.into()))),
             BucketUrl::Service { provider, bucket, prefix } => {
+                let identity = credentials::identity(provider, &self.variables).map_err(BucketError::Unavailable)?;
                 let client = connect::connect(self, provider, bucket).map_err(BucketError::Unavailable)?;
                 let secrets = explain::secrets(&self.variables);
-                let target =
-                    explain::Target { provider, bucket: bucket.to_owned(), endpoint: self.endpoint.clone(), secrets };
+                let endpoint = self.endpoint.clone();
+                let target = explain::Target { provider, bucket: bucket.to_owned(), endpoint, identity, secrets };
                 Ok(Arc::new(service::Service { client, target: Arc::new(target), prefix: prefix.to_owned() }))
             }
         }
