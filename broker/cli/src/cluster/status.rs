@@ -53,7 +53,7 @@ struct Status {
     rebalance: Option<RunningRebalance>,
     #[serde(skip_serializing_if = "Option::is_none")]
     healing: Option<Healing>,
-    /// Only if the bucket lacks something.
+    /// Only if the bucket lacks something, or keeps what it should not.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<BackupGaps>,
 }
@@ -69,6 +69,9 @@ struct BackupGaps {
     /// Why the last backup of the catalog or of groups' offsets has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata_failure: Option<String>,
+    /// Why obsolete objects could not be deleted from the bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deletion_failure: Option<String>,
 }
 
 impl BackupGaps {
@@ -79,15 +82,18 @@ impl BackupGaps {
             local_topics,
             local_topic_count,
             metadata_failure,
+            deletion_failure,
             ..
         } = response;
-        let has_any = failing_topic_count + local_topic_count > 0 || metadata_failure.is_some();
+        let has_failure = metadata_failure.is_some() || deletion_failure.is_some();
+        let has_any = failing_topic_count + local_topic_count > 0 || has_failure;
         has_any.then_some(Self {
             failing_topics,
             failing_topic_count,
             local_topics,
             local_topic_count,
             metadata_failure,
+            deletion_failure,
         })
     }
 
@@ -95,6 +101,9 @@ impl BackupGaps {
         let mut text = String::new();
         if let Some(cause) = &self.metadata_failure {
             text += &format!("\nthe backup of the catalog or of groups' offsets fails: {}", printable(cause));
+        }
+        if let Some(cause) = &self.deletion_failure {
+            text += &format!("\ndeletions in the bucket fail, so retention and erasure wait: {}", printable(cause));
         }
         if let Some(first) = self.failing_topics.first() {
             let topics = count(self.failing_topic_count, "topic");

@@ -13,7 +13,10 @@ use busbar_proto::{GroupId, NodeId, Offset, Reason, Refusal};
 use futures::future::join_all;
 
 use super::{LocalNode, flush, quorum};
-use crate::partition::{PartitionSet, remote::RemoteJob};
+use crate::{
+    partition::{PartitionSet, remote::RemoteJob},
+    remote::Duty,
+};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -45,7 +48,13 @@ pub(crate) fn describe(node: &LocalNode) -> DescribeUploadsResponse {
     let mut sets = node.replicas.sets();
     sets.retain(|set| set.config().remote.is_enabled);
     let groups = sets.iter().map(describe_set).collect();
-    DescribeUploadsResponse { groups, backup_failure: backup_failure(node), ..Default::default() }
+
+    let jobs = &node.remote.failing_jobs;
+    // In an idle cluster, only the heartbeat finds that the bucket has stopped taking writes.
+    let backup_failure = backup_failure(node).or_else(|| jobs.cause(Duty::Heartbeat));
+    let sweep_failure = |set: &Arc<PartitionSet>| set.remote().status.lock().failures.get(&RemoteJob::Sweep).cloned();
+    let deletion_failure = jobs.cause(Duty::Deletion).or_else(|| sets.iter().find_map(sweep_failure));
+    DescribeUploadsResponse { groups, backup_failure, deletion_failure, ..Default::default() }
 }
 
 /// A former leader keeps its last failure, so only what this node leads counts.
@@ -105,12 +114,14 @@ pub(crate) async fn gather(node: &LocalNode) -> Result<Uploads, Refusal> {
     Ok(uploads)
 }
 
-/// The last uploads that have failed.
+/// The last uploads and deletions that have failed.
 pub(crate) struct Failures {
     /// The sorted names of the topics.
     pub(crate) topics: Vec<String>,
     /// One cause, if a backup of the catalog or of a shard has failed.
     pub(crate) backup: Option<String>,
+    /// One cause, if obsolete objects could not be deleted.
+    pub(crate) deletion: Option<String>,
 }
 
 /// Asks the leaders. Only live nodes are asked.
@@ -121,6 +132,7 @@ pub(crate) async fn failures(node: &LocalNode) -> Failures {
     let responses = join_all(nodes.iter().map(|id| ask(node, *id, DescribeUploadsRequest::default()))).await;
 
     let backup = responses.iter().flatten().find_map(|response| response.backup_failure.clone());
+    let deletion = responses.iter().flatten().find_map(|response| response.deletion_failure.clone());
     let groups = responses.into_iter().flatten().flat_map(|response| response.groups);
     let failing: BTreeSet<u64> = groups.filter(|group| group.is_failing).map(|group| group.group).collect();
     let mut names: Vec<String> = node.catalog.read(|catalog| {
@@ -128,7 +140,7 @@ pub(crate) async fn failures(node: &LocalNode) -> Failures {
         topics.map(|topic| topic.name.to_string()).collect()
     });
     names.sort();
-    Failures { topics: names, backup }
+    Failures { topics: names, backup, deletion }
 }
 
 pub(super) async fn ask(

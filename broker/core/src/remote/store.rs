@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::remote::{Manifest, Part, Source};
+use busbar_machine::remote::{Manifest, ObjectId, Part, Source};
 use busbar_macros::boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::{Dir, cache::Cache, flush_state::FlushState};
+use super::{Dir, cache::Cache, failing_jobs::FailingJobs, flush_state::FlushState};
 use crate::{
     config::Config,
     env::{Bucket, BucketError, Buckets, Clock, Tasks, bucket::Request},
@@ -171,6 +171,9 @@ pub struct RemoteStore {
     /// Since when each backup that is due has waited, in milliseconds since the Unix epoch.
     pending_backups: Mutex<Vec<i64>>,
     pub(crate) flushes: FlushState,
+    pub(crate) failing_jobs: FailingJobs,
+    /// While undeleted heartbeats pile up, a check for another history lists only those after this one.
+    pub(crate) checked_heartbeat: Mutex<Option<ObjectId>>,
 }
 
 impl RemoteStore {
@@ -206,6 +209,8 @@ impl RemoteStore {
             thinning_failures: AtomicU64::new(0),
             pending_backups: Mutex::default(),
             flushes: FlushState::default(),
+            failing_jobs: FailingJobs::default(),
+            checked_heartbeat: Mutex::default(),
         })
     }
 

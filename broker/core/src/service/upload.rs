@@ -65,7 +65,8 @@ impl UploadHandler {
         Ok(response)
     }
 
-    /// The uploads that fail, and the topics without a backup. Empty if this node has no bucket. Cancel safe.
+    /// The uploads and deletions that fail, and the topics without a backup. Empty if this node has no bucket. Cancel
+    /// safe.
     pub async fn describe(&self, context: &RequestContext) -> Result<ops::DescribeBackupResponse, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
         let mut response = ops::DescribeBackupResponse::default();
@@ -75,6 +76,7 @@ impl UploadHandler {
 
         let failures = uploads::failures(&self.node).await;
         response.metadata_failure = failures.backup;
+        response.deletion_failure = failures.deletion;
         response.failing_topics = failures.topics;
         response.failing_topic_count = response.failing_topics.len() as u64;
         response.failing_topics.truncate(LISTED_MAX);

@@ -88,7 +88,7 @@ pub(crate) fn respond(node: &LocalNode, request: &DescribeUploadsRequest) -> Des
 
     let final_marks = topic.map(|topic| node.remote.flushes.final_marks(topic)).unwrap_or_default();
     let final_marks = final_marks.into_iter().map(|(group, mark)| FinalMark { group: group.get(), mark }).collect();
-    DescribeUploadsResponse { groups, final_marks, backup_failure: None }
+    DescribeUploadsResponse { groups, final_marks, ..Default::default() }
 }
 
 /// Carries out an order: closes and reopens groups to publishes, and has this node's leaders upload at once, check the

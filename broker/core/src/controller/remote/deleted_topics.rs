@@ -21,7 +21,7 @@ use super::{RemoteError, base::if_intact, delete_delay, history, jobs::Retries, 
 use crate::{
     cluster::LocalNode,
     env::{BucketError, clock::Downtime},
-    remote::{BackupName, Dir, MANIFESTS, OBJECTS, Tree},
+    remote::{BackupName, Dir, Duty, MANIFESTS, OBJECTS, Tree},
 };
 
 /// The most deleted topics that are kept for a restore. Older ones go early, because the catalog refuses deletions when
@@ -53,7 +53,7 @@ pub(crate) fn is_restorable(node: &LocalNode, topic: &RestorableTopic) -> bool {
 pub(super) async fn purge(node: &LocalNode, mut stored: watch::Receiver<Option<BackupName>>) {
     let delay = delete_delay(node);
     let pause = delay.max(2 * node.config.remote.request_timeout_ms.duration()).min(longest_wait(node));
-    let mut retries = Retries::of("deleting a deleted topic in the bucket".to_owned());
+    let mut retries = Retries::shown(node, Duty::Deletion, "deleting a deleted topic in the bucket".to_owned());
     let mut schedule = BTreeMap::<TopicId, Due>::new();
 
     loop {

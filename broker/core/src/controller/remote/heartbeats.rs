@@ -13,7 +13,7 @@ use super::{
     history::{Claim, History, Owner},
     jobs::Retries,
 };
-use crate::cluster::LocalNode;
+use crate::{cluster::LocalNode, remote::Duty};
 
 const BEATS_PER_DELETE_DELAY: u32 = 3;
 /// How many heartbeats are kept, so that a listing that runs during a deletion still finds one.
@@ -22,14 +22,16 @@ const KEPT: usize = 2;
 pub(super) async fn run(node: &LocalNode) {
     let history = History::new(node, Owner::Heartbeats);
     let interval = delete_delay(node) / BEATS_PER_DELETE_DELAY;
-    let mut retries = Retries::of("the heartbeat in the bucket".to_owned());
+    let mut retries = Retries::shown(node, Duty::Heartbeat, "the heartbeat in the bucket".to_owned());
+    let mut deletions = Retries::shown(node, Duty::Deletion, "deleting old heartbeats".to_owned());
     let mut claim = None;
 
     for number in 1..u64::MAX {
         let seen = node.catalog.read(standing);
         let pause = match beat(node, &history, &mut claim, number).await {
-            Ok(()) => {
+            Ok(names) => {
                 retries.succeeded();
+                delete_old(&history, &names, &mut deletions).await;
                 interval
             }
             Err(error) => {
@@ -47,19 +49,29 @@ pub(super) async fn run(node: &LocalNode) {
     }
 }
 
+/// A failure waits for the next heartbeat. An earlier retry would store one more that the bucket refuses to delete.
+async fn delete_old(history: &History<'_>, names: &[ObjectId], retries: &mut Retries) {
+    match history.dir.delete(&names[..names.len().saturating_sub(KEPT)]).await {
+        Ok(()) => retries.succeeded(),
+        Err(error) => {
+            retries.failed(&error);
+        }
+    }
+}
+
 /// The parts of the catalog whose change calls for a heartbeat at once.
 fn standing(catalog: &Catalog) -> (bool, u64) {
     (catalog.bucket().other_history.is_some(), catalog.bucket().take_overs)
 }
 
-/// Stores one heartbeat, checks for foreign ones, and deletes the old ones. The first beat takes a `claim`, the right
+/// Stores one heartbeat, checks for foreign ones, and returns all names. The first beat takes a `claim`, the right
 /// to write under a new epoch. `|_| true` says that before the first announcement, every name is foreign.
 async fn beat(
     node: &LocalNode,
     history: &History<'_>,
     claim: &mut Option<Claim>,
     number: u64,
-) -> Result<(), RemoteError> {
+) -> Result<Vec<ObjectId>, RemoteError> {
     let claim = match *claim {
         Some(claim) => claim,
         None => *claim.insert(history.claim::<ObjectId>(0, &|_| true).await?),
@@ -73,5 +85,5 @@ async fn beat(
 
     let names = history.dir.names::<ObjectId>().await?;
     history.require_own(&names, &|_| true).await?;
-    Ok(history.dir.delete(&names[..names.len().saturating_sub(KEPT)]).await?)
+    Ok(names)
 }

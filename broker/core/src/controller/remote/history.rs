@@ -34,6 +34,8 @@ const EPOCH_GAP_MAX: u64 = 1_000_000;
 const CLAIM_NUMBER: u64 = 0;
 /// How long each step of a read barrier may take.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many of the newest heartbeats [`require_own_bucket`] lists again.
+const RECHECKED_HEARTBEATS: usize = 100;
 
 /// The name of a heartbeat, a backup or a manifest.
 pub(super) trait Name: Copy + Ord + Display + FromStr + Into<ObjectId> + Send + Sync {}
@@ -242,11 +244,23 @@ pub(super) fn require_not_stopped(node: &LocalNode) -> Result<u64, RemoteError> 
 
 /// Fails if the bucket has heartbeats of another history. An idle Raft group of that history leaves no other trace, but
 /// still needs the objects that it shares with this history.
+///
+/// A bucket that refuses deletions collects heartbeats without end, and every sweep calls this. So in such a bucket
+/// only the newest are listed. A foreign name may sort before those, which the catalog's leader finds at its next
+/// heartbeat, because it lists them all.
 pub(super) async fn require_own_bucket(node: &LocalNode) -> Result<(), RemoteError> {
     require_not_stopped(node)?;
     let history = History::new(node, Owner::Heartbeats);
-    let names = history.dir.names::<ObjectId>().await?;
-    history.require_own(&names, &|_| true).await
+    let checked = *node.remote.checked_heartbeat.lock();
+    let names = history.dir.names_after::<ObjectId>(checked.map(|id| id.to_string())).await?;
+    history.require_own(&names, &|_| true).await?;
+
+    // Fewer names show that deletions work, so the next listing is whole.
+    *node.remote.checked_heartbeat.lock() = match names.len().checked_sub(RECHECKED_HEARTBEATS) {
+        None => None,
+        Some(older) => names[..older].last().copied().or(checked),
+    };
+    Ok(())
 }
 
 /// Stops all nodes' writes and deletions, because another history has written `evidence`.

@@ -1,11 +1,16 @@
 //! Tasks that run while this node leads a Raft group in one term, and the log of a step that is retried.
 
-use std::{collections::BTreeMap, fmt::Display, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
 use busbar_proto::{GroupId, Term};
 use futures::future::BoxFuture;
 
-use crate::{cluster::LocalNode, env::Tasks};
+use super::delete_delay;
+use crate::{
+    cluster::LocalNode,
+    env::Tasks,
+    remote::{Duty, RemoteStore},
+};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -62,11 +67,25 @@ pub(super) struct Retries {
     /// The last failure's text, and whether it differs from the one before.
     cause: String,
     pub(super) has_new_cause: bool,
+    delay_max: Duration,
+    /// Where the cluster's status finds the failure, for as long as the step fails and its job runs.
+    shown: Option<(Arc<RemoteStore>, Duty)>,
 }
 
 impl Retries {
     pub(super) fn of(what: String) -> Self {
-        Self { what, failures: 0, cause: String::new(), has_new_cause: false }
+        Self { what, failures: 0, cause: String::new(), has_new_cause: false, delay_max: RETRY_DELAY_MAX, shown: None }
+    }
+
+    /// Like [`Self::of`], for a step whose failure the cluster's status shows.
+    pub(super) fn shown(node: &LocalNode, duty: Duty, what: String) -> Self {
+        let mut retries = Self::of(what);
+        retries.shown = Some((node.remote.clone(), duty));
+        if duty == Duty::Deletion {
+            // A locked bucket refuses a deletion for weeks, and each attempt lists all that has piled up.
+            retries.delay_max = delete_delay(node).max(RETRY_DELAY_MAX);
+        }
+        retries
     }
 
     /// Returns how long to wait before the next attempt.
@@ -78,12 +97,28 @@ impl Retries {
         let earlier = std::mem::replace(&mut self.cause, error.to_string());
         self.has_new_cause = self.failures == 0 || earlier != self.cause;
         self.failures = self.failures.saturating_add(1);
-        RETRY_DELAY_MIN.saturating_mul(1 << (self.failures - 1).min(10)).min(RETRY_DELAY_MAX)
+        if let Some((store, duty)) = &self.shown {
+            store.failing_jobs.insert(*duty, &self.what, self.cause.clone());
+        }
+        RETRY_DELAY_MIN.saturating_mul(2_u32.saturating_pow(self.failures - 1)).min(self.delay_max)
     }
 
     pub(super) fn succeeded(&mut self) {
         if std::mem::take(&mut self.failures) > 0 {
             tracing::info!("{} works again", self.what);
+            self.stop_showing();
         }
+    }
+
+    fn stop_showing(&self) {
+        if let Some((store, duty)) = &self.shown {
+            store.failing_jobs.remove(*duty, &self.what);
+        }
+    }
+}
+
+impl Drop for Retries {
+    fn drop(&mut self) {
+        self.stop_showing();
     }
 }

@@ -8,7 +8,11 @@ use busbar_machine::{catalog::Catalog, remote::Backup};
 use busbar_proto::TopicId;
 
 use super::{RemoteError, backup::Keeper, base::if_intact, delete_delay, history, jobs::Retries, longest_wait, repair};
-use crate::{cluster::uploads, env::BucketError, remote::BackupName};
+use crate::{
+    cluster::uploads,
+    env::BucketError,
+    remote::{BackupName, Duty},
+};
 
 /// How many of the newest backups are kept soon after a backup, and when no further backup follows.
 const KEPT_AT_FIRST: usize = 2;
@@ -38,7 +42,8 @@ pub(super) async fn sweep(keeper: &Keeper<'_>) {
 }
 
 async fn delete_with_retries(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> usize {
-    let mut retries = Retries::of(format!("deleting the old backups of {}", keeper.what));
+    let mut retries =
+        Retries::shown(keeper.node, Duty::Deletion, format!("deleting the old backups of {}", keeper.what));
     loop {
         match delete(keeper, before, kept).await {
             Ok(left) => {

@@ -35,6 +35,13 @@ enum Garbage {
     Keep,
 }
 
+/// A sweep that has listed the directory.
+struct Swept {
+    objects: usize,
+    /// How the deletion of the garbage went.
+    deletion: Result<(), RemoteError>,
+}
+
 /// Sweeps around the manifest that was current a delay ago, which gives readers of older manifests time to finish.
 /// Without new manifests, sweeps are rare, and only find late uploads and lost objects.
 pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
@@ -54,11 +61,16 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
             continue;
         }
 
-        let result = sweep(node, set, id, Garbage::Delete).await;
-        report_result(node, set, RemoteJob::Sweep, &result);
-        if let Ok(objects) = result {
+        let swept = sweep(node, set, id, Garbage::Delete).await;
+        // The pause grows even if the deletion has failed, because the listings of a locked bucket grow without end.
+        if let Ok(Swept { objects, .. }) = &swept {
             let pages = u32::try_from(objects / 1000).unwrap_or(u32::MAX);
             pause = PAUSE_PER_PAGE.saturating_mul(pages).clamp(delete_delay(node), longest_wait(node));
+        }
+
+        let result = swept.and_then(|swept| swept.deletion);
+        report_result(node, set, RemoteJob::Sweep, &result);
+        if result.is_ok() {
             last = Some((id, now));
         }
     }
@@ -82,13 +94,13 @@ async fn check_doubts_for(node: &LocalNode, set: &Arc<PartitionSet>, pause: Dura
 }
 
 /// Tells the uploader what the bucket has lost of the current manifest, and then deletes the garbage `around` the given
-/// manifest if `garbage` says so. Returns the number of listed objects.
+/// manifest if `garbage` says so.
 async fn sweep(
     node: &LocalNode,
     set: &Arc<PartitionSet>,
     around: ObjectId,
     garbage: Garbage,
-) -> Result<usize, RemoteError> {
+) -> Result<Swept, RemoteError> {
     history::require_not_stopped(node)?;
     let dir = set.remote().dir();
     let needs_spare = spare::is_needed(set);
@@ -135,13 +147,15 @@ async fn sweep(
     record(node, set, &known_losses, losses);
 
     // Without the current manifest, nothing is known to be garbage. The uploader writes a new one.
-    if garbage == Garbage::Delete
+    let deletion = if garbage == Garbage::Delete
         && !is_manifest_lost
         && let Ok(tree) = stored_around
     {
-        remote::sweep(&tree, &manifests, &spares, &objects).await?;
-    }
-    Ok(objects.ids().len())
+        remote::sweep(&tree, &manifests, &spares, &objects).await.map_err(RemoteError::from)
+    } else {
+        Ok(())
+    };
+    Ok(Swept { objects: objects.ids().len(), deletion })
 }
 
 /// Whether `current` has a placeholder for the records of a lost manifest, and that manifest is readable again.

@@ -7,11 +7,16 @@
 use busbar_machine::remote::RemoteChange;
 
 use super::{RemoteError, claimed_epoch, committed_id, history, jobs::Retries};
-use crate::{cluster::LocalNode, partition::PartitionSet, remote::DIVERGED};
+use crate::{
+    cluster::LocalNode,
+    partition::PartitionSet,
+    remote::{DIVERGED, Duty},
+};
 
 /// Runs once in each term, and returns when the directory is empty.
 pub(super) async fn run(node: &LocalNode, set: &PartitionSet) {
-    let mut retries = Retries::of(format!("deleting the backup of {}", node.display_name(set.group_id())));
+    let what = format!("deleting the backup of {}", node.display_name(set.group_id()));
+    let mut retries = Retries::shown(node, Duty::Deletion, what);
     let mut was_empty = false;
     loop {
         let result = delete_all(node, set).await;
@@ -22,8 +27,11 @@ pub(super) async fn run(node: &LocalNode, set: &PartitionSet) {
         was_empty = is_empty;
 
         let wait = match result {
-            // An upload that was in flight may arrive late.
-            Ok(_) => 2 * node.config.remote.request_timeout_ms.duration(),
+            Ok(_) => {
+                retries.succeeded();
+                // An upload that was in flight may arrive late.
+                2 * node.config.remote.request_timeout_ms.duration()
+            }
             Err(error) => retries.failed(&error),
         };
         tokio::time::sleep(wait).await;

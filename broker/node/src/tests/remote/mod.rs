@@ -3,6 +3,7 @@
 mod damage;
 mod erasure;
 mod link;
+mod locked;
 mod mishaps;
 mod queues;
 mod retention_hold;
