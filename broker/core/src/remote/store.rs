@@ -6,7 +6,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use busbar_machine::remote::{Manifest, ObjectId, Part, Source};
@@ -151,6 +151,8 @@ pub struct RemoteStore {
     downloads: Semaphore,
     other_requests: Semaphore,
     pub(crate) rewrites: Semaphore,
+    /// When the next object of a first upload may begin. Its uploader holds the lock, so they take turns.
+    pub(crate) backlog_rest_ends: tokio::sync::Mutex<Instant>,
     /// The memory for uploads, in KiB.
     upload_budget: Arc<Semaphore>,
     pub(super) object_bytes: u64,
@@ -194,6 +196,7 @@ impl RemoteStore {
             downloads: Semaphore::new(REQUESTS_MAX),
             other_requests: Semaphore::new(REQUESTS_MAX),
             rewrites: Semaphore::new(REWRITES_MAX),
+            backlog_rest_ends: tokio::sync::Mutex::new(clock.now()),
             upload_budget: Arc::new(Semaphore::new(
                 upload_bytes.max(remote.object_bytes.as_usize()) / 1024 + UPLOAD_KIB_MIN,
             )),

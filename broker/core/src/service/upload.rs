@@ -10,10 +10,13 @@ use busbar_macros::boxed;
 use busbar_proto::{Reason, Refusal, ops};
 
 use super::{RequestContext, authorization::Authorizer};
-use crate::cluster::{
-    LocalNode,
-    flush::{Flush, Limits},
-    uploads,
+use crate::{
+    cluster::{
+        LocalNode,
+        flush::{Flush, Limits},
+        uploads,
+    },
+    controller::remote::default_backups,
 };
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -60,7 +63,16 @@ impl UploadHandler {
             return Err(Refusal::new(Reason::FailedPrecondition, message));
         }
 
-        let flush = Flush::everything(node, None, Limits { total: timeout, blocked: BLOCKED_LIMIT }).await;
+        // In a bucket that was just added, the topics' backups are still being started. The report names any others.
+        let began = node.clock.now();
+        node.catalog.wait_until(BLOCKED_LIMIT.min(timeout / 2), |catalog| !default_backups::is_any_due(catalog)).await;
+        let total = timeout.saturating_sub(node.clock.now().saturating_duration_since(began));
+        let local_topics = node.catalog.read(local_topics);
+
+        let flush = Flush::everything(node, None, Limits { total, blocked: BLOCKED_LIMIT }).await;
+        // The list is from before the flush, which leaves out a topic whose backup starts meanwhile.
+        response.local_topic_count = local_topics.len() as u64;
+        response.local_topics = local_topics.into_iter().take(LISTED_MAX).collect();
         self.report(&flush, &mut response);
         Ok(response)
     }
@@ -100,10 +112,6 @@ impl UploadHandler {
             pending.cause = gap.cause().to_owned();
             response.pending.push(pending);
         }
-
-        response.local_topics = self.node.catalog.read(local_topics);
-        response.local_topic_count = response.local_topics.len() as u64;
-        response.local_topics.truncate(LISTED_MAX);
 
         if let Some(first) = response.pending.first() {
             self.node.remote.flushes.incomplete.fetch_add(1, Relaxed);

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use super::{
     CHECK_INTERVAL, RemoteError,
     backup_ends::BackupEnds,
-    companions, delete_delay, deleted_topics, heartbeats,
+    default_backups, delete_delay, deleted_topics, heartbeats,
     history::{self, Claim, History, Owner},
     jobs::{Jobs, Retries, wait_to_retry},
     old_backups, repair,
@@ -91,7 +91,7 @@ async fn keep(node: Arc<LocalNode>, shard: Option<Arc<Shard>>) {
         () = heartbeats::run(&node), if is_catalog => {}
         () = keeper.store_changes() => {}
         () = old_backups::sweep(&keeper) => {}
-        () = companions::run(&node), if is_catalog => {}
+        () = default_backups::run(&node, keeper.newest.subscribe()), if is_catalog => {}
         () = deleted_topics::purge(&node, keeper.newest.subscribe()), if is_catalog => {}
     }
 }

@@ -7,22 +7,24 @@
 //! | files | job |
 //! |---|---|
 //! | `uploader`, `writer`, `base` | when a group's directory changes, how, and from which manifest |
+//! | `backlog` | the pace of a first upload |
 //! | `repair`, `replacement`, `rewriter` | the uploader's other work: lost objects, compacted logs, erasure |
 //! | `retention`, `sweeper` | which records expire, and which objects are garbage or lost |
 //! | `history`, `heartbeats` | whether the bucket is still this history's |
 //! | `shared_bucket` | whether the other nodes have the same bucket |
 //! | `backup`, `backup_ends`, `old_backups` | the copies of the catalog and of the groups' offsets |
-//! | `companions`, `deleted_topics` | the work of the catalog's leader on whole topics |
+//! | `default_backups`, `deleted_topics` | the work of the catalog's leader on whole topics |
 //! | `withdrawal` | deletes the objects of a topic that has opted out |
 //! | `restore`, `adopt` | a leader's part in a restore |
 //!
 //! Invariant: nothing here holds what a publish or a read of local records needs.
 
 mod adopt;
+mod backlog;
 pub(super) mod backup;
 pub(crate) mod backup_ends;
 mod base;
-pub(crate) mod companions;
+pub(crate) mod default_backups;
 pub(crate) mod deleted_topics;
 mod heartbeats;
 mod history;

@@ -12,6 +12,7 @@ use busbar_machine::remote::{Manifest, Part};
 
 use super::{
     RemoteError,
+    backlog::Backlog,
     base::if_intact,
     committed_id,
     history::{self, History, Owner},
@@ -53,6 +54,7 @@ pub(super) struct Uploader<'a> {
     set: &'a Arc<PartitionSet>,
     replicas: Vec<Arc<Replica>>,
     writer: Option<Writer<'a>>,
+    backlog: Backlog<'a>,
     replacement: Replacement<'a>,
     rewriter: Rewriter<'a>,
     /// The lost part whose objects the writer has staged.
@@ -75,6 +77,7 @@ impl<'a> Uploader<'a> {
             set,
             replicas: set.replicas(),
             writer: None,
+            backlog: Backlog::new(node, set),
             replacement: Replacement::new(node, set),
             rewriter: Rewriter::new(node, set),
             repairing: None,
@@ -178,6 +181,7 @@ impl<'a> Uploader<'a> {
         self.find_chores(committed.as_ref()).await?;
 
         let manifest = committed.as_ref().map(Tree::manifest);
+        self.backlog.update(manifest, self.delay());
         let mut chore = manifest.and_then(|manifest| self.next_chore(manifest));
 
         // A rewrite needs one of the node's permits. Without one it is put off, so that new records need not wait.
@@ -356,14 +360,21 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    /// Uploads all that is stable now, and commits.
+    /// Uploads all that is stable now, or only the next object of a backlog, and commits.
     async fn upload(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
+        // A compacted log is committed only whole. A prefix may lack both a record that compaction has removed and the
+        // later record that superseded it.
+        while self.backlog.put_next(writer).await? {
+            if !self.set.config().cleanup.compacts() {
+                // The records stay overdue, so the next step follows at once, and does any chore first.
+                return self.commit(writer).await;
+            }
+        }
+
         let began_ms = self.node.clock.unix_ms();
         let held_since_ms = self.held_since_ms();
         let applied_bytes = self.set.group().machine().read().applied_bytes();
 
-        // A compacted log is committed only whole. A prefix may lack both a record that compaction has removed and the
-        // later record that superseded it.
         let commits_parts = !self.set.config().cleanup.compacts();
         if commits_parts && self.has_uncommitted(writer.draft.tree().manifest()) {
             self.commit(writer).await?;

@@ -87,7 +87,21 @@ impl<'a> Writer<'a> {
         sources: &mut [UploadSource],
         roots: Roots,
     ) -> Result<bool, RemoteError> {
-        let (parts, result) = put_some(&self.draft, sources).await;
+        self.put_at_most(STEP_OBJECTS_MAX, sources, roots).await
+    }
+
+    /// Like [`Self::put_objects`], for a single object of new records.
+    pub(super) async fn put_one_object(&mut self, sources: &mut [UploadSource]) -> Result<bool, RemoteError> {
+        self.put_at_most(1, sources, Roots::Current).await
+    }
+
+    async fn put_at_most(
+        &mut self,
+        count: usize,
+        sources: &mut [UploadSource],
+        roots: Roots,
+    ) -> Result<bool, RemoteError> {
+        let (parts, result) = put_some(&self.draft, sources, count).await;
 
         // A source has skipped what was deleted, and a merge must know that.
         self.take_log_starts();
@@ -229,8 +243,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Stores the next objects. Returns the objects before the first failure, and the failure if there is one.
-async fn put_some(draft: &Draft, sources: &mut [UploadSource]) -> (Vec<Part>, Result<(), RemoteError>) {
+/// Stores up to `count` objects. Returns the objects before the first failure, and the failure if there is one.
+async fn put_some(draft: &Draft, sources: &mut [UploadSource], count: usize) -> (Vec<Part>, Result<(), RemoteError>) {
     let objects = stream::try_unfold(sources, |sources| async move {
         if sources.iter().all(UploadSource::is_done) {
             return Ok::<_, RemoteError>(None);
@@ -245,7 +259,7 @@ async fn put_some(draft: &Draft, sources: &mut [UploadSource]) -> (Vec<Part>, Re
         Ok(Some((put, sources)))
     });
 
-    let mut stored = objects.take(STEP_OBJECTS_MAX).try_buffered(PUTS_MAX).boxed();
+    let mut stored = objects.take(count).try_buffered(PUTS_MAX).boxed();
     let mut parts = Vec::new();
     loop {
         match stored.try_next().await {

@@ -63,8 +63,7 @@ pub(crate) fn with_default_backup(
     mut config: TopicConfig,
 ) -> TopicConfig {
     if node.remote.url.is_some() && !config.remote.is_enabled && !catalog.topics().opts_out(name, &config.remote) {
-        config.remote.start_backup();
-        config.remote.upload_within_ms = number(properties, UPLOAD_WITHIN_MS);
+        config.remote.start_backup(properties);
     }
     config
 }

@@ -5,9 +5,10 @@
 //!
 //! Invariant: only the defaults are stored below feature level 8, and no [`Backup`] is stated below level 14.
 
+use busbar_proto::topic_configs::UPLOAD_WITHIN_MS;
 use serde::{Deserialize, Serialize};
 
-use super::{TopicConfig, times::is_default};
+use super::{Properties, TopicConfig, times::is_default};
 use crate::retention::Limits;
 
 /// The shortest time within which records are uploaded.
@@ -17,7 +18,7 @@ pub const UPLOAD_WITHIN_MS_MIN: u64 = 100;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Backup {
-    /// The topic has remote storage, or is not uploaded although nobody chose that.
+    /// The topic has remote storage, follows its origin's opt-out, or is backed up once the cluster has a bucket.
     #[default]
     Unstated,
     /// It is uploaded.
@@ -62,10 +63,11 @@ impl RemoteConfig {
         self.is_enabled && self.backup != Backup::On
     }
 
-    /// Makes a topic that is not uploaded a backed-up one.
-    pub fn start_backup(&mut self) {
+    /// Makes a topic that is not uploaded a backed-up one. The time for uploads in its `configs` takes effect.
+    pub fn start_backup(&mut self, configs: &Properties) {
         self.is_enabled = true;
         self.backup = Backup::On;
+        self.upload_within_ms = configs.get(UPLOAD_WITHIN_MS).and_then(|ms| ms.parse().ok());
     }
 
     /// Whether the topic got records from a restore. Only a restore pauses expiry, and no change removes the time.

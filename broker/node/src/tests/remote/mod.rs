@@ -25,7 +25,7 @@ use busbar_env::{
     state::MemoryState,
 };
 use busbar_machine::{
-    catalog::{Cleanup, Command, Reconfiguration, RemoteConfig, TopicConfig},
+    catalog::{Backup, Cleanup, Command, Reconfiguration, RemoteConfig, TopicConfig},
     remote::ObjectId,
     transaction::Outcome,
 };
@@ -42,7 +42,7 @@ const URL: &str = "file:///bucket";
 /// Uploads, and keeps everything on the replica too.
 const BACKED_UP: RemoteConfig = RemoteConfig {
     is_enabled: true,
-    backup: busbar_machine::catalog::Backup::Unstated,
+    backup: Backup::Unstated,
     was_uploaded: false,
     local_retention_bytes: None,
     local_retention_ms: None,
@@ -63,7 +63,12 @@ struct World {
 }
 
 impl World {
-    async fn start(partitions: u32, topic: TopicConfig, object_bytes: u64) -> Self {
+    /// A topic that is not uploaded opts out, so that the test decides when its uploads begin.
+    async fn start(partitions: u32, mut topic: TopicConfig, object_bytes: u64) -> Self {
+        if !topic.remote.is_enabled {
+            topic.remote.backup = Backup::Off;
+        }
+
         let mut config = Config::default();
         config.node.data_dir = PathBuf::from("/data");
         config.listen.address = HostPort::new("127.0.0.1", 0);

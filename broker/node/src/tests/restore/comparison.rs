@@ -137,7 +137,7 @@ async fn an_unknown_end_makes_a_restore_incomplete() {
 async fn a_group_repeats_the_work_whose_results_missed_a_topics_first_upload() {
     let buckets = Arc::default();
     let first = source_with_orders(&buckets).await;
-    first.create("payments", 1, TopicConfig::default()).await;
+    first.create("payments", 1, super::opted_out()).await;
     first.publish("payments", 1).await;
     publish_without_upload(&first, "payments").await;
     first.commit("billing", "orders", 3).await;
@@ -166,7 +166,7 @@ async fn a_group_repeats_the_work_whose_results_missed_a_topics_first_upload() {
 async fn an_idle_group_keeps_its_offsets_once_a_first_upload_has_finished() {
     let buckets = Arc::default();
     let first = source_with_orders(&buckets).await;
-    first.create("payments", 1, TopicConfig::default()).await;
+    first.create("payments", 1, super::opted_out()).await;
     first.publish("payments", 3).await;
     first.commit("billing", "orders", 3).await;
     first.wait_for_backup().await;

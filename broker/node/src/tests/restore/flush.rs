@@ -227,10 +227,9 @@ async fn a_requested_upload_stores_records_offsets_log_starts_and_the_catalog() 
     let first = one_node(&buckets).await;
     first.create("local", 1, TopicConfig::default()).await;
     let response = upload_all(first.node.broker()).await;
-    assert_eq!(response.local_topics, ["local"]);
+    assert_eq!(response.local_topic_count, 0);
+    assert!(!first.objects(&format!("{}/0/manifests/", first.topic("local").id)).is_empty());
     assert!(!response.has_newer_records);
-    // A topic without a backup would make the restore incomplete.
-    first.submit(Command::DeleteTopic { name: "local".to_owned(), id: None }).await.unwrap();
 
     first.replicas("orders").await[0].trim(Offset::new(1)).await.unwrap();
     first.node.broker().users.create(&CONTEXT, "ann").await.unwrap();

@@ -113,7 +113,7 @@ async fn a_deleted_topic_is_restored_with_its_offsets_until_its_time_is_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_uploaded_and_restored_with_their_topic() {
     let buckets = Arc::default();
-    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    let first = Site::start_at_level_14(&buckets, FIRST).await;
     for name in ["local.dlq", "local", "orders.dlq"] {
         first.create(name, 1, TopicConfig::default()).await;
     }

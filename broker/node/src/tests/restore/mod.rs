@@ -1,6 +1,7 @@
 //! Tests of backups and restores between clusters of one node, with buckets in memory.
 
 mod comparison;
+mod default_backups;
 mod flush;
 mod mishaps;
 mod relations;
@@ -12,8 +13,8 @@ use busbar_broker::{config::Millis, partition::Replica, service::groups::kafka::
 use busbar_env::bucket::MemoryBuckets;
 use busbar_machine::{
     catalog::{
-        AclCommand, Backup, Catalog, Cleanup, Command, Effect, Footprint, Origin, Permission, PolicyAction,
-        PolicyCommand, PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, Subject, TopicConfig,
+        AclCommand, Catalog, Cleanup, Command, Effect, Footprint, Origin, Permission, PolicyAction, PolicyCommand,
+        PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, Subject, TopicConfig,
     },
     group::SavedGroups,
     transaction::Outcome,
@@ -21,7 +22,7 @@ use busbar_machine::{
 use busbar_proto::{Offset, PartitionId, ProducerId, Reason, TopicId, ops::restored_topic::Status};
 use bytes::Bytes;
 
-use self::site::{Site, objects, remote};
+use self::site::{Site, objects, opted_out, remote};
 use super::{CONTEXT, settings, transactions::Writer, until};
 
 const FIRST: &str = "file:///first";
@@ -42,8 +43,7 @@ const TOPICS: [&str; 4] = ["grown", "plain", "state", "transactions"];
 async fn source(buckets: &Arc<MemoryBuckets>) -> Site {
     let site = Site::start(buckets, Some(FIRST), 1).await;
     site.create("grown", 3, remote(Cleanup::Delete)).await;
-    let opted_out = RemoteConfig { backup: Backup::Off, ..RemoteConfig::default() };
-    site.create("local", 1, TopicConfig { remote: opted_out, ..TopicConfig::default() }).await;
+    site.create("local", 1, opted_out()).await;
     site.create("plain", 1, remote(Cleanup::Delete)).await;
     site.create("state", 2, remote(Cleanup::Compact)).await;
     site.create("transactions", 1, remote(Cleanup::Delete)).await;

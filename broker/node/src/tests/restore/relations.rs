@@ -71,7 +71,7 @@ async fn companions_and_earlier_ids_follow_a_topic_through_a_restore_and_an_unde
 #[tokio::test(flavor = "multi_thread")]
 async fn a_companion_that_was_never_uploaded_makes_a_restore_incomplete() {
     let buckets = Arc::default();
-    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    let first = Site::start_at_level_14(&buckets, FIRST).await;
     first.create("jobs", 1, remote(Cleanup::Delete)).await;
     for name in ["recorded", "approved"] {
         first.create(name, 1, TopicConfig::default()).await;

@@ -37,9 +37,24 @@ pub(super) fn remote(cleanup: Cleanup) -> TopicConfig {
     TopicConfig { cleanup, remote: RemoteConfig { is_enabled: true, ..Default::default() }, ..Default::default() }
 }
 
+pub(super) fn opted_out() -> TopicConfig {
+    let remote = RemoteConfig { backup: busbar_machine::catalog::Backup::Off, ..Default::default() };
+    TopicConfig { remote, ..Default::default() }
+}
+
 impl Site {
     pub(super) async fn start(buckets: &Arc<MemoryBuckets>, url: Option<&str>, shards: u32) -> Self {
+        Self::start_from(Config::default(), buckets, url, shards).await
+    }
+
+    /// At this level, a topic without a backup keeps that state.
+    pub(super) async fn start_at_level_14(buckets: &Arc<MemoryBuckets>, url: &str) -> Self {
         let mut config = Config::default();
+        config.cluster.feature_level_max = Some(14);
+        Self::start_from(config, buckets, Some(url), 1).await
+    }
+
+    async fn start_from(mut config: Config, buckets: &Arc<MemoryBuckets>, url: Option<&str>, shards: u32) -> Self {
         config.node.data_dir = PathBuf::from("/data");
         config.groups.shards = shards;
         config.listen.address = HostPort::new("127.0.0.1", 0);
@@ -56,7 +71,8 @@ impl Site {
     pub(super) async fn open(disk: TestDisk, config: Config, buckets: Arc<MemoryBuckets>) -> Self {
         let env = Env { buckets: buckets.clone(), ..Env::system(disk.clone()) };
         let site = Self { node: Node::start(config.clone(), env).await.unwrap(), disk, config, buckets };
-        site.wait(|catalog| catalog.feature_level() >= FeatureLevel::LATEST && catalog.nodes().iter().len() == 1).await;
+        let level = site.config.cluster.feature_level_max.map_or(FeatureLevel::LATEST, FeatureLevel::shared_with);
+        site.wait(|catalog| catalog.feature_level() >= level && catalog.nodes().iter().len() == 1).await;
         site
     }
 
