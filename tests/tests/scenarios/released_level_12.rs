@@ -88,7 +88,7 @@ pub(super) fn cluster_directory(bucket: &Path) -> anyhow::Result<PathBuf> {
 pub(super) async fn current_catalog(busbar: &Busbar, cluster_dir: &Path) -> anyhow::Result<Value> {
     // This topic tells the new backup from the fixture's backups.
     busbar.text(&["topic", "create", "marker", "--replicas", "1"]).await?;
-    // The command fails, because the fixtures have topics without a backup.
+    // The command fails while the level is too low for the backup of the fixtures' topics.
     let upload = busbar.run(&["cluster", "upload", "-o", "json"]).await?.json()?;
     ensure!(upload["pending_count"] == 0, "{upload}");
 

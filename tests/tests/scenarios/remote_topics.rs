@@ -321,14 +321,16 @@ async fn a_new_topic_is_backed_up_and_loses_no_option_by_it() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_without_a_backup_shows_in_the_status_and_fails_an_upload_and_a_restore() -> anyhow::Result<()> {
+async fn a_topic_that_is_older_than_the_bucket_is_named_at_level_14_and_backed_up_from_15() -> anyhow::Result<()> {
     let (_dir, url) = bucket()?;
-    let mut source = ProcessCluster::start(1).await?;
+    let mut source = ProcessCluster::start_with(1, &[("cluster.feature_level_max", "14")]).await?;
     let busbar = Busbar::new(source.servers());
-    busbar.text(&["topic", "create", "old", "--replicas=1"]).await?;
-    busbar.text(&["pub", "old", "a"]).await?;
+    for topic in ["old", "out"] {
+        busbar.text(&["topic", "create", topic, "--replicas=1"]).await?;
+        busbar.text(&["pub", topic, "a"]).await?;
+    }
+    busbar.text(&["topic", "set", "out", "--no-backup"]).await?;
 
-    // Only a topic that is older than the cluster's bucket has neither a backup nor an opt-out.
     source.stop(1).await?;
     let node = source.node(1)?;
     node.configure(&format!("{}\n[remote]\nurl = {url:?}\n", fs::read_to_string(node.config_file())?))?;
@@ -343,6 +345,20 @@ async fn a_topic_without_a_backup_shows_in_the_status_and_fails_an_upload_and_a_
     let restore = Busbar::new(target.servers()).run(&["restore", &url]).await?;
     ensure!(restore.code == Some(1), "{restore:?}");
     ensure!(restore.stdout.contains("topic old had no backup"), "{restore:?}");
+    target.finish().await?;
+
+    source.stop(1).await?;
+    let node = source.node(1)?;
+    let config = fs::read_to_string(node.config_file())?;
+    node.configure(&Vec::from_iter(config.lines().filter(|line| !line.contains("feature_level_max"))).join("\n"))?;
+    source.restart_all().await?;
+    eventually(LIMIT, "the bucket has the topic", || async { busbar.text(&["cluster", "upload"]).await }).await?;
+
+    let target = ProcessCluster::start(1).await?;
+    let restored = Busbar::new(target.servers());
+    restored.text(&["restore", &url]).await?;
+    assert_eq!(restored.text(&["sub", "old", "--until=end"]).await?, "a\n");
+    assert_eq!(restored.text(&["sub", "out", "--until=end"]).await?, "");
 
     target.finish().await?;
     source.finish().await
