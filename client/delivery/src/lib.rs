@@ -14,7 +14,7 @@
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`dependency`] | paces the records whose handler says that a dependency is down |
-//! | [`outage`] | which failures use up no delivery while nothing succeeds |
+//! | [`outage`] | which failures use up no delivery during an outage |
 //! | [`dead_letter`] | the format of a dead letter |
 //! | [`budget`], [`sliding_window`] | limits retries to a share of the recent first attempts |
 //! | [`faults`] | when injected faults act, and how long they may hold a record |

@@ -341,14 +341,15 @@ impl GroupBuilder {
         self.for_groups("max_deliveries")
     }
 
-    /// Sets how long an outage of the handlers makes no dead letters; zero turns the rule off. Once a record has
-    /// failed, failed retries use up no deliveries, until a record of the topic succeeds or this time has passed. So a
-    /// lone bad record takes this long to become a dead letter. Rejections, expired leases and crashes always count.
+    /// Sets how long an outage of the handlers makes no dead letters; zero turns the rule off. Failed retries use up no
+    /// deliveries while no record of the topic succeeds, or more than a quarter of the new records fail, for at most
+    /// this time. So a lone bad record takes this long to become a dead letter. Rejections, expired leases, crashes and
+    /// a record's first failure always count.
     ///
     /// Default 5 min, or off if the code or a policy sets [`Self::max_deliveries`] and there is no [`Self::breaker`].
     ///
-    /// The period is renewed after as long without a failure. A record's first failure always counts. Any success ends
-    /// the outage, so a handler that skips some records must report its dependency as unavailable.
+    /// An outage that fails fewer records looks like bad records, so the handler must report its dependency as
+    /// unavailable. A share of failures that outlasts the period is taken as normal, and gets no second period.
     ///
     /// During an outage the backoff keeps growing, and a nack's own delay is only the least delay. Each member judges
     /// for itself, logs a warning, reports `DeliveryAction::OutageDetected`, and counts the failures in

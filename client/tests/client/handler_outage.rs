@@ -151,7 +151,7 @@ async fn bad_records_that_fill_the_window_do_not_stop_the_good_ones() {
     let start = Instant::now();
 
     let stats = work(group, SECOND / 10, |offset| offset < 5).await;
-    assert!(start.elapsed() < 200 * SECOND);
+    assert!(start.elapsed() < 300 * SECOND, "{:?} is a whole grace period", start.elapsed());
     assert_eq!(stats.acked, 195);
     assert_eq!(stats.dead_lettered, 5);
 }

@@ -70,7 +70,7 @@ pub(super) struct GroupArgs {
     /// otherwise unlimited]
     #[arg(long, value_name = "N", requires = "group")]
     max_deliveries: Option<u32>,
-    /// How long failures use up no deliveries while no record succeeds; 0s is off [default: 5m, or off with
+    /// How long failures use up no deliveries while many records fail; 0s is off [default: 5m, or off with
     /// --max-deliveries]
     #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
     outage_grace: Option<Duration>,

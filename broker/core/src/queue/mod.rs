@@ -11,7 +11,7 @@
 //! | `saver` | turns the jobs into commits, and back (pure) |
 //! | `backlog` | those three together: all that outlasts a leader (pure) |
 //! | `gate` | which kind of job may be leased now: breaker, retry budget, canary and injected faults (pure) |
-//! | `outage` | which failures count while nothing succeeds |
+//! | `outage` | which failures count during an outage |
 //! | `partition` | leases and settlements (pure) |
 //! | `inspection` | what `busbar why` says about a record (pure) |
 //! | `workers` | what each worker holds on this node (pure) |

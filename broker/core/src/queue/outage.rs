@@ -1,4 +1,4 @@
-//! Which failures of a queue's partition use up a delivery while nothing succeeds. The caller supplies the time.
+//! Which failures of a queue's partition use up a delivery during an outage. The caller supplies the time.
 //!
 //! A job is given up after a number of failed deliveries, and an outage of a service that the workers need would use
 //! those up. The topic's [`Detector`], which the partitions on this node share, recognizes a short outage.
@@ -14,7 +14,7 @@ use std::{
 };
 
 use busbar_delivery::{
-    outage::{Detector, Nack, Rule},
+    outage::{Ack, Detector, Nack, Rule},
     window::Clock,
 };
 use busbar_proto::TopicId;
@@ -79,8 +79,8 @@ impl Outage {
         self.detector.lock().set_paused(is_paused, clock);
     }
 
-    pub(super) fn succeeded(&mut self, first_delivery_ms: i64, clock: &Clock) {
-        self.detector.lock().succeeded(first_delivery_ms, clock);
+    pub(super) fn succeeded(&mut self, ack: Ack, clock: &Clock) {
+        self.detector.lock().succeeded(ack, clock);
         self.guard.add(TOKENS_PER_SUCCESS);
     }
 

@@ -16,7 +16,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
-    outage::{self, Nack},
+    outage::{self, Ack, Nack},
     state::WAIT_MAX,
     window::{BackoffPolicy, Clock, LEASE_EXPIRED, POSTPONEMENT_MIN},
 };
@@ -377,7 +377,8 @@ impl QueuePartition {
             _ if job.is_duplicate => self.remove(offset),
             Action::Ack | Action::Gap => {
                 self.gate.succeeded(offset, job, clock.now);
-                self.outage.succeeded(job.first_ms, clock);
+                self.outage
+                    .succeeded(Ack { first_delivery_ms: job.first_ms, has_failed: job.failure.is_some() }, clock);
                 self.backlog.jobs.unavailable.succeeded(offset);
                 if self.gate.injects_duplicate(offset, clock) {
                     self.backlog.jobs.duplicate(offset);

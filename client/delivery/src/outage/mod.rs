@@ -1,18 +1,25 @@
 //! Keeps a short outage of the handlers from making dead letters. A group's member has one [`Detector`] for each topic,
 //! and a node has one for each topic of a queue.
 //!
-//! ```text
-//!                    a record fails                  the grace period ends
-//!  [ healthy ] ---------------------> [ outage ] ---------------------------> [ long outage ]
-//!       ^--- any success, or a grace period ---'----------------------------------'
-//!            without a failure
-//! ```
-//! During an outage a nack is *spared*: the delivery does not count towards the record's limit. Callers report only
-//! nacks that would otherwise count. Rejections, lost leases and crashes are never spared.
+//! **A failed retry uses up a delivery only if the handlers have proved to work since the record's previous failure.**
+//! Otherwise the nack is *spared*, for at most a grace period. A success is that proof unless failures outweigh it: each
+//! record that begins to fail adds to a *deficit*, which three successes make up for, or the record's own success. The
+//! deficit of a single record hides no proof.
 //!
-//! Only another record's success tells a bad record from an outage, so a lone bad record gets the grace period too.
+//! | records that fail | the deficit | their retries |
+//! |---|---|---|
+//! | all, or a lone one on a quiet topic | does not matter, because nothing succeeds | are spared |
+//! | more than a quarter | grows | are spared |
+//! | more than a quarter, for a whole grace period | is taken as normal, until it is made up | count |
+//! | fewer | is soon made up | count |
 //!
-//! Invariant: without a success, no record's failures are spared for longer than the grace period, apart from pauses.
+//! A partial outage and a large share of bad records look the same until one of them ends, so both get the grace
+//! period. The share gets it only once, because spared records fill a window and keep the good ones out.
+//!
+//! Callers report only nacks that would otherwise count. Rejections, lost leases and crashes are never spared.
+//!
+//! Invariant: apart from pauses, a record's failures are spared for at most a grace period after its first delivery, or
+//! after the first failure that no success has followed.
 
 #[cfg(test)]
 mod tests;
@@ -26,9 +33,15 @@ use crate::window::{BackoffPolicy, Clock};
 /// Long enough for a database to restart or fail over.
 pub const DEFAULT_GRACE: Duration = Duration::from_secs(300);
 /// What members and nodes log at the first spared nack of an outage.
-pub const NOTICE: &str = "retries fail and nothing succeeds, so failures use up no deliveries until a record succeeds \
-    or the outage grace period ends; by default a lone bad record takes five minutes to become a dead letter, unless \
-    you reject it or set a delivery limit";
+pub const NOTICE: &str = "retries fail and too little succeeds, so failures use up no deliveries until enough records \
+    succeed or the outage grace period ends; by default a lone bad record takes five minutes to become a dead letter, \
+    unless you reject it or set a delivery limit";
+/// The successes that make up for one failing record. An outage that fails half of the records must stay far above the
+/// resulting share of a quarter, or chance would end the outage.
+const FAILURE_WEIGHT: u32 = 3;
+/// Covers a worker that settles thousands of successes before the failures of the same batch. Without a limit, a day of
+/// bad records would take days to make up.
+const DEFICIT_MAX: u32 = 10_000 * FAILURE_WEIGHT;
 /// Keeps a worker without a backoff from retrying in a tight loop for the whole outage.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 
@@ -88,9 +101,27 @@ impl Nack {
         BackoffPolicy { base, cap: self.backoff.cap.max(base) }.delay(self.deliveries, random)
     }
 
+    fn is_first_of_several(&self) -> bool {
+        self.attempt == 1 && self.deliveries_max > 1
+    }
+
+    /// Whether the detector has not heard of the record yet. A breaker may have kept earlier failures from it.
+    fn is_new(&self) -> bool {
+        self.previous_failure_ms.is_none() || self.is_first_of_several()
+    }
+
     fn failed_before(&self, time_ms: i64) -> bool {
         self.previous_failure_ms.is_some_and(|failure_ms| failure_ms < time_ms)
     }
+}
+
+/// An acknowledged delivery.
+#[derive(Clone, Copy, Debug)]
+pub struct Ack {
+    /// In milliseconds since the Unix epoch.
+    pub first_delivery_ms: i64,
+    /// An earlier delivery of the record has failed.
+    pub has_failed: bool,
 }
 
 /// A nack that uses up no delivery.
@@ -114,20 +145,34 @@ struct Successes {
     acknowledged_ms: i64,
 }
 
-/// The failures since the last success or renewal.
+/// The failing records that successes have not made up for.
 #[derive(Debug)]
-struct Streak {
+struct Deficit {
+    /// Never zero.
+    missing_successes: u32,
     since: Instant,
-    last_failure: Instant,
-    /// The end of the grace period, once the streak has spared a nack.
-    spares_until: Option<Instant>,
+    /// The grace period at the latest failure.
+    grace: Duration,
+}
+
+impl Deficit {
+    fn outweighs_successes(&self, now: Instant) -> bool {
+        self.missing_successes >= FAILURE_WEIGHT && now < self.since + self.grace
+    }
 }
 
 /// Tells an outage from bad records.
 #[derive(Debug, Default)]
 pub struct Detector {
-    streak: Option<Streak>,
+    /// The first failure since the last success or renewal.
+    failing_since: Option<Instant>,
+    deficit: Option<Deficit>,
     successes: Option<Successes>,
+    /// The handlers are proved to have worked for a record that was first delivered at this time.
+    proved_ms: i64,
+    /// The end of the grace period, if a nack was spared since the last proof.
+    spares_until: Option<Instant>,
+    last_failure: Option<Instant>,
     last_failure_ms: i64,
     /// The time of the last failure before the grace period was last renewed.
     before_renewal_ms: i64,
@@ -138,16 +183,15 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// Whether a record that started after the last failure has succeeded. The caller may then omit further successes
-    /// until the next failure.
+    /// Whether further successes would change nothing. The caller may then omit them until the next failure.
     pub fn is_idle(&self) -> bool {
-        self.successes.is_some_and(|successes| successes.first_delivery_ms > self.last_failure_ms)
+        self.deficit.is_none() && self.proved_ms > self.last_failure_ms
     }
 
     /// Whether an outage spares nacks. A full window then reads on, or bad records that fill the window would keep out
-    /// the good record that ends the supposed outage.
+    /// the good records that end the supposed outage.
     pub fn is_sparing(&self, now: Instant) -> bool {
-        self.spares_until().is_some_and(|until| now < until)
+        self.spares_until.is_some_and(|until| now < until)
     }
 
     /// Notes whether the deliveries are paused, which uses up no grace period.
@@ -155,25 +199,31 @@ impl Detector {
         if is_paused {
             self.paused_at.get_or_insert(clock.now);
         } else if let Some(paused_at) = self.paused_at.take() {
-            if let Some(streak) = &mut self.streak {
-                streak.since += clock.now - paused_at;
+            let deficit_since = self.deficit.as_mut().map(|deficit| &mut deficit.since);
+            for since in self.failing_since.iter_mut().chain(deficit_since) {
+                *since += clock.now - paused_at;
             }
             self.resumed_ms = clock.unix_ms;
         }
     }
 
-    /// Notes the acknowledgement of a record that was first delivered at `first_delivery_ms`.
-    pub fn succeeded(&mut self, first_delivery_ms: i64, clock: &Clock) {
-        let latest_ms = self.successes.map_or(0, |successes| successes.first_delivery_ms).max(first_delivery_ms);
+    pub fn succeeded(&mut self, ack: Ack, clock: &Clock) {
+        let latest_ms = self.successes.map_or(0, |successes| successes.first_delivery_ms).max(ack.first_delivery_ms);
 
         // The time may be from an earlier owner whose clock is ahead.
         let first_delivery_ms = latest_ms.min(clock.unix_ms);
         self.successes = Some(Successes { first_delivery_ms, acknowledged_ms: clock.unix_ms });
+        self.failing_since = None;
 
-        if self.spares_until().is_some() {
+        self.reduce_deficit(if ack.has_failed { FAILURE_WEIGHT } else { 1 });
+        if self.deficit.as_ref().is_some_and(|deficit| deficit.outweighs_successes(clock.now)) {
+            return;
+        }
+
+        self.proved_ms = first_delivery_ms;
+        if self.spares_until.take().is_some() {
             self.recovered_ms = clock.unix_ms;
         }
-        self.streak = None;
     }
 
     /// Notes a nack. Returns `None` if the nack uses up a delivery.
@@ -184,6 +234,9 @@ impl Detector {
         }
 
         self.note_failure(rule, clock);
+        if nack.is_new() {
+            self.raise_deficit(rule, clock.now);
+        }
 
         // A delivery that began in an outage can fail after the success that ends it, which says nothing of the record.
         // An outage holds a record at its second attempt, so only a limit of one or two makes that failure its last.
@@ -192,19 +245,16 @@ impl Detector {
             return Some(Spared { backoff: BACKOFF_MIN, is_first: false });
         }
 
-        if self.have_others_passed(nack) {
-            // The handlers work, so the record itself is at fault.
+        // The proof must be a record that started after the previous failure. A success that merely ended later proves
+        // nothing, because slow handlers still succeed at the start of an outage.
+        if nack.failed_before(self.proved_ms) {
             return None;
         }
 
-        let has_had_its_grace = self.has_had_its_grace(nack, rule, clock);
-        let streak =
-            self.streak.get_or_insert(Streak { since: clock.now, last_failure: clock.now, spares_until: None });
-        let grace_end = streak.since + rule.grace;
+        let grace_end = *self.failing_since.get_or_insert(clock.now) + rule.grace;
 
         // A first failure counts, so that handlers can tell a retry by its attempt, and the delay is committed.
-        let is_first_of_several = nack.attempt == 1 && nack.deliveries_max > 1;
-        if is_first_of_several || clock.now >= grace_end || has_had_its_grace {
+        if nack.is_first_of_several() || clock.now >= grace_end || self.has_had_its_grace(nack, rule, clock) {
             return None;
         }
 
@@ -214,45 +264,50 @@ impl Detector {
         } else {
             nack.uncounted_backoff(clock.random)
         };
-        let is_first = streak.spares_until.replace(grace_end).is_none();
+        let is_first = self.spares_until.replace(grace_end).is_none();
 
         Some(Spared { backoff, is_first })
     }
 
-    fn spares_until(&self) -> Option<Instant> {
-        self.streak.as_ref()?.spares_until
+    fn raise_deficit(&mut self, rule: Rule, now: Instant) {
+        let deficit = self.deficit.get_or_insert(Deficit { missing_successes: 0, since: now, grace: rule.grace });
+        deficit.missing_successes = (deficit.missing_successes + FAILURE_WEIGHT).min(DEFICIT_MAX);
+        deficit.grace = rule.grace;
     }
 
-    /// Renews the grace period after as long without a failure. On a quiet topic no success may come between two
+    fn reduce_deficit(&mut self, successes: u32) {
+        self.deficit.take_if(|deficit| deficit.missing_successes <= successes);
+        if let Some(deficit) = &mut self.deficit {
+            deficit.missing_successes -= successes;
+        }
+    }
+
+    /// Renews the grace period after as long without a failure. On a quiet topic too few successes may come between two
     /// outages, or between a bad record and an outage.
     fn note_failure(&mut self, rule: Rule, clock: &Clock) {
-        if self.streak.take_if(|streak| clock.now >= streak.last_failure + rule.grace).is_some() {
-            self.before_renewal_ms = self.last_failure_ms;
+        if self.last_failure.is_some_and(|last_failure| clock.now >= last_failure + rule.grace) {
+            self.deficit = None;
+            self.spares_until = None;
+            if self.failing_since.take().is_some() {
+                self.before_renewal_ms = self.last_failure_ms;
+            }
         }
 
-        if let Some(streak) = &mut self.streak {
-            streak.last_failure = clock.now;
-        }
+        self.last_failure = Some(clock.now);
         self.last_failure_ms = clock.unix_ms;
     }
 
-    /// Whether a record that started after this record's previous failure has succeeded. A success that merely ended
-    /// later proves nothing, because slow handlers still succeed at the start of an outage.
-    fn have_others_passed(&self, nack: &Nack) -> bool {
-        self.successes.is_some_and(|successes| nack.failed_before(successes.first_delivery_ms))
-    }
-
     /// Whether the record has been failing for a whole grace period, across restarts, successes or renewals. Each
-    /// resets the streak, and could otherwise keep a bad record alive for ever.
+    /// starts a new period, and could otherwise keep a bad record alive for ever.
     fn has_had_its_grace(&self, nack: &Nack, rule: Rule, clock: &Clock) -> bool {
         let is_old = nack.attempt > 1 && self.age(nack, clock) >= rule.grace;
 
-        let was_streak_reset = match self.successes {
+        let has_new_period = match self.successes {
             // A detector that has seen no success may be new, after a restart.
             None => true,
             Some(successes) => nack.failed_before(successes.acknowledged_ms),
         };
-        is_old && (was_streak_reset || nack.first_delivery_ms <= self.before_renewal_ms)
+        is_old && (has_new_period || nack.first_delivery_ms <= self.before_renewal_ms)
     }
 
     /// For how long the record has been failing since the last pause.

@@ -58,7 +58,36 @@ impl Fixture {
     }
 
     fn succeed(&mut self) {
-        self.detector.succeeded(self.clock.unix_ms, &self.clock);
+        self.succeed_from(self.clock.unix_ms);
+    }
+
+    fn succeed_from(&mut self, first_delivery_ms: i64) {
+        self.detector.succeeded(Ack { first_delivery_ms, has_failed: false }, &self.clock);
+    }
+
+    fn succeed_times(&mut self, times: u64) {
+        (0..times).for_each(|_| self.succeed());
+    }
+
+    fn recover(&mut self, offset: u64) {
+        let first_delivery_ms = self.records.remove(&offset).unwrap().first_delivery_ms;
+        self.detector.succeeded(Ack { first_delivery_ms, has_failed: true }, &self.clock);
+    }
+
+    /// In each second, `bad` new records begin to fail, the earlier ones fail again, and `good` records succeed.
+    fn flow(&mut self, seconds: u32, bad: u64, good: u64) {
+        for _ in 0..seconds {
+            let end = self.records.last_key_value().map_or(0, |(offset, _)| offset + 1);
+            let alive = self.records.iter().filter(|(_, next)| next.attempt <= DELIVERIES_MAX);
+            let failing: Vec<u64> = alive.map(|(offset, _)| *offset).chain(end..end + bad).collect();
+            for offset in failing {
+                self.fail(offset);
+            }
+
+            self.advance(SECOND / 2);
+            self.succeed_times(good);
+            self.advance(SECOND / 2);
+        }
     }
 
     fn dead_letters(&self) -> usize {
@@ -157,7 +186,7 @@ fn slow_successes_from_before_an_outage_blame_no_record() {
     let started_ms = fixture.clock.unix_ms;
     for offset in 0..10 {
         fixture.fail_rounds(offset..offset + 1, 1);
-        fixture.detector.succeeded(started_ms, &fixture.clock);
+        fixture.succeed_from(started_ms);
     }
 
     fixture.fail_rounds(0..10, 100);
@@ -170,32 +199,100 @@ fn a_slow_success_does_not_blame_the_first_records_of_an_outage() {
     let started_ms = fixture.clock.unix_ms;
     fixture.advance(SECOND);
     fixture.fail_rounds(0..2, 2);
-    fixture.detector.succeeded(started_ms, &fixture.clock);
+    fixture.succeed_from(started_ms);
 
     fixture.fail_rounds(0..3, 100);
     assert_eq!(fixture.dead_letters(), 0);
 }
 
 #[test]
-fn bad_records_get_no_extra_delivery_while_others_succeed() {
+fn bad_records_get_no_extra_delivery_while_enough_others_succeed() {
     let mut fixture = Fixture::new(Choices::default());
     for _ in 0..DELIVERIES_MAX {
         fixture.fail_rounds(0..100, 1);
-        fixture.succeed();
+        fixture.succeed_times(300);
     }
 
     assert_eq!(fixture.dead_letters(), 100);
 }
 
 #[test]
-fn a_steady_flow_of_bad_records_among_good_ones_is_no_outage() {
-    let mut fixture = Fixture::new(Choices::default());
-    for newest in 0..20_u64 {
-        fixture.fail_rounds(newest.saturating_sub(4)..newest + 1, 1);
-        fixture.succeed();
+fn failures_are_an_outage_only_above_a_quarter_of_the_records() {
+    for (bad, good, dead_letters) in [(1, 99, 16), (10, 30, 160), (10, 27, 0), (10, 10, 0), (9, 1, 0), (10, 0, 0)] {
+        let mut fixture = Fixture::new(Choices::default());
+        fixture.flow(20, bad, good);
+        assert_eq!(fixture.dead_letters(), dead_letters, "{bad} bad and {good} good records a second");
     }
+}
 
-    assert_eq!(fixture.dead_letters(), 16);
+#[test]
+fn a_large_share_of_bad_records_gets_the_grace_period_only_once() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.flow(300, 1, 1);
+    assert_eq!(fixture.dead_letters(), 0);
+
+    fixture.flow(DELIVERIES_MAX, 1, 1);
+    for _ in 0..100 {
+        fixture.flow(10, 1, 1);
+        assert_eq!(fixture.records.len() - fixture.dead_letters(), 4, "each gets five deliveries");
+    }
+}
+
+#[test]
+fn a_total_outage_is_spared_beside_a_share_that_has_had_its_grace_period() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.flow(400, 1, 1);
+    fixture.flow(1, 1, 0);
+    let before = fixture.dead_letters();
+
+    fixture.flow(200, 1, 0);
+    assert_eq!(fixture.dead_letters(), before);
+}
+
+#[test]
+fn a_partial_outage_is_spared_again_after_enough_successes_or_a_period_without_failures() {
+    for (seconds, bad, good) in [(10, 1, 100), (310, 0, 0)] {
+        let mut fixture = Fixture::new(Choices::default());
+        fixture.flow(400, 1, 1);
+        fixture.records.clear();
+        fixture.flow(seconds, bad, good);
+        fixture.records.clear();
+
+        fixture.flow(200, 1, 1);
+        assert_eq!(fixture.dead_letters(), 0, "after {seconds} s");
+    }
+}
+
+#[test]
+fn records_that_recover_shield_no_bad_record() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.fail_rounds(0..100, 10);
+    (1..100).for_each(|offset| fixture.recover(offset));
+
+    fixture.flow(DELIVERIES_MAX, 0, 1);
+    assert_eq!(fixture.dead_letters(), 1);
+}
+
+#[test]
+fn a_pause_uses_up_no_grace_period_of_a_partial_outage() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.flow(100, 1, 1);
+    fixture.detector.set_paused(true, &fixture.clock);
+    fixture.advance(250 * SECOND);
+    fixture.detector.set_paused(false, &fixture.clock);
+
+    fixture.flow(190, 1, 1);
+    assert_eq!(fixture.dead_letters(), 0);
+}
+
+#[test]
+fn a_partial_outage_is_reported_once_and_keeps_a_full_window_reading() {
+    let mut fixture = Fixture::new(Choices::default());
+    fixture.flow(5, 5, 5);
+
+    assert!(fixture.detector.is_sparing(fixture.clock.now));
+    assert!(!fixture.detector.is_idle());
+    assert_eq!(fixture.fail(0).map(|spared| spared.is_first), Some(false));
 }
 
 #[test]

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     dependency::PROBE_INTERVAL,
-    outage::{Nack, Spared, spared_delay},
+    outage::{Ack, Nack, Spared, spared_delay},
 };
 
 /// How a record became done.
@@ -156,9 +156,10 @@ impl<R> Window<R> {
         })
     }
 
-    /// The time of a record's first delivery, in milliseconds since the Unix epoch.
-    pub fn first_delivery_ms(&self, offset: Offset) -> Option<i64> {
-        self.entries.get(&offset).map(|entry| entry.first_ms)
+    /// Describes the success of a record for the outage detector.
+    pub fn describe_ack(&self, offset: Offset) -> Option<Ack> {
+        let entry = self.entries.get(&offset)?;
+        Some(Ack { first_delivery_ms: entry.first_ms, has_failed: entry.failure.is_some() })
     }
 
     /// Like [`Self::nack_uncounted`], but the redelivery waits for no commit, unless this delivery was committed.

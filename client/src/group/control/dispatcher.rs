@@ -224,7 +224,7 @@ impl<C> Dispatcher<C> {
         !has_policy && (self.settings.breaker.is_none() || self.control.admission(clock.now) == Admission::All)
     }
 
-    /// Whether a full window reads on, to find a record whose success disproves an outage.
+    /// Whether a full window reads on, to find records whose successes disprove an outage.
     pub(in crate::group) fn reads_beyond<R>(&self, window: &Window<R>, clock: &Clock) -> bool {
         self.control.outage.is_sparing(clock.now) && window.may_read_in_outage()
     }
@@ -426,11 +426,11 @@ impl<C> Dispatcher<C> {
 
     fn ack<R>(&self, window: &mut Window<R>, id: DeliveryId, clock: &Clock) -> Result<(), Stale> {
         let outage = &self.control.outage;
-        let first_delivery_ms = if outage.is_idle() { None } else { window.first_delivery_ms(id.offset) };
+        let ack = if outage.is_idle() { None } else { window.describe_ack(id.offset) };
         window.ack(id.offset, id.delivery)?;
 
-        if let Some(first_delivery_ms) = first_delivery_ms {
-            outage.succeeded(first_delivery_ms, clock);
+        if let Some(ack) = ack {
+            outage.succeeded(ack, clock);
         }
         if self.settings.breaker.is_some() {
             self.control.succeeded((self.partition, id.offset));

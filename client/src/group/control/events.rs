@@ -39,7 +39,7 @@ pub enum DeliveryAction {
     FaultAbort,
     /// An injected fault delivered the record a second time. Settling that delivery changes nothing.
     FaultDuplicate,
-    /// A retry failed and nothing has succeeded meanwhile, so failures use up no deliveries for a while; see
+    /// A retry failed and too little has succeeded meanwhile, so failures use up no deliveries for a while; see
     /// [`GroupBuilder::outage_grace`](crate::GroupBuilder::outage_grace).
     OutageDetected,
     /// A handler has reported a dependency as [unavailable](crate::HandlerError::unavailable), with this reason. Each

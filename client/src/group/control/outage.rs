@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use busbar_delivery::{
-    outage::{Detector, Nack, Rule, Spared},
+    outage::{Ack, Detector, Nack, Rule, Spared},
     window::Clock,
 };
 use parking_lot::Mutex;
@@ -32,9 +32,9 @@ impl SharedDetector {
         self.detector.lock().set_paused(is_paused, clock);
     }
 
-    pub(super) fn succeeded(&self, first_delivery_ms: i64, clock: &Clock) {
+    pub(super) fn succeeded(&self, ack: Ack, clock: &Clock) {
         let mut detector = self.detector.lock();
-        detector.succeeded(first_delivery_ms, clock);
+        detector.succeeded(ack, clock);
         self.is_idle.store(detector.is_idle(), Ordering::Relaxed);
     }
 

@@ -12,7 +12,7 @@ use std::{
 use busbar_delivery::{
     dead_letter::{Metadata, restore_original_position, stored_name},
     dependency::Unavailable,
-    outage::{Detector, Nack, spared_delay},
+    outage::{Ack, Detector, Nack, spared_delay},
     state::{State, WAIT_MAX},
     times::Times,
     window::{Clock, LEASE_EXPIRED},
@@ -276,7 +276,7 @@ impl Leases {
         match (settlement.kind(), job.phase) {
             // An ack or a reject still applies after the lease has ended, until the job is leased again.
             (SettlementKind::Ack, _) => {
-                detector.succeeded(job.first_ms, clock);
+                detector.succeeded(Ack { first_delivery_ms: job.first_ms, has_failed: job.last_ms > 0 }, clock);
                 self.unavailable.succeeded(job.record.offset);
                 self.jobs.remove(&settlement.offset);
             }
