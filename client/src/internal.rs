@@ -61,6 +61,11 @@ pub async fn list_group_types(client: &Client) -> Result<ops::DescribeKafkaGroup
     crate::admin::kafka_groups::describe(&client.cluster, None).await
 }
 
+/// Describes the node of another cluster that has taken a broker's address, while no broker responds.
+pub fn other_cluster(client: &Client) -> Option<String> {
+    client.cluster.pool.reachability.other_cluster().filter(|_| !client.connection().is_connected())
+}
+
 /// Reports when reads leave the client's rack, and when they return.
 pub fn rack_events(client: &Client) -> RackEvents {
     RackEvents::new(&client.cluster)

@@ -4,9 +4,15 @@
 //! Invariants: at most `--jobs` commands run at a time; a started request gets its reply even if a signal arrives; in a
 //! group, a request is acknowledged once its reply is stored.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    pin::pin,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
 
-use busbar_client::{Client, ErrorCode, Reason, Record, Request, Responder, ResponderError, StartAt, internal};
+use busbar_client::{
+    Client, ErrorCode, GroupConsumer, Reason, Record, Request, Responder, ResponderError, StartAt, internal,
+};
 use busbar_proto::{GroupName, NamePattern, TopicName};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -17,7 +23,8 @@ use crate::{
     output,
     server::ServerArgs,
     signals::ShutdownSignals,
-    subscribe, units,
+    subscribe::{self, ending},
+    units,
 };
 
 /// Delay before a failed read is retried.
@@ -65,14 +72,14 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     output::report_data_loss();
     subscribe::check_start(args.from);
     let mut signals = ShutdownSignals::listen()?;
-    let mut responder = tokio::select! {
+    let (client, mut responder) = tokio::select! {
         biased;
         () = signals.next() => return Ok(ExitCode::SUCCESS),
         built = build(&args) => built?,
     };
 
     output::diagnose(format_args!("ready: replying to requests on {}", args.topic));
-    let served = serve(&mut responder, &args, &mut signals).await;
+    let served = serve(&client, &mut responder, &args, &mut signals).await;
     if let Err(error) = responder.close().await {
         output::diagnose(format_args!("error: a reply was not delivered: {error}"));
     }
@@ -80,7 +87,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn build(args: &Args) -> anyhow::Result<Responder> {
+async fn build(args: &Args) -> anyhow::Result<(Client, Responder)> {
     if args.timeout.is_zero() {
         output::diagnose("warning: a --timeout of 0 kills every command at once; for slow commands, write a long time");
     }
@@ -98,12 +105,29 @@ async fn build(args: &Args) -> anyhow::Result<Responder> {
         // A request's lease is renewed for this long, so that no other member gets the request meanwhile.
         builder = builder.group_with(group.as_str(), |options| options.rebalance_timeout(args.timeout + REPLY_MARGIN));
     }
-    availability::diagnosed(&client, &[args.topic.as_str()], builder.build().await).await
+    let responder = availability::diagnosed(&client, &[args.topic.as_str()], builder.build().await).await?;
+    Ok((client, responder))
 }
 
 /// Takes requests while fewer than `--jobs` commands run, until `--count` or a signal. Then it lets the running
-/// commands finish. Only a fatal read error returns at once.
-async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSignals) -> Result<(), ResponderError> {
+/// commands finish, also if `--count` can't be reached. Only a fatal read error returns at once.
+async fn serve(
+    client: &Client,
+    responder: &mut Responder,
+    args: &Args,
+    signals: &mut ShutdownSignals,
+) -> anyhow::Result<()> {
+    let member = responder.group().map(GroupConsumer::handle);
+    let started = Instant::now();
+    let mut stuck = pin!(async {
+        match &member {
+            // A responder has one topic and no dead letters, so a hindrance leaves it no other work to wait for.
+            Some(member) => ending::member_is_stuck(member, || Some(started)).await,
+            None => ending::reader_is_stuck(client).await,
+        }
+    });
+
+    let mut served = Ok(());
     let exec = Exec::with_result(args.exec.clone(), args.timeout);
     let mut running = FuturesUnordered::new();
     let mut left = args.count.unwrap_or(u64::MAX);
@@ -111,6 +135,10 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSig
         let next = tokio::select! {
             biased;
             () = signals.next() => break,
+            error = &mut stuck, if args.count.is_some() => {
+                served = Err(error);
+                break;
+            }
             Some(()) = running.next() => continue,
             next = responder.next(), if running.len() < usize::from(args.jobs) => next,
         };
@@ -122,7 +150,7 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSig
                 running.push(async move { handle(&exec, &request).await });
             }
             Ok(None) => break,
-            Err(error) if is_fatal(&error) => return Err(error),
+            Err(error) if is_fatal(&error) => return Err(error.into()),
             Err(error) => {
                 output::diagnose(format_args!("error: {error}; trying again"));
                 tokio::select! { () = signals.next() => break, () = tokio::time::sleep(READ_RETRY_DELAY) => {} }
@@ -131,7 +159,7 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSig
     }
 
     while running.next().await.is_some() {}
-    Ok(())
+    served
 }
 
 async fn handle(exec: &Exec, request: &Request) {

@@ -1,6 +1,6 @@
 //! `busbar shadow`: copies a share of one topic's records to another, whichever client has published them.
 
-use std::{process::ExitCode, time::Duration};
+use std::{cell::Cell, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use busbar_client::{Client, ShadowStats};
@@ -14,6 +14,7 @@ use crate::{
     output::{self, OutputArgs, count},
     server::ServerArgs,
     signals::ShutdownSignals,
+    subscribe::ending,
 };
 
 /// How long the copies in flight may take after a signal.
@@ -75,8 +76,14 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         give_up.next().await;
         let _timed_out = tokio::time::timeout(STOP_TIMEOUT, give_up.next()).await;
     };
+    let is_interrupted = Cell::new(false);
+    let interrupted = async {
+        stop.next().await;
+        is_interrupted.set(true);
+    };
     let ShadowStats { read, copied, removed, .. } = tokio::select! {
-        stats = follower.run(stop.next()) => stats.with_context(failed)?,
+        stats = follower.run(interrupted) => stats.with_context(failed)?,
+        error = ending::reader_is_stuck(&client), if args.until.is_some() => return Err(error.context(failed())),
         () = abandoned => anyhow::bail!("stopped before the cluster confirmed the last copies; the next run continues"),
     };
 
@@ -86,6 +93,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let summary = Summary { from: source, to: target, read, copied, removed };
     args.output.print(&summary, |_| format!("copied {copied} of {}", count(read, "record")))?;
     anyhow::ensure!(removed == 0, "a trim or retention removed {} before they were read", count(removed, "record"));
+    let is_unfinished = args.until.is_some() && is_interrupted.get();
+    anyhow::ensure!(!is_unfinished, "interrupted by a signal before --until was reached; the next run continues");
     Ok(ExitCode::SUCCESS)
 }
 

@@ -8,6 +8,10 @@ use super::{
     GroupBreaker, GroupBuilder, GroupHandle, LeaseEnd, Received, SettleError, Settlement, handle::MemberHandle,
     received::Source, rules::Rules,
 };
+pub use super::{
+    failed_records::FailedRecords,
+    hindrance::{Hindrance, hindrance},
+};
 use crate::resilience::{breaker::BreakerState, budget::RetryBudget};
 
 /// For `busbar push`, whose handler is another process, and which tells an outage from a poison record itself.
@@ -51,6 +55,11 @@ pub fn has_canary_version(handle: &GroupHandle) -> bool {
 
 pub fn has_pending_records(handle: &GroupHandle) -> bool {
     handle.has_pending_records()
+}
+
+/// Whether a group's member knows of records that wait for nothing but a fetch, a commit or their turn.
+pub fn has_work(handle: &GroupHandle) -> bool {
+    handle.joined().is_ok_and(|joined| joined.member.partitions().iter().any(|owned| owned.has_work()))
 }
 
 /// The topic's id, which differs from that of a deleted topic with the same name. For a replay, the replay topic's.

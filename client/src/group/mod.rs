@@ -27,8 +27,10 @@ mod consumer;
 pub(crate) mod control;
 mod dead_letter;
 mod error;
+mod failed_records;
 mod handle;
 mod health;
+mod hindrance;
 mod hook;
 #[doc(hidden)]
 pub(crate) mod internal;

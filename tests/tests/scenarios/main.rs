@@ -116,6 +116,7 @@ mod restore_command;
 mod restored_progress;
 mod retention;
 mod roles;
+mod runs_with_an_end;
 mod secure_commands;
 mod securing;
 mod seeds;

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::bail;
 use busbar_client::{
-    Admin, ClientError, GroupProgress, Staleness,
+    Admin, Client, ClientError, GroupProgress, Staleness,
     internal::{LOOKUPS_AT_ONCE, in_order},
 };
 use busbar_proto::{
@@ -28,6 +28,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Even a wait without time gets this long for its first answer.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a wait that has failed looks for a pause, which only adds to its message.
+const PAUSE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most partitions that a message names.
 const NAMED_MAX: usize = 5;
 
@@ -62,8 +64,9 @@ struct Wait {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let NameArgs { group, common } = args.target;
+    let client = common.server.connect().await?;
     let mut wait = Wait {
-        admin: common.server.connect().await?.admin(),
+        admin: client.admin(),
         group: group.to_string(),
         only_topics: args.topic.iter().map(ToString::to_string).collect(),
         goals: BTreeMap::new(),
@@ -92,7 +95,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
 
         limit = args.timeout.saturating_sub(began.elapsed() + POLL_INTERVAL);
         if limit.is_zero() {
-            bail!("group {group} has not caught up within {}: {missing}", duration_text(args.timeout));
+            let pause = if is_paused(&client, &wait.group).await { "; it is paused" } else { "" };
+            bail!("group {group} has not caught up within {}: {missing}{pause}", duration_text(args.timeout));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -147,7 +151,10 @@ impl Wait {
         let more =
             if behind.len() > NAMED_MAX { format!(" and {} more", behind.len() - NAMED_MAX) } else { String::new() };
         behind.truncate(NAMED_MAX);
-        let cause = cause(total, delayed, !described.members.is_empty());
+        let mut cause = cause(total, delayed, !described.members.is_empty());
+        if described.filter.is_some_and(|filter| !filter.waiting_members.is_empty()) {
+            cause += "; members with the previous filter get no records";
+        }
         Ok(Some(format!("{} in {}{more}{cause}", count(total, "unfinished record"), list(&behind))))
     }
 
@@ -171,6 +178,12 @@ impl Wait {
         }
         Ok(())
     }
+}
+
+/// `false` if the cluster does not say so in time.
+async fn is_paused(client: &Client, group: &str) -> bool {
+    let running = tokio::time::timeout(PAUSE_LOOKUP_TIMEOUT, client.policies()).await;
+    matches!(running, Ok(Ok(running)) if running.current().pause_of(group).is_some())
 }
 
 /// Why `total` records are unfinished, as the end of a message. A member would not help with delayed ones.

@@ -26,6 +26,7 @@ use super::{
     Args,
     current::{CurrentValues, Order},
     decoder::Decoder,
+    ending,
     idle::IdleCheck,
     idle_limit::IdleLimit,
     indexed, last, matched, mistakes,
@@ -47,31 +48,40 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         tokio::select! {
             biased;
             () = signals.next() => args.interrupted(),
-            printed = print_records(&selector) => printed,
+            printed = connect_and_print(&selector) => printed,
         }
     };
     batching::run(printing.boxed_local()).await?;
     selector.finish()
 }
 
-async fn print_records(selector: &Selector<'_>) -> anyhow::Result<()> {
+async fn connect_and_print(selector: &Selector<'_>) -> anyhow::Result<()> {
     let args = selector.args;
     mistakes::check_without_group(args);
     let client = args.connect().await?;
 
+    tokio::select! {
+        biased;
+        printed = print_records(&client, selector) => printed,
+        error = ending::reader_is_stuck(&client), if args.has_end() => Err(error),
+    }
+}
+
+async fn print_records(client: &Client, selector: &Selector<'_>) -> anyhow::Result<()> {
+    let args = selector.args;
     let idle_limit = &IdleLimit::new(args.idle);
     let current = args.current.then(CurrentValues::default);
     let mut printer = Printer { args, selector, idle_limit, current, printed: 0, key_partitions: BTreeSet::new() };
     if let Some(count) = args.last.filter(|_| !args.current) {
-        let ends = print_last(&client, &mut printer, count as usize).await?;
+        let ends = print_last(client, &mut printer, count as usize).await?;
         if args.follow {
-            print_stream(&client, &mut printer, ends).await?;
+            print_stream(client, &mut printer, ends).await?;
         }
     } else if args.has_patterns() {
-        matched::print(&client, &mut printer).await?;
+        matched::print(client, &mut printer).await?;
     } else {
-        let starts = indexed::print_stored(&client, &mut printer).await?;
-        print_stream(&client, &mut printer, starts).await?;
+        let starts = indexed::print_stored(client, &mut printer).await?;
+        print_stream(client, &mut printer, starts).await?;
     }
 
     if let Some(current) = printer.current.take() {
@@ -86,7 +96,7 @@ async fn print_records(selector: &Selector<'_>) -> anyhow::Result<()> {
     }
 
     if printer.printed == 0 {
-        mistakes::check_filter(&client, args).await;
+        mistakes::check_filter(client, args).await;
         if let Some(key) = &args.key {
             diagnose(format_args!("notice: found no record with the key {key:?}"));
         }

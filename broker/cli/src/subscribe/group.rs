@@ -2,17 +2,12 @@
 //! left any pipe, or once its command has succeeded. On a signal the member finishes its records, commits and leaves the
 //! group. A second signal kills the command, or gives back what the pipe holds.
 
-use std::{
-    future::pending,
-    pin::pin,
-    process::ExitCode,
-    sync::OnceLock,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, future::pending, pin::pin, process::ExitCode, sync::OnceLock, time::Duration};
 
 use anyhow::Context;
 use busbar_client::{
-    Client, DeadLetterPolicy, GroupBuilder, GroupHandle, ReadFrom, Reason, RemovedRecords, Staleness, internal,
+    Client, DeadLetterPolicy, GroupBuilder, GroupHandle, ReadFrom, Reason, RemovedRecords, Staleness,
+    internal::{self, FailedRecords},
 };
 use busbar_proto::TopicName;
 use busbar_views::groups::Removed;
@@ -21,14 +16,8 @@ use futures::{FutureExt as _, future::join_all};
 use serde::Serialize;
 
 use super::{
-    Args, conflicts,
-    decoder::Decoder,
-    handler::Handler,
-    idle::{IdleCheck, has_trouble},
-    matched, mistakes,
-    notices::Notices,
-    pipe::Pipe,
-    until::Limit,
+    Args, conflicts, decoder::Decoder, ending, handler::Handler, idle::IdleCheck, matched, mistakes, notices::Notices,
+    pipe::Pipe, until::Limit,
 };
 use crate::{
     availability,
@@ -41,8 +30,6 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(30);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often `--idle` is checked.
-const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The value of `max_deliveries` that sets no limit.
 const UNLIMITED_DELIVERIES: u32 = 0;
@@ -231,9 +218,12 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         biased;
         () = signals.next() => return args.interrupted().map(|()| ExitCode::SUCCESS),
         joined = joining => joined.map_err(conflicts::blame_flags)?,
+        error = ending::reader_is_stuck(&client), if args.has_end() => return Err(error),
     };
 
-    let handler = Handler::new(&args, decoder, pipe, consumer.handle());
+    let failed = FailedRecords::default();
+    let handler = Handler::new(&args, decoder, pipe, consumer.handle(), &failed);
+    let has_idled = Cell::new(false);
     let member = consumer.handle();
     let topics = args.topics();
     let check = |topic| IdleCheck::new(&client, topic, topics.len(), Some(consumer.handle()));
@@ -241,12 +231,12 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     // The handler stops by itself at `--count`. This future stops it once the group has reached all limits.
     // Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
-        let mut idling = pin!(wait_until_idle(&client, &member, &handler, args.idle));
+        let mut idling = pin!(wait_until_idle_or_stuck(&client, &member, &handler, &args));
         let stopped = loop {
             let reaching = Limit::reached_by_group(&client, &limits, group.as_str());
             tokio::select! {
                 biased;
-                () = &mut idling => break Ok(()),
+                idled = &mut idling => break idled.inspect(|()| has_idled.set(true)),
                 // Each record restarts the two branches below, so they make requests only while no records arrive.
                 () = handler.next_record() => {}
                 reached = reaching, if args.until.is_some() => break reached,
@@ -264,6 +254,9 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     };
     let done = handler.into_result()?;
     worked?;
+    if has_idled.get() {
+        require_no_retry(&failed, &member).await?;
+    }
 
     if done == 0 && args.until.is_some() {
         mistakes::check_filter(&client, &args).await;
@@ -271,17 +264,29 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until the member has had no record for the time of `--idle`. The time in which it can't read does not count.
-async fn wait_until_idle(client: &Client, member: &GroupHandle, handler: &Handler<'_>, idle: Option<Duration>) {
-    let Some(idle) = idle else { return pending().await };
-    let mut readable_since = Instant::now();
-    loop {
-        tokio::time::sleep(IDLE_INTERVAL).await;
-        if has_trouble(client, Some(member)) {
-            readable_since = Instant::now();
-        } else if handler.idle_since().is_some_and(|since| since.max(readable_since).elapsed() >= idle) {
-            return;
-        }
+/// Waits until the time of `--idle` is up, or a run with an end can't reach it.
+async fn wait_until_idle_or_stuck(
+    client: &Client,
+    member: &GroupHandle,
+    handler: &Handler<'_>,
+    args: &Args,
+) -> anyhow::Result<()> {
+    let idle_since = || handler.idle_since();
+    let idling = ending::member_is_idle(client, member, args.idle.unwrap_or_default(), idle_since);
+    tokio::select! {
+        biased;
+        error = ending::member_is_stuck(member, idle_since), if args.has_end() => Err(error),
+        idled = idling, if args.idle.is_some() => idled,
+        else => pending().await,
+    }
+}
+
+/// Fails if a run has become idle only because a failed record waits for its retry.
+async fn require_no_retry(failed: &FailedRecords, member: &GroupHandle) -> anyhow::Result<()> {
+    let unfinished = Staleness::allow(failed.find_unfinished(member)).await;
+    match unfinished.context("can't tell whether the records that have failed are finished")? {
+        Some(failure) => anyhow::bail!("--idle has ended the run before a failed record was finished: {failure}"),
+        None => Ok(()),
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use busbar_client::{
     ConsumeError, GroupHandle, LeaseEnd, Received,
-    internal::{self, Runner, Settlement},
+    internal::{self, FailedRecords, Runner, Settlement},
 };
 use futures::{
     FutureExt as _,
@@ -43,6 +43,8 @@ pub(super) struct Handler<'a> {
     /// Stdout, if records are printed, and not on a terminal.
     pipe: Option<Pipe>,
     worker: GroupHandle,
+    /// Kept only for `--idle` with `--exec`.
+    failed: &'a FailedRecords,
     /// The records that count for `--count`.
     done: AtomicU64,
     started: Notify,
@@ -58,7 +60,13 @@ pub(super) struct Handler<'a> {
 }
 
 impl<'a> Handler<'a> {
-    pub(super) fn new(args: &'a Args, decoder: Decoder, pipe: Option<Pipe>, worker: GroupHandle) -> Self {
+    pub(super) fn new(
+        args: &'a Args,
+        decoder: Decoder,
+        pipe: Option<Pipe>,
+        worker: GroupHandle,
+        failed: &'a FailedRecords,
+    ) -> Self {
         if args.count == Some(0) {
             worker.stop();
         }
@@ -69,6 +77,7 @@ impl<'a> Handler<'a> {
             exec,
             pipe,
             worker,
+            failed,
             done: AtomicU64::new(0),
             started: Notify::new(),
             unsettled: AtomicUsize::new(0),
@@ -173,6 +182,11 @@ impl<'a> Handler<'a> {
                 return Err(error);
             }
         };
+
+        if self.args.idle.is_some() && self.exec.is_some() {
+            let failure = outcome.retry_reason().map(|reason| format!("{}: {reason}", place_of(&record)));
+            self.failed.note(&record, failure);
+        }
 
         let has_succeeded = matches!(outcome, Outcome::Succeeded);
         let settled = match outcome {
@@ -305,6 +319,16 @@ enum Outcome {
     Rejected(String),
     /// The lease was lost through no fault of the record, which another member may have by now.
     Lost,
+}
+
+impl Outcome {
+    /// Why the record is to be tried again.
+    fn retry_reason(&self) -> Option<&str> {
+        match self {
+            Self::Failed(reason) | Self::Unavailable(reason) => Some(reason),
+            Self::Succeeded | Self::Rejected(_) | Self::Lost => None,
+        }
+    }
 }
 
 /// Renews the lease until a printed record has left the pipe, if it is in one. A record can't be taken out again, so

@@ -5,6 +5,7 @@ pub(crate) mod conflicts;
 mod consumer;
 mod current;
 mod decoder;
+pub(crate) mod ending;
 mod group;
 mod handler;
 mod idle;
@@ -83,7 +84,8 @@ pub(crate) struct Args {
     /// Exit with 0 once no record has come for this long, such as 5s
     ///
     /// The time does not run during an outage. Without a group, all stored records are read first. With a group,
-    /// records may remain that are delayed or that other members have.
+    /// records may remain that are delayed or that other members have, but a pause or a failed record that waits for
+    /// its retry gives exit code 1.
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     idle: Option<Duration>,
     /// Exit with 0 at this point, which is not included: end (of what is stored now), an offset, a time or an age
@@ -209,6 +211,11 @@ impl Args {
     /// The filter for a consumer. `--current` must see every record, and applies the filter itself.
     fn consumer_filter(&self) -> Option<&Filter> {
         self.filter.as_ref().filter(|_| !self.current)
+    }
+
+    /// Whether the command ends without a signal.
+    fn has_end(&self) -> bool {
+        self.until.is_some() || self.idle.is_some() || self.count.is_some() || (self.last.is_some() && !self.follow)
     }
 
     /// The result after a signal. With `--until` or `--last` the output is incomplete, and a script must not take it for

@@ -27,6 +27,7 @@ use crate::{
         control::DeliveryAction,
         member::Member,
         partition::{AssignedPartition, reader::BufferedRecord, solo},
+        reports::failures::LetterError,
     },
     record::Record,
 };
@@ -161,6 +162,7 @@ impl DlqTask {
         // `busbar sub` hides this module's retries, but must say why a record waits for good.
         let record = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
         tracing::warn!(target: "busbar_client::group::dead_letter", "record {record} waits: {error}");
+        let error = LetterError { text: error, needs_operator: true };
         owned.control.unreported.set_dead_letter_error(owned, offset, Some(error));
         self.waiting.fetch_add(1, Relaxed);
         self.member.wake_dlq_task.notify_one();
@@ -173,6 +175,7 @@ impl DlqTask {
 
     async fn back_off(&self, owned: &AssignedPartition, offset: Offset, error: String, backoff: &mut Backoff) {
         tracing::warn!(topic = %owned.topic, %offset, error, "dead letter not stored yet");
+        let error = LetterError { text: error, needs_operator: false };
         owned.control.unreported.set_dead_letter_error(owned, offset, Some(error));
         crate::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
     }

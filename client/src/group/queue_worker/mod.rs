@@ -213,6 +213,11 @@ impl QueueWorker {
         !topics.is_empty() && topics.iter().all(|topic| topic.view().gone)
     }
 
+    /// A named topic that was deleted, and not created again.
+    pub(super) fn deleted_topic(&self) -> Option<Arc<str>> {
+        self.topics.lock().iter().find(|topic| topic.view().gone).map(|topic| topic.name.clone())
+    }
+
     /// Why some partition leases no records now.
     pub(super) fn outage_cause(&self) -> Option<String> {
         self.outage.lock().last_cause.clone()

@@ -24,6 +24,14 @@ const REASON_BYTES_MAX: usize = 1 << 10;
 /// The topic, partition and offset at which a record is stored.
 type Position = (Arc<str>, u32, Offset);
 
+/// Why a record's dead letter is not stored yet.
+#[derive(Debug)]
+pub(in crate::group) struct LetterError {
+    pub(in crate::group) text: String,
+    /// No retry can help.
+    pub(in crate::group) needs_operator: bool,
+}
+
 /// The failures in one topic since the last report.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Unreported {
@@ -32,7 +40,7 @@ pub(in crate::group) struct Unreported {
     /// Records may wait for a dependency. Stays set until a report has said that none does.
     has_unavailable: AtomicBool,
     /// Why each record that waits for its dead letter has none yet. Every report repeats one.
-    dead_letter_errors: Mutex<BTreeMap<Position, String>>,
+    dead_letter_errors: Mutex<BTreeMap<Position, LetterError>>,
 }
 
 impl Unreported {
@@ -62,12 +70,12 @@ impl Unreported {
         &self,
         owned: &AssignedPartition,
         offset: Offset,
-        error: Option<String>,
+        error: Option<LetterError>,
     ) {
         let mut errors = self.dead_letter_errors.lock();
         match error {
             Some(mut error) => {
-                error.truncate(error.floor_char_boundary(REASON_BYTES_MAX));
+                error.text.truncate(error.text.floor_char_boundary(REASON_BYTES_MAX));
                 errors.insert(position(owned, offset), error)
             }
             None => errors.remove(&position(owned, offset)),
@@ -75,7 +83,14 @@ impl Unreported {
     }
 
     pub(super) fn dead_letter_error(&self, owned: &AssignedPartition, offset: Offset) -> Option<String> {
-        self.dead_letter_errors.lock().get(&position(owned, offset)).cloned()
+        self.dead_letter_errors.lock().get(&position(owned, offset)).map(|error| error.text.clone())
+    }
+
+    /// Describes a record that waits for its dead letter with this kind of error.
+    pub(in crate::group) fn waiting_dead_letter(&self, needs_operator: bool) -> Option<String> {
+        let errors = self.dead_letter_errors.lock();
+        let ((topic, partition, offset), error) = errors.iter().find(|(_, it)| it.needs_operator == needs_operator)?;
+        Some(format!("record {topic}/{partition}/{offset} waits for its dead letter: {}", error.text))
     }
 }
 
@@ -117,7 +132,8 @@ fn take(member: &Member, topic: &str, control: &TopicControl) -> Option<TopicFai
     let dead_letters = control.unreported.dead_letters.swap(0, Relaxed);
     let push = member.push_status.lock().clone();
     let has_unavailable = control.unreported.has_unavailable.swap(false, Relaxed);
-    let dead_letter_error = control.unreported.dead_letter_errors.lock().values().next().cloned();
+    let dead_letter_error =
+        control.unreported.dead_letter_errors.lock().values().next().map(|error| error.text.clone());
     let is_pattern = topic.ends_with('*');
     if is_pattern
         || (failed == 0 && dead_letters == 0 && push.is_none() && !has_unavailable && dead_letter_error.is_none())

@@ -1,0 +1,64 @@
+//! How a run with an end, such as `--idle`, `--until` or `--count`, fails if something keeps it from working.
+//!
+//! | what keeps records away | `--idle` | any other end |
+//! |---|---|---|
+//! | an outage, an eviction or a rate limit | waits, and its time does not run | waits |
+//! | a pause, or a dead letter that is being retried | fails when its time is up | waits |
+//! | a [lasting hindrance](internal::Hindrance::is_lasting), such as another filter | fails | fails |
+
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use busbar_client::{Client, GroupHandle, internal};
+
+use super::idle::has_trouble;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A hindrance may concern one record or topic, so a member first does its other work, until this long a gap.
+const WORK_GAP: Duration = Duration::from_secs(1);
+
+/// Returns once a run without a group can't reach its end.
+pub(crate) async fn reader_is_stuck(client: &Client) -> anyhow::Error {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if let Some(found) = internal::other_cluster(client) {
+            return anyhow!("{found}; run the command again to use that cluster");
+        }
+    }
+}
+
+/// Returns once a member can't reach its end. `idle_since` is `None` while the member has a record.
+pub(crate) async fn member_is_stuck(member: &GroupHandle, idle_since: impl Fn() -> Option<Instant>) -> anyhow::Error {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if idle_since().is_some_and(|since| since.elapsed() >= WORK_GAP)
+            && let Some(hindrance) = internal::hindrance(member).filter(|hindrance| hindrance.is_lasting)
+        {
+            return anyhow!(hindrance.cause);
+        }
+    }
+}
+
+/// Waits until the member has had no record for the time of `--idle`, and fails if a hindrance is the reason.
+pub(super) async fn member_is_idle(
+    client: &Client,
+    member: &GroupHandle,
+    idle: Duration,
+    idle_since: impl Fn() -> Option<Instant>,
+) -> anyhow::Result<()> {
+    let mut counted_from = Instant::now();
+    let mut was_hindered = false;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let hindrance = internal::hindrance(member);
+
+        // The end of a hindrance restarts the time, because the records that it has held back are yet to come.
+        let expects_records = hindrance.is_none() && (was_hindered || internal::has_work(member));
+        was_hindered = hindrance.is_some();
+        if expects_records || has_trouble(client, Some(member)) {
+            counted_from = Instant::now();
+        } else if idle_since().is_some_and(|since| since.max(counted_from).elapsed() >= idle) {
+            return hindrance.map_or(Ok(()), |hindrance| Err(anyhow!(hindrance.cause)));
+        }
+    }
+}
