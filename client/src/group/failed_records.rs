@@ -20,15 +20,15 @@ pub struct FailedRecords(Mutex<BTreeMap<(TopicId, u32), BTreeMap<Offset, String>
 impl FailedRecords {
     /// Notes how a delivery has ended. A `failure` names the record and the reason.
     pub fn note(&self, record: &Received, failure: Option<String>) {
-        let offset = match &record.source {
-            Source::Window(_, delivery) => delivery.offset,
-            Source::Queue(lease) => Offset::new(lease.receipt.offset()),
+        let (partition, offset) = match &record.source {
+            Source::Window(owned, delivery) => (owned.claim.partition.get(), delivery.offset),
+            Source::Queue(lease) => (lease.receipt.partition(), Offset::new(lease.receipt.offset())),
             #[cfg(feature = "testing")]
             Source::Test(_) => return,
         };
 
         let mut partitions = self.0.lock();
-        let failures = partitions.entry((topic_id(record), record.partition())).or_default();
+        let failures = partitions.entry((topic_id(record), partition)).or_default();
         match failure {
             Some(failure) => failures.insert(offset, failure),
             None => failures.remove(&offset),
@@ -39,6 +39,9 @@ impl FailedRecords {
     }
 
     /// The last failure of a record that the group has not finished. Call it after the member's last commit.
+    ///
+    /// # Errors
+    /// The group can't be described.
     pub async fn find_unfinished(&self, member: &GroupHandle) -> Result<Option<String>, ClientError> {
         if self.0.lock().values().all(BTreeMap::is_empty) {
             return Ok(None);

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `bad` | always fails |
 //! | `invalid` | rejects the record, also during an outage |
-//! | `ignored` | succeeds, also while the dependency is unavailable |
+//! | `ignored` | succeeds, also during an outage |
 //! | `flaky`, `busy`, `panic` | fails, reports an overload or panics at the first call, and then succeeds |
 //! | `long` | runs until [`App::finish`] |
 //! | any other | succeeds |
@@ -41,7 +41,7 @@ pub(super) enum Status {
 pub(super) enum Health {
     #[default]
     Up,
-    /// Every call fails.
+    /// The calls fail.
     Down,
     /// The calls say that a dependency is down.
     Unavailable,
@@ -134,8 +134,8 @@ impl App {
 
         call.end(match kind {
             "invalid" => Outcome::Rejected,
-            _ if health == Health::Down => Outcome::Failed,
             "ignored" => Outcome::Done,
+            _ if health == Health::Down => Outcome::Failed,
             _ if health == Health::Unavailable => Outcome::Unavailable,
             "bad" => Outcome::Failed,
             "flaky" if is_first => Outcome::Failed,

@@ -29,6 +29,13 @@ table! {
         reason: "Push promises that an outage of any length makes no dead letters.",
     };
 
+    BELIEVES_ANY_SUCCESS = Difference {
+        rules: "1",
+        ways: &[PushGroup],
+        behaviour: "A partial outage makes dead letters, unless the service responds with 503.",
+        reason: "Push has no grace period of its own, and takes any success as proof that the service works.",
+    };
+
     IGNORES_CRASHES = Difference {
         rules: "1",
         ways: &[PushGroup],

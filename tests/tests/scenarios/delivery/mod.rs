@@ -27,6 +27,7 @@ mod priorities;
 mod progress;
 mod protections;
 mod publishing;
+mod situations;
 mod ways;
 
 use std::time::Duration;
