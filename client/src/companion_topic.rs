@@ -49,7 +49,7 @@ async fn try_register(cluster: &Arc<Cluster>, topic: &str, companion: &str) -> R
 
     let response = cluster.ask("record a companion topic", &request).await?;
     for name in response.without_backup {
-        tracing::warn!("a restore of {topic} would lack the topic {name}: run `busbar topic set {name} --remote`");
+        tracing::warn!("a restore of {topic} would lack the topic {name}: run `busbar topic set {name} --backup`");
     }
     Ok(())
 }

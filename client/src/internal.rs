@@ -19,7 +19,7 @@ use crate::{
     env::{Dialer, Env},
 };
 pub use crate::{
-    admin::{consent::check_topic_change, topic_options::grow_topic},
+    admin::topic_options::{check_topic_change, grow_topic},
     cluster::{
         rack::{RackEvent, RackEvents},
         tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE},
@@ -74,10 +74,6 @@ pub fn rack_events(client: &Client) -> RackEvents {
 /// [`Admin::reset_group`], for callers that know whether the user means to go back.
 pub async fn apply_reset(admin: &Admin, request: v1::ResetGroupRequest) -> Result<(), ClientError> {
     admin.apply_reset(request).await
-}
-
-pub fn skipped_by_reset(partition: &Partition, offset: u64) -> u64 {
-    GroupProgress::skipped_by_reset(partition, offset)
 }
 
 pub fn skipped_and_kept(targets: &[(&Partition, u64)], goes_back: Option<bool>) -> (u64, u64) {

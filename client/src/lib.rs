@@ -207,7 +207,6 @@ pub use busbar_proto::{self as proto, ops, policy, v1};
 pub use bytes::Bytes;
 
 pub use self::{
-    admin::consent::allow_data_loss,
     client::{Client, ClientBuilder},
     context::{MalformedTraceParent, TraceParent},
     partitioner::partition_of_key,

@@ -156,10 +156,19 @@ fn check_cleanup(topic: &v1::Topic, options: &TopicOptions) -> Result<(), Client
     }
 
     let name = &topic.name;
-    let message = format!(
-        "topic {name:?} exists with the cleanup {actual:?}, not {stated:?}: use another topic, or change this one \
-         with `busbar topic config {name} --set {CLEANUP_POLICY}=POLICY`"
-    );
+    let change = |policy: &str| {
+        format!(", or change this one with `busbar topic config {name} --set {CLEANUP_POLICY}={policy}`")
+    };
+    // Only a topic that is not compacted and has no key index moves records to the bucket, and must then stay so.
+    let proviso = if actual == Cleanup::Delete && !topic.key_index { " unless it has remote storage" } else { "" };
+    let remedy = match stated {
+        Cleanup::Compact => change("compact") + proviso,
+        Cleanup::Both => change("compact,delete") + proviso,
+        _ if topic.key_index => ", because one with a key index must stay compacted".to_owned(),
+        _ => change("delete"),
+    };
+    let message =
+        format!("topic {name:?} exists with the cleanup {actual:?}, not {stated:?}: use another topic{remedy}");
     Err(ClientError::Refused(Refusal::new(Reason::FailedPrecondition, message)))
 }
 

@@ -36,7 +36,8 @@ pub(crate) struct ApplyArgs {
     /// Remove what the file's sections do not list; a topic also needs --allow-data-loss
     #[arg(long)]
     prune: bool,
-    /// Allow changes that can cost records, such as a shorter retention [default: ask on a terminal, otherwise refuse]
+    /// Allow changes that delete stored records, reorder unfinished ones, or remove replicas or dead letters
+    /// [default: ask on a terminal, otherwise refuse]
     #[arg(long)]
     allow_data_loss: bool,
     #[command(flatten)]

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use busbar_client::{Admin, Client, ClientError, GroupProgress, Reason, internal};
+use busbar_client::{Admin, Client, ClientError, GroupProgress, Reason};
 use busbar_proto::{
     derived::{self, DerivedTopic},
     ops::ListClientsRequest,
-    v1::{DescribeGroupResponse, describe_group_response::Partition},
+    v1::DescribeGroupResponse,
 };
 use busbar_views::{diagnostics::ConnectedClients, groups::DeletedGroup, trim::Trimmed, usage::UsageReports};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -60,7 +60,7 @@ impl Stakes {
             for group in readers.iter().filter(|group| group.members.iter().any(|it| it.topics.contains(name))) {
                 stakes.note_use(format!("group {} is reading {name}", group.group));
             }
-            stakes.note_unfinished(&readers, name, |state| GroupProgress::of(state).unfinished.unwrap_or(0));
+            stakes.note_unfinished(&readers, name);
 
             let related = [DerivedTopic::dead_letters_of(name), derived::replies_of(name, None)];
             let stays = |other: &&String| !names.contains(other) && topics.iter().any(|it| it.name == **other);
@@ -70,24 +70,21 @@ impl Stakes {
     }
 
     /// The stakes of a planned trim.
-    pub(crate) async fn of_trim(admin: &Admin, plan: &Trimmed) -> Result<Self, ClientError> {
+    pub(crate) fn of_trim(plan: &Trimmed) -> Self {
         let mut stakes = Self::default();
         if plan.records == 0 {
-            return Ok(stakes);
+            return stakes;
         }
 
-        let name = &plan.topic;
-        let readers = stakes.readers_of(admin, std::slice::from_ref(name)).await?;
-        stakes.note_records(name, plan.records);
-        stakes.note_unfinished(&readers, name, |state| {
-            let trimmed = plan.partitions.iter().find(|it| it.partition == state.partition);
-            trimmed.map_or(0, |trimmed| internal::skipped_by_reset(state, trimmed.log_start))
-        });
+        stakes.note_records(&plan.topic, plan.records);
+        for effect in plan.effects_on_groups() {
+            stakes.note_use(effect);
+        }
         if let Some(effect) = plan.effect_on_keys() {
             stakes.note_use(effect);
         }
         stakes.note("copies of these records stay, such as dead letters");
-        Ok(stakes)
+        stakes
     }
 
     /// The stakes of deleting groups.
@@ -135,11 +132,10 @@ impl Stakes {
         }
     }
 
-    /// `lost` counts a group's unfinished records that a partition of the topic loses.
-    fn note_unfinished(&mut self, readers: &[DescribeGroupResponse], topic: &str, lost: impl Fn(&Partition) -> u64) {
+    fn note_unfinished(&mut self, readers: &[DescribeGroupResponse], topic: &str) {
         for group in readers {
             let of_topic = group.partitions.iter().filter(|state| state.topic == topic);
-            let records = of_topic.map(&lost).fold(0, u64::saturating_add);
+            let records = of_topic.filter_map(|state| GroupProgress::of(state).unfinished).fold(0, u64::saturating_add);
             if records > 0 {
                 self.note_use(format!(
                     "group {} has not finished {} of {topic}",

@@ -1,6 +1,9 @@
 //! The deletion of a topic's oldest records.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 use busbar_client::{Admin, ClientError, StartAt, admin::TrimReport};
 use serde::Serialize;
@@ -59,6 +62,9 @@ pub struct Trimmed {
     pub check_interval_ms: u64,
     /// The time within which all deleted records leave the disks of the running nodes.
     pub erased_within_ms: u64,
+    /// Only in a dry run: how many of the records each group or queue has not finished.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unfinished: BTreeMap<String, u64>,
     pub warnings: Vec<String>,
     #[serde(skip)]
     report: TrimReport,
@@ -68,6 +74,11 @@ impl Trimmed {
     /// What the trim does to updates of keys, if anything.
     pub fn effect_on_keys(&self) -> Option<&'static str> {
         (self.report.has_histories && self.records > 0).then_some(CUTS_HISTORIES)
+    }
+
+    /// What a dry run has found of the groups and queues, for people.
+    pub fn effects_on_groups(&self) -> Vec<String> {
+        effects_on_groups(self.topic.as_str(), &self.report)
     }
 }
 
@@ -134,7 +145,8 @@ impl Trim<'_> {
             topic: self.topic.to_owned(),
             dry_run: self.dry_run,
             records: partitions.iter().map(|partition| partition.records).sum(),
-            warnings: warnings(&partitions, report),
+            unfinished: report.unfinished.clone(),
+            warnings: warnings(self, &partitions, report),
             partitions,
             failures,
             check_interval_ms: report.check_interval_ms,
@@ -144,10 +156,26 @@ impl Trim<'_> {
     }
 }
 
-fn warnings(partitions: &[TrimmedPartition], report: &TrimReport) -> Vec<String> {
+fn effects_on_groups(topic: &str, report: &TrimReport) -> Vec<String> {
+    let mut effects = Vec::new();
+    for (group, records) in &report.unfinished {
+        let noun = if *records == 1 { "record" } else { "records" };
+        effects.push(format!("group {} has not finished {records} {noun} of {topic}", group.escape_debug()));
+    }
+    if report.has_other_groups {
+        effects.push("groups that are not named here may have unfinished records".to_owned());
+    }
+    effects
+}
+
+fn warnings(trim: Trim<'_>, partitions: &[TrimmedPartition], report: &TrimReport) -> Vec<String> {
     let mut warnings = Vec::new();
     if partitions.iter().any(|partition| partition.records > 0) {
-        warnings.push("a trim also deletes any records that a group or queue has not finished".to_owned());
+        if trim.dry_run {
+            warnings.extend(effects_on_groups(trim.topic, report));
+        } else {
+            warnings.push("a trim also deletes any records that a group or queue has not finished".to_owned());
+        }
         if report.has_histories {
             warnings.push(CUTS_HISTORIES.to_owned());
         }

@@ -4,7 +4,6 @@
 
 mod acls;
 mod canaries;
-pub(crate) mod consent;
 pub(crate) mod coordinator;
 mod diagnostics;
 mod group_offsets;
@@ -67,11 +66,31 @@ use crate::{cluster::Cluster, data_loss::LossWarning, error::ClientError, group:
 #[derive(Clone, Debug)]
 pub struct Admin {
     pub(crate) cluster: Arc<Cluster>,
+    allows_data_loss: bool,
 }
 
 impl Admin {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster }
+        Self { cluster, allows_data_loss: false }
+    }
+
+    /// A handle whose calls have the consent to lose data if `is_allowed`. This handle stays as it is.
+    ///
+    /// Without that consent, the brokers refuse a change whose side effect loses unfinished records or their order,
+    /// dead letters, replicas or a table's correctness. The error has the code
+    /// [`WouldLoseData`](crate::ErrorCode::WouldLoseData), and names the loss.
+    ///
+    /// ```no_run
+    /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+    /// use busbar_client::TopicChanges;
+    ///
+    /// let one_hour = TopicChanges { retention_ms: Some(3_600_000), ..TopicChanges::default() };
+    /// client.admin().allow_data_loss(true).alter_topic("orders", one_hour).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use = "only the returned handle has the consent"]
+    pub fn allow_data_loss(&self, is_allowed: bool) -> Self {
+        Self { cluster: self.cluster.clone(), allows_data_loss: is_allowed }
     }
 
     /// Creates a topic, with the cluster's defaults for what `options` does not state. Returns once its replicas are
@@ -102,10 +121,10 @@ impl Admin {
     ///
     /// # Errors
     /// The topic does not exist, a config is unknown, or a value is refused. The change needs
-    /// [`allow_data_loss`](crate::allow_data_loss).
+    /// [`Self::allow_data_loss`].
     pub async fn alter_topic(&self, name: impl Into<String>, changes: TopicChanges) -> Result<(), ClientError> {
         let name = name.into();
-        let allow_data_loss = Some(consent::is_given());
+        let allow_data_loss = Some(self.allows_data_loss);
 
         // Only this request refuses a retention for a topic that is only compacted. As a config, it would be ignored.
         if changes.configs.is_empty() && changes != TopicChanges::default() {
@@ -126,8 +145,8 @@ impl Admin {
     /// many keys: see [`Producer`](crate::Producer). Repeating the call is harmless.
     ///
     /// # Errors
-    /// The topic does not exist or has more partitions; a limit is reached. A compacted topic with records needs
-    /// [`allow_data_loss`](crate::allow_data_loss).
+    /// The topic does not exist or has more partitions; a limit is reached. The growth needs
+    /// [`Self::allow_data_loss`] if a group has not finished records with keys, or the topic is compacted and has records.
     pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
         topic_options::grow_topic(self, &name.into(), partitions, 0).await
     }
@@ -165,15 +184,19 @@ impl Admin {
     ///
     /// # Errors
     /// The topic, the partition or a node does not exist. Fewer nodes need
-    /// [`allow_data_loss`](crate::allow_data_loss).
+    /// [`Self::allow_data_loss`].
     pub async fn move_partition(
         &self,
         topic: impl Into<String>,
         partition: u32,
         to: Vec<u64>,
     ) -> Result<(), ClientError> {
-        let request =
-            v1::MovePartitionRequest { topic: topic.into(), partition, to, allow_data_loss: Some(consent::is_given()) };
+        let request = v1::MovePartitionRequest {
+            topic: topic.into(),
+            partition,
+            to,
+            allow_data_loss: Some(self.allows_data_loss),
+        };
         self.cluster.change("move the partition", &request).await.map(drop)
     }
 

@@ -24,7 +24,9 @@ impl Admin {
         &self,
         request: &ops::ApplySettingsRequest,
     ) -> Result<ops::ApplySettingsResponse, ClientError> {
-        self.call_settings("apply settings", request).await
+        let mut request = request.clone();
+        request.allow_data_loss |= self.allows_data_loss;
+        self.call_settings("apply settings", &request).await
     }
 
     /// The settings in force, as a file for [`Self::apply_settings`].

@@ -11,7 +11,7 @@ use busbar_proto::{
     v1,
 };
 
-use super::{Admin, consent};
+use super::Admin;
 use crate::error::ClientError;
 
 /// The replicas of a topic that states none, in a cluster without a default.
@@ -244,8 +244,21 @@ pub async fn grow_topic(admin: &Admin, name: &str, partitions: u32, raft_groups:
     request.name = name.to_owned();
     request.partitions = partitions;
     request.raft_groups = raft_groups;
-    request.allow_data_loss = Some(consent::is_given());
+    request.allow_data_loss = Some(admin.allows_data_loss);
     admin.cluster.change("grow the topic", &request).await.map(drop)
+}
+
+/// Checks several changes of a topic at once, so that none is made if another needs [`Admin::allow_data_loss`]. With
+/// that consent, it asks nobody.
+///
+/// # Errors
+/// The changes would lose data, or the caller may not make them.
+pub async fn check_topic_change(admin: &Admin, request: &ops::CheckTopicChangeRequest) -> Result<(), ClientError> {
+    if admin.allows_data_loss {
+        return Ok(());
+    }
+    // The check may take as long as a change, and should not run on several nodes at once.
+    admin.cluster.change("check the change", request).await.map(drop)
 }
 
 fn config_change(name: &str, value: Option<String>) -> ops::TopicConfigChange {

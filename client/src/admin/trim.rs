@@ -18,7 +18,7 @@ const ERASURE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admin {
     /// Prepares the permanent deletion of the records before a position. [`StartAt::Latest`] empties the topic. A trim
-    /// never passes an open transaction.
+    /// never passes an open transaction, but it deletes records that groups have not finished.
     pub fn trim_topic(&self, topic: impl Into<String>, before: StartAt) -> TopicTrim {
         TopicTrim { admin: self.clone(), topic: topic.into(), before, partition: None, is_dry_run: false, plan: None }
     }
@@ -59,6 +59,10 @@ pub struct TrimReport {
     pub erased_within_ms: u64,
     /// Whether the topic keeps its keys' histories, whose [updates](crate::Keys::update) fail in a trimmed partition.
     pub has_histories: bool,
+    /// Only in a dry run: how many of the deleted records each group or queue has not finished.
+    pub unfinished: BTreeMap<String, u64>,
+    /// Whether groups may be missing in `unfinished`, such as those that the caller may not see.
+    pub has_other_groups: bool,
     topic_id: Bytes,
 }
 
@@ -85,7 +89,7 @@ impl TopicTrim {
     ///
     /// # Errors
     /// No partition could be trimmed, as when the topic is only compacted. The position is an offset, and
-    /// none of several partitions is chosen. A replay journal needs [`allow_data_loss`](crate::allow_data_loss).
+    /// none of several partitions is chosen. A replay journal needs [`Admin::allow_data_loss`].
     pub async fn run(self) -> Result<TrimReport, ClientError> {
         self.run_rounds().await
     }
@@ -202,7 +206,7 @@ impl TopicTrim {
         request.topic_id = topic.id.clone();
         request.partitions = partitions.to_vec();
         request.dry_run = self.is_dry_run;
-        request.allow_data_loss = Some(super::consent::is_given());
+        request.allow_data_loss = Some(self.admin.allows_data_loss);
         let planned = partitions.first().and_then(|number| self.planned_for(*number));
         match planned.map_or(self.before, |planned| StartAt::Offset(planned.log_start)) {
             StartAt::Earliest => request.before_offset = Some(0),
@@ -229,6 +233,10 @@ impl TrimReport {
     fn add(&mut self, response: ops::TrimTopicResponse) {
         self.check_interval_ms = self.check_interval_ms.max(response.check_interval_ms);
         self.erased_within_ms = self.erased_within_ms.max(response.erased_within_ms);
+        self.has_other_groups |= response.has_other_groups;
+        for found in response.unfinished {
+            *self.unfinished.entry(found.group).or_default() += found.records;
+        }
         for trimmed in response.partitions {
             self.failures.remove(&trimmed.partition);
             self.partitions.insert(trimmed.partition, trimmed);

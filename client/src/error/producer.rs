@@ -31,7 +31,7 @@ pub enum SendError {
     },
     /// The record exceeds the topic's batch limit.
     #[error(
-        "a record of {bytes} bytes exceeds the batch limit of topic {topic:?}, {limit} bytes (max_batch_bytes): send less, or raise the limit with `busbar topic set`"
+        "a record of {bytes} bytes exceeds the batch limit of topic {topic:?}, {limit} bytes (max_batch_bytes): send less, or raise the limit, to at most 64 MiB, with `busbar topic set`"
     )]
     TooLarge {
         /// The topic.

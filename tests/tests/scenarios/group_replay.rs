@@ -122,7 +122,7 @@ async fn a_replay_reaches_the_owner_of_its_partition_also_after_growth() -> anyh
     let mut letters = 0;
     for partitions in [2, 4] {
         if partitions > 2 {
-            client.admin().grow_topic("orders", partitions).await?;
+            client.admin().allow_data_loss(true).grow_topic("orders", partitions).await?;
         }
         eventually(LIMIT, "the members share the partitions", || async {
             ensure!(members.iter().all(|member| member.assignment().len() == partitions as usize / 2));

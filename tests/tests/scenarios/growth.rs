@@ -108,7 +108,7 @@ async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> 
         }
         Ok(())
     };
-    let growing = async { topic(&cluster, "set orders --partitions 5").await?.success() };
+    let growing = async { topic(&cluster, "set orders --partitions 5 --allow-data-loss").await?.success() };
     tokio::try_join!(within(LIMIT, "keys reach every partition", publishing), growing)?;
 
     let all: BTreeSet<u64> = (0..count).collect();

@@ -69,6 +69,7 @@ mod keys_reads;
 mod keys_setting;
 mod keys_sim;
 mod limits;
+mod loss_guard;
 mod lost_quorum;
 mod manual;
 mod membership;

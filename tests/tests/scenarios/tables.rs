@@ -49,7 +49,7 @@ async fn a_reader_needs_only_its_right_to_subscribe_and_follows_a_growing_topic(
     let mut consumer = reader.consumer("t").build().await?;
     assert_eq!(values(&running).await?, ["old"; KEYS]);
 
-    busbar_client::allow_data_loss(true, admin.admin().grow_topic("t", 5)).await?;
+    admin.admin().allow_data_loss(true).grow_topic("t", 5).await?;
     set_all(&writer, "new", 40, now_ms + 1).await?;
     assert_eq!(values(&running).await?, ["new"; KEYS - 40]);
     assert_eq!(values(&reader.table("t").build().await?).await?, ["new"; KEYS - 40]);

@@ -11,7 +11,7 @@ use super::{
     wait::{PROGRESS_HINT, State, WaitArgs},
 };
 use crate::{
-    consent::ConsentArgs,
+    consent::with_consent,
     output::{self, count, list},
     view::partitions_text,
 };
@@ -60,8 +60,9 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     let to = if args.cancel {
         admin.placement().cancel_move(topic.as_str(), partition).await?.replicas
     } else {
-        let start = async |_: bool| anyhow::Ok(admin.move_partition(topic.as_str(), partition, args.to.clone()).await?);
-        ConsentArgs { allow_data_loss: args.allow_data_loss || args.yes }.run(start).await?;
+        let start =
+            async |admin: &Admin| anyhow::Ok(admin.move_partition(topic.as_str(), partition, args.to.clone()).await?);
+        with_consent(&admin, args.allow_data_loss || args.yes, start).await?;
         args.to
     };
     let moves_along = others_in_group(&admin, &topic, partition).await;

@@ -5,23 +5,13 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use busbar_client::{Producer, internal};
 use busbar_proto::time::exact_time_text;
 
 use super::Args;
 use crate::output::diagnose;
 
 /// Prints a warning for each likely mistake in the arguments.
-pub(super) fn check_arguments(args: &Args, producer: &Producer) {
-    // With a key index a tombstone makes its key absent, and compaction would remove the histories.
-    if args.tombstone && !producer.is_compacted() && !internal::has_key_index(producer) {
-        let topic = &args.topic;
-        diagnose(format_args!(
-            "warning: topic {topic} is not compacted, so a tombstone erases nothing; `busbar topic config {topic} --set \
-             cleanup.policy=compact` keeps only the newest record of every key"
-        ));
-    }
-
+pub(super) fn check_arguments(args: &Args) {
     let now_ms = i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
     if let Some(due_ms) = args.deliver_at.filter(|due_ms| *due_ms < now_ms) {
         let due = exact_time_text(due_ms);

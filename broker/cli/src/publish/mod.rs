@@ -31,6 +31,7 @@ mod pace;
 mod positions;
 mod publisher;
 mod tally;
+mod tombstone;
 
 use std::{cell::RefCell, process::ExitCode, time::Instant};
 
@@ -63,7 +64,10 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let client = args.server.connect().await?;
     let producer = args.producer(&client).build().await?;
     producer.check_schedule(&args.template()).await?;
-    mistakes::check_arguments(&args, &producer);
+    if args.tombstone {
+        tombstone::check(&client.admin(), args.topic.as_str(), &producer).await;
+    }
+    mistakes::check_arguments(&args);
     let mut signals = ShutdownSignals::listen()?;
 
     // Reading starts only now, so that a failed start takes nothing from a pipe.

@@ -32,7 +32,7 @@ use self::{
     select::TargetArgs,
 };
 use crate::{
-    consent::ConsentArgs,
+    consent::with_consent,
     output::{self, OutputArgs, Table, count, list},
     selection::{self, Kind, Selector},
     server::ServerArgs,
@@ -79,6 +79,9 @@ enum Command {
     /// Copy a topic with its settings to a new name or another cluster, whole or up to an earlier time
     Copy(copy::Args),
     /// Permanently delete a topic's oldest records, or all of them, and keep the topic
+    ///
+    /// A trim also deletes records that groups and queues have not finished, and --dry-run names those groups. The
+    /// command asks about them only on a terminal, so a script deletes them.
     Trim(trim::Args),
     /// Delete topics and all their records; `restore --deleted` undeletes only a topic with a backup
     Delete(DeleteArgs),
@@ -171,8 +174,10 @@ struct ConfigArgs {
     /// Also show the defaults
     #[arg(long)]
     all: bool,
-    #[command(flatten)]
-    consent: ConsentArgs,
+    /// Make the change even if it loses unfinished records, dead letters, or the values or history of keys [default:
+    /// ask on a terminal, otherwise refuse]
+    #[arg(long)]
+    allow_data_loss: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -195,8 +200,10 @@ struct SetArgs {
     /// Number of Raft groups that the new partitions share, as in `topic create`
     #[arg(long, value_name = "N", requires = "partitions", value_parser = clap::value_parser!(u32).range(1..))]
     raft_groups: Option<u32>,
-    #[command(flatten)]
-    consent: ConsentArgs,
+    /// Make the change even if it loses unfinished records or their order, dead letters, replicas or the values of
+    /// keys [default: ask on a terminal, otherwise refuse]
+    #[arg(long)]
+    allow_data_loss: bool,
     #[command(flatten)]
     _immutable: ImmutableArgs,
     #[command(flatten)]
@@ -250,7 +257,8 @@ struct ImmutableArgs {
 
 const DURABILITY_HINT: &str = "a topic keeps its durability: create another topic and publish there";
 const KEY_INDEX_HINT: &str = "only a new topic can get a key index: `busbar topic copy FROM TO --key-index`";
-const CLEANUP_HINT: &str = "the cleanup policy is a config: `busbar topic config TOPIC --set cleanup.policy=compact`";
+const CLEANUP_HINT: &str = "the cleanup policy is a config: `busbar topic config TOPIC --set cleanup.policy=compact` \
+                            compacts a topic that has no remote storage";
 
 /// A value parser that rejects every value with this advice.
 fn reject(advice: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone + Send + Sync + 'static {
@@ -368,12 +376,12 @@ const GROWTH_NOTE: &str = "note: a key's new records may go to another partition
 
 async fn set(args: SetArgs) -> anyhow::Result<()> {
     args.common.server.name_cluster();
-    let client = args.common.server.connect().await?;
-    let names = args.targets.confirmed(&client.admin(), "change").await?;
-    Kind::Topic.for_each("change", &names, |name| set_one(&client, &args, name)).await
+    let admin = args.common.server.connect().await?.admin();
+    let names = args.targets.confirmed(&admin, "change").await?;
+    Kind::Topic.for_each("change", &names, |name| set_one(&admin, &args, name)).await
 }
 
-async fn set_one(client: &Client, args: &SetArgs, name: &str) -> anyhow::Result<()> {
+async fn set_one(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Result<()> {
     // The check covers all steps, so that a loss in a later one leaves the topic as it is.
     let mut check = CheckTopicChangeRequest::default();
     check.name = name.to_owned();
@@ -382,29 +390,28 @@ async fn set_one(client: &Client, args: &SetArgs, name: &str) -> anyhow::Result<
     check.partitions = args.changes.partitions;
     check.replicas = args.changes.replicas;
 
-    let change = async |has_consent: bool| {
-        check_topic_change(&client.admin(), &check).await?;
-        set_in_steps(client, args, name, has_consent).await
+    let change = async |admin: &Admin| {
+        check_topic_change(admin, &check).await?;
+        set_in_steps(admin, args, name).await
     };
-    args.consent.run(change).await
+    with_consent(admin, args.allow_data_loss, change).await
 }
 
 /// Changes the replicas first, because a cluster often refuses that. These are separate requests, so an error says
 /// which part has taken effect.
-async fn set_in_steps(client: &Client, args: &SetArgs, name: &str, has_consent: bool) -> anyhow::Result<()> {
+async fn set_in_steps(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Result<()> {
     let Some(wanted) = args.changes.replicas else {
-        let changed = set_settings(client, args, name).await?;
+        let changed = set_settings(admin, args, name).await?;
         return Ok(args.common.output.print(&changed, changed_text)?);
     };
 
-    replicas::set(&client.admin(), name, wanted, has_consent).await?;
-    let changed = set_settings(client, args, name).await.context("the replicas are set, but not all other settings")?;
+    replicas::set(admin, name, wanted).await?;
+    let changed = set_settings(admin, args, name).await.context("the replicas are set, but not all other settings")?;
     Ok(args.common.output.print(&changed, changed_text)?)
 }
 
 /// Changes remote storage first, and then the other settings but the replicas.
-async fn set_settings(client: &Client, args: &SetArgs, name: &str) -> anyhow::Result<TopicDetails> {
-    let admin = client.admin();
+async fn set_settings(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Result<TopicDetails> {
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes, .. } = args.changes;
     let mut changes = TopicChanges {
         retention_bytes,
@@ -416,9 +423,9 @@ async fn set_settings(client: &Client, args: &SetArgs, name: &str) -> anyhow::Re
     let storage = if args.remote.changes().is_empty() {
         Storage::default()
     } else {
-        set_remote(&admin, name, &args.remote, partitions, &mut changes).await?
+        set_remote(admin, name, &args.remote, partitions, &mut changes).await?
     };
-    let mut changed = set_others(client, name, partitions, args.raft_groups, changes).await;
+    let mut changed = set_others(admin, name, partitions, args.raft_groups, changes).await;
     if storage.remote.is_some() {
         changed = changed.context("remote storage is set, but not all other settings");
     }
@@ -439,13 +446,12 @@ fn changed_text(TopicDetails { topic, storage }: &TopicDetails) -> String {
 
 /// Applies the changes other than remote storage: the partition count, and then `changes`.
 async fn set_others(
-    client: &Client,
+    admin: &Admin,
     name: &str,
     partitions: Option<u32>,
     raft_groups: Option<u32>,
     changes: TopicChanges,
 ) -> anyhow::Result<Topic> {
-    let admin = client.admin();
     let has_changes = changes != TopicChanges::default();
     let Some(partitions) = partitions else {
         if has_changes {
@@ -455,7 +461,7 @@ async fn set_others(
     };
 
     // Grow first, so that the other settings are unchanged if the growth is refused.
-    let grown = grow(client, name, partitions, raft_groups).await?;
+    let grown = grow(admin, name, partitions, raft_groups).await?;
     if !has_changes {
         return Ok(grown);
     }
@@ -508,7 +514,8 @@ async fn config(args: ConfigArgs) -> anyhow::Result<()> {
     changes.configs.extend(args.reset.into_iter().map(|name| (name, None)));
     changes.configs.extend(args.set.into_iter().map(|(name, value)| (name, Some(value))));
     if !changes.configs.is_empty() {
-        args.consent.run(async |_| Ok(admin.alter_topic(name, changes.clone()).await?)).await?;
+        let change = async |admin: &Admin| anyhow::Ok(admin.alter_topic(name, changes.clone()).await?);
+        with_consent(&admin, args.allow_data_loss, change).await?;
     }
     let mut entries = admin.topic_configs().describe(name).await?;
     warnings::after_change(&entries, &stated);
@@ -529,10 +536,9 @@ async fn config(args: ConfigArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn grow(client: &Client, name: &str, partitions: u32, raft_groups: Option<u32>) -> anyhow::Result<Topic> {
-    let admin = client.admin();
+async fn grow(admin: &Admin, name: &str, partitions: u32, raft_groups: Option<u32>) -> anyhow::Result<Topic> {
     let before = admin.describe_topic(name).await?;
-    grow_topic(&admin, name, partitions, raft_groups.unwrap_or(0)).await?;
+    grow_topic(admin, name, partitions, raft_groups.unwrap_or(0)).await?;
     if before.partitions.len() < partitions as usize {
         output::diagnose(GROWTH_NOTE);
     }

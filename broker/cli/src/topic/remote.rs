@@ -80,7 +80,8 @@ impl RemoteArgs {
         let has_remote_storage = self.remote || before.remote.is_some();
         anyhow::ensure!(
             has_remote_storage || !(is_set(self.local_retention) || is_set(self.local_retention_bytes)),
-            "--local-retention and --local-retention-bytes need remote storage: add --remote"
+            "--local-retention and --local-retention-bytes need remote storage: add --remote, unless the topic is \
+             compacted or has a key index"
         );
 
         let has_backup = self.backup || (before.backup_within_ms.is_some() && !self.no_backup);

@@ -8,13 +8,12 @@ use serde_json::json;
 use crate::output::{diagnose, printable};
 
 /// Starts the moves that give each partition of the topic this many replicas.
-pub(super) async fn set(admin: &Admin, name: &str, replicas: u32, allow_data_loss: bool) -> anyhow::Result<()> {
+pub(super) async fn set(admin: &Admin, name: &str, replicas: u32) -> anyhow::Result<()> {
     // A file would create a topic that does not exist.
     admin.describe_topic(name).await?;
 
     let mut request = ApplySettingsRequest::default();
     request.file = json!({"topics": {name: {"replicas": replicas}}}).to_string().into_bytes().into();
-    request.allow_data_loss = allow_data_loss;
     let response = admin.apply_settings(&request).await?;
     ensure!(response.failure.is_empty(), "{}", response.failure);
     ensure!(response.changes.iter().all(|change| change.done), "the node ran out of time: repeat the command");

@@ -9,7 +9,7 @@ use busbar_views::trim::{Trim, Trimmed, parse_before};
 use super::CommonArgs;
 use crate::{
     confirmation::ConfirmArgs,
-    consent::ConsentArgs,
+    consent::with_consent,
     output::{self, Table, count},
     stakes::Stakes,
     units::duration_text,
@@ -26,13 +26,15 @@ pub(super) struct Args {
     /// Only this partition; an offset needs one if the topic has several
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Show what would be deleted, and change nothing
+    /// Show what would be deleted and which groups have not finished it, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    #[command(flatten)]
-    consent: ConsentArgs,
+    /// Trim a replay journal even if its dead letters become pending again [default: ask on a terminal, otherwise
+    /// refuse]. No other topic needs this
+    #[arg(long)]
+    allow_data_loss: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -42,13 +44,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let trim =
         Trim { topic: args.topic.as_str(), before: args.before, partition: args.partition, dry_run: args.dry_run };
-    let change = async |_: bool| {
+    let change = async |admin: &Admin| {
         if args.confirm.may_ask() && !args.dry_run {
-            return run_confirmed(&admin, trim, args.confirm).await;
+            return run_confirmed(admin, trim, args.confirm).await;
         }
-        anyhow::Ok(trim.run(&admin).await?)
+        anyhow::Ok(trim.run(admin).await?)
     };
-    let trimmed = args.consent.run(change).await?;
+    let trimmed = with_consent(&admin, args.allow_data_loss, change).await?;
 
     for warning in &trimmed.warnings {
         output::diagnose(format_args!("warning: {warning}"));
@@ -70,7 +72,7 @@ async fn run_confirmed(admin: &Admin, trim: Trim<'_>, confirm: ConfirmArgs) -> a
         anyhow::bail!("nothing was deleted: partition {}: {}; --yes trims the others", first.partition, first.message);
     }
 
-    confirm.confirm_lookup(&format!("trim {}?", plan.topic), Stakes::of_trim(admin, &plan)).await?;
+    confirm.confirm_stakes(&format!("trim {}?", plan.topic), &Stakes::of_trim(&plan))?;
     Ok(trim.run_planned(admin, plan).await?)
 }
 

@@ -77,6 +77,18 @@ pub(crate) struct Loaded {
     pub(crate) missing: Vec<Offset>,
 }
 
+/// What a scan shows of a record, or of a whole batch that can't be decoded.
+pub(crate) struct RecordSummary {
+    pub(crate) offset: Offset,
+    pub(crate) bytes: usize,
+    pub(crate) timestamp_ms: i64,
+    /// The delivery time, unless the record expires by then.
+    pub(crate) due_ms: Option<i64>,
+    /// A hash of the key.
+    pub(crate) key: Option<u64>,
+    pub(crate) is_undecodable: bool,
+}
+
 pub(crate) struct Batches {
     pub(crate) replica: Arc<Replica>,
     budget: Arc<Semaphore>,
@@ -220,19 +232,18 @@ impl Batches {
         None
     }
 
-    /// Reads at most `limit` records, and passes the offset, the delivery time and the size of each to `visit`. Returns
-    /// the offset at which to go on. Cancel safe.
-    pub(crate) async fn visit_due_times(
-        &self,
-        from: Offset,
-        limit: usize,
-        mut visit: impl FnMut(Offset, Option<i64>, usize),
-    ) -> Result<Offset, Refusal> {
+    /// Reads at most `limit` records. Also returns the offset at which to go on. Cancel safe.
+    pub(crate) async fn summaries(&self, from: Offset, limit: usize) -> Result<(Vec<RecordSummary>, Offset), Refusal> {
         let chunk = self.scan(from, limit, Isolation::Uncommitted).await?;
-        for scanned in &chunk.records {
-            visit(scanned.offset, scanned.due_ms, scanned.record.bytes as usize);
-        }
-        Ok(chunk.offsets.end)
+        let summary = |Scanned { offset, due_ms, record }: Scanned| RecordSummary {
+            offset,
+            bytes: record.bytes as usize,
+            timestamp_ms: record.timestamp_ms,
+            due_ms,
+            key: record.key,
+            is_undecodable: record.undecodable.is_some(),
+        };
+        Ok((chunk.records.into_iter().map(summary).collect(), chunk.offsets.end))
     }
 
     /// Batches with exactly the records at these offsets, which are sorted. A batch that can't be decoded is returned

@@ -46,7 +46,7 @@ mod workers;
 
 pub(crate) use self::{
     backlog::GivenUp,
-    batches::Batches,
+    batches::{Batches, RecordSummary},
     inspection::inspect,
     job::{Lessee, Timer},
     outage::OutageReport,

@@ -7,7 +7,12 @@ use std::sync::Arc;
 use busbar_machine::catalog::{Access, Command, PlacedSet, Reassignment};
 use busbar_proto::{NodeId, PartitionId, Refusal};
 
-use super::{authorization::Authorizer, context::RequestContext};
+use super::{
+    authorization::Authorizer,
+    context::RequestContext,
+    loss::{self, Consent},
+    topics::confirm_catalog,
+};
 use crate::cluster::{LocalNode, node_removal, storage_quotas};
 
 /// Submits placement changes to the catalog. The controllers carry them out.
@@ -28,13 +33,21 @@ impl ClusterAdminHandler {
         topic: String,
         partition: PartitionId,
         to: Vec<NodeId>,
+        consent: Consent,
     ) -> Result<(), Refusal> {
+        if consent == Consent::Withheld {
+            self.authorizer.require(context, Access::Admin).await?;
+            confirm_catalog(&self.node).await?;
+            loss::check_move(&self.node, &topic, partition, &to)?;
+        }
+
         let after = to.len();
         let command = Command::MovePartition { topic: topic.clone(), partition, to };
         self.start_move(context, &topic, partition, after, command).await
     }
 
     /// Starts to move the Raft group of `partition`, unless that would undo the move of a partition that is not named.
+    /// Only Kafka's protocol asks for this, so it has consent to delete replicas.
     pub async fn reassign(
         &self,
         context: &RequestContext,

@@ -6,7 +6,11 @@ use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Operation};
 use busbar_proto::{Offset, Reason, Refusal, TopicId, limits::TRIM_PARTITIONS_MAX, ops};
 use futures::future::{BoxFuture, join_all};
 
-use super::{Broker, RequestContext, loss, topic_lookup::TopicKey};
+use super::{
+    Broker, RequestContext,
+    loss::{self, Consent},
+    topic_lookup::TopicKey,
+};
 use crate::{
     cluster::local_node::unknown_topic_id,
     partition::{Replica, sequencer},
@@ -71,12 +75,27 @@ pub fn trim_topic<'a>(
     Box::pin(async move {
         let mut lookup = broker.metadata.lookup(context, |name| Access::OnTopic(Operation::Delete, name));
         let topic = lookup.find(&TopicKey::Id(id)).await?;
-        let name = broker.catalog().read(|catalog| Some(catalog.topics().by_id(id)?.name.clone()));
-        let name = name.ok_or_else(|| unknown_topic_id(id))?;
-        let name = name.as_str();
+        let stored = broker.catalog().read(|catalog| catalog.topics().by_id(id).cloned());
+        let stored = stored.ok_or_else(|| unknown_topic_id(id))?;
+        let name = stored.name.as_str();
         let before = validate(request)?;
-        if loss::is_guarded(request.allow_data_loss) && !request.partitions.is_empty() {
-            loss::check_trim(broker, name).await?;
+
+        // The caller has named the records, so their loss is no side effect. That of a journal's entries has one.
+        let guard = &broker.topics.guard;
+        if Consent::of(request.allow_data_loss) == Consent::Withheld
+            && !request.partitions.is_empty()
+            && let Some(revived) = guard.of_journal(name).await
+        {
+            let mut may_delete = false;
+            for &partition in &request.partitions {
+                may_delete |= match topic.leader(partition.cast_signed()) {
+                    Ok(replica) => !plan(&replica, before).await.is_ok_and(|it| it.log_start == it.previous_start),
+                    Err(_) => true,
+                };
+            }
+            if may_delete {
+                loss::refuse(&format!("topic {name}"), &[revived])?;
+            }
         }
 
         let mut trims = Vec::new();
@@ -104,6 +123,9 @@ pub fn trim_topic<'a>(
                 Ok(trimmed) => response.partitions.push(trimmed),
                 Err(refusal) => response.failures.push(failure(partition, refusal)),
             }
+        }
+        if request.dry_run {
+            guard.name_groups(context, &stored, &mut response).await;
         }
         Ok(response)
     })

@@ -13,6 +13,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
     FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse,
     Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes,
+    SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -26,6 +27,7 @@ use super::{
         record_times,
     },
     join::join,
+    loss::survey,
     queues, replica_states, validate,
 };
 use crate::{
@@ -193,6 +195,17 @@ impl PeerHooks for PeerHandler {
         Box::pin(async move {
             let node = serving(&cell)?;
             Ok(shared_bucket::probe(&node, topic_id(&request.topic_id)?, &request).await)
+        })
+    }
+
+    fn survey_records(
+        &self,
+        request: SurveyRecordsRequest,
+    ) -> BoxFuture<'static, Result<SurveyRecordsResponse, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move {
+            let node = serving(&cell)?;
+            Ok(survey::respond(&node, topic_id(&request.topic_id)?, &request).await)
         })
     }
 

@@ -18,6 +18,7 @@ use super::{
     },
     context::{ClientProtocol, RequestContext},
     derived_topics,
+    loss::{self, Consent, LossGuard, TopicChange},
     topic_configs::defaults::TopicDefaults,
     views,
 };
@@ -50,11 +51,13 @@ pub struct TopicHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     sharing: Sharing,
+    pub(super) guard: LossGuard,
 }
 
 impl TopicHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { node, authorizer, sharing: Sharing::default() }
+        let guard = LossGuard::new(node.clone(), authorizer.clone());
+        Self { node, authorizer, sharing: Sharing::default(), guard }
     }
 
     /// Creates a topic and waits until its partitions have leaders.
@@ -202,12 +205,36 @@ impl TopicHandler {
 
     /// Waits until this node has each change of the catalog that was complete before this call.
     pub(super) async fn confirm_catalog(&self) -> Result<(), Refusal> {
-        self.node.catalog.isolation.require_quorum().await?;
-        if self.node.catalog.catch_up().await {
+        confirm_catalog(&self.node).await
+    }
+
+    /// The topic with each change that was complete before this call, or an outdated retention could hide a loss. The
+    /// result is [resolved](Catalog::resolved).
+    async fn current(&self, name: &str) -> Result<Option<Topic>, Refusal> {
+        self.confirm_catalog().await?;
+        Ok(self.node.catalog.read(|catalog| catalog.topics().by_name(name).map(|topic| catalog.resolved(topic))))
+    }
+
+    /// Refuses changes that would need consent if they were made one by one, and changes nothing.
+    #[boxed]
+    pub async fn check_change(&self, context: &RequestContext, name: &str, change: TopicChange) -> Result<(), Refusal> {
+        let only_grows = change.partitions.is_some() && change.settings == ConfigChange::default();
+        let operation = if only_grows { Operation::Alter } else { Operation::AlterConfigs };
+        self.authorizer.require(context, Access::OnTopic(operation, name)).await?;
+        let Some(topic) = self.current(name).await? else { return Ok(()) };
+
+        let Err(loss) = self.guard.check(context, &topic, change).await else { return Ok(()) };
+        let growth = Growth { partitions: change.partitions.unwrap_or(0), ..Growth::default() };
+        self.check_growth_before_consent(&topic, growth).await?;
+        Err(loss)
+    }
+
+    /// Nobody is asked to consent to a growth that would then be refused.
+    async fn check_growth_before_consent(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
+        if growth.partitions <= topic.partition_count() {
             return Ok(());
         }
-        let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
-        Err(Refusal::new(Reason::NoLeader, message))
+        self.check_growth(topic, growth).await.map_err(|refusal| Usability::of(&self.node).explain(refusal))
     }
 
     /// The number of replicas of a new topic that asks for none, in a cluster without a default.
@@ -273,15 +300,27 @@ impl TopicHandler {
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number
     /// of Raft groups, the node chooses one.
-    pub async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
+    pub async fn grow(
+        &self,
+        context: &RequestContext,
+        name: String,
+        growth: Growth,
+        consent: Consent,
+    ) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::OnTopic(Operation::Alter, &name)).await?;
         wait_for_racks(&self.node).await;
 
         // The numbers of groups and replicas depend on the current partitions.
-        self.confirm_catalog().await?;
-        let known = self.node.catalog.read(|catalog| Some(catalog.resolved(catalog.topics().by_name(&name)?)));
+        let known = self.current(&name).await?;
         if let Some(topic) = known.as_ref().filter(|topic| growth.partitions > topic.partition_count()) {
             wait_for_disks(&self.node, topic.config.replicas).await;
+            let change = TopicChange { partitions: Some(growth.partitions), ..TopicChange::default() };
+            if consent == Consent::Withheld
+                && let Err(loss) = self.guard.check(context, topic, change).await
+            {
+                self.check_growth_before_consent(topic, growth).await?;
+                return Err(loss);
+            }
         }
 
         let raft_groups = match &known {
@@ -391,8 +430,14 @@ impl TopicHandler {
         context: &RequestContext,
         name: String,
         change: ConfigChange,
+        consent: Consent,
     ) -> Result<v1::Topic, Refusal> {
         self.authorizer.require(context, Access::OnTopic(Operation::AlterConfigs, &name)).await?;
+        if consent == Consent::Withheld
+            && let Some(topic) = self.current(&name).await?
+        {
+            self.guard.check(context, &topic, TopicChange { settings: change, ..TopicChange::default() }).await?;
+        }
 
         let before = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).cloned());
         let id = before.as_ref().map(|topic| topic.id);
@@ -431,8 +476,15 @@ impl TopicHandler {
         context: &RequestContext,
         name: &str,
         is_dry_run: bool,
+        consent: Consent,
         mut change: impl FnMut(&Topic) -> Result<(TopicConfig, Properties), Refusal>,
     ) -> Result<Topic, Refusal> {
+        if consent == Consent::Withheld {
+            self.authorizer.require(context, Access::OnTopic(Operation::AlterConfigs, name)).await?;
+            // Against outdated settings, a change that is already made would look like a loss.
+            self.confirm_catalog().await?;
+        }
+
         for _ in 0..RECONFIGURE_ATTEMPTS_MAX {
             let topic = self.get(context, name, |name| Access::OnTopic(Operation::AlterConfigs, name)).await?;
             let (mut config, properties) = change(&topic)?;
@@ -440,6 +492,9 @@ impl TopicHandler {
                 config = with_last_record(context, config);
             }
             self.node.catalog.read(|catalog| catalog.check_reconfiguration(&topic, &config, &properties))?;
+            if consent == Consent::Withheld {
+                loss::refuse(&format!("topic {name}"), &self.guard.of_settings(context, &topic, &config).await)?;
+            }
 
             let changed = Topic { config, properties, ..topic.clone() };
             if is_dry_run {
@@ -548,6 +603,16 @@ impl TopicHandler {
         let deleted = self.authorizer.audit().record(context, "topic.delete", name, deletion).await;
         deleted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
+}
+
+/// Waits until the node has each change of the catalog that was complete before this call.
+pub(super) async fn confirm_catalog(node: &LocalNode) -> Result<(), Refusal> {
+    node.catalog.isolation.require_quorum().await?;
+    if node.catalog.catch_up().await {
+        return Ok(());
+    }
+    let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
+    Err(Refusal::new(Reason::NoLeader, message))
 }
 
 /// Completes the settings of a topic that was not compacted before. Kafka's applications expect a partition's last

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::{extract::State, http::StatusCode};
-use busbar_client::{Cleanup, Durability, Reason, Retention, TopicChanges, TopicOptions, allow_data_loss, internal};
+use busbar_client::{Cleanup, Durability, Reason, Retention, TopicChanges, TopicOptions, internal};
 use busbar_proto::limits::{LARGE_BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
 use busbar_proto::ops::CheckTopicChangeRequest;
 use busbar_views::{
@@ -203,8 +203,8 @@ struct TopicChange {
     /// From 1 KiB; 0 = 1 MiB.
     #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
-    /// Make the change even if it loses unfinished records, dead letters or a table's correctness. Otherwise it is
-    /// refused with `WOULD_LOSE_DATA`.
+    /// Make the change even if it loses unfinished records or their order, dead letters or a table's correctness.
+    /// Otherwise it is refused with `WOULD_LOSE_DATA`.
     allow_data_loss: Option<bool>,
 }
 
@@ -221,12 +221,8 @@ async fn change_topic(
     Path(TopicPath { topic }): Path<TopicPath>,
     Json(change): Json<TopicChange>,
 ) -> Result<Json<Topic>, Problem> {
-    allow_data_loss(change.allow_data_loss == Some(true), change_in_steps(caller, topic, change)).await
-}
-
-async fn change_in_steps(caller: Caller, topic: String, change: TopicChange) -> Result<Json<Topic>, Problem> {
-    let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes, .. } = change;
-    let admin = caller.client().admin();
+    let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes, allow_data_loss } = change;
+    let admin = caller.client().admin().allow_data_loss(allow_data_loss == Some(true));
     let changes = TopicChanges { retention_bytes, retention_ms, max_batch_bytes, ..TopicChanges::default() };
     if let Some(bytes) = max_batch_bytes.filter(|bytes| *bytes > 0) {
         // The brokers would refuse this size only after the partitions were added, which can't be undone.
@@ -298,13 +294,13 @@ struct TopicConfigChanges {
 async fn change_topic_configs(
     caller: Caller,
     Path(path): Path<TopicPath>,
-    Json(TopicConfigChanges { set, reset, allow_data_loss: consent }): Json<TopicConfigChanges>,
+    Json(TopicConfigChanges { set, reset, allow_data_loss }): Json<TopicConfigChanges>,
 ) -> Result<Json<TopicConfigs>, Problem> {
     let mut changes = TopicChanges::default();
     changes.configs.extend(reset.unwrap_or_default().into_iter().map(|name| (name, None)));
     changes.configs.extend(set.unwrap_or_default().into_iter().map(|(name, value)| (name, Some(value))));
     let admin = caller.client().admin();
-    allow_data_loss(consent == Some(true), admin.alter_topic(&path.topic, changes)).await?;
+    admin.allow_data_loss(allow_data_loss == Some(true)).alter_topic(&path.topic, changes).await?;
     Ok(Json(admin.topic_configs().describe(path.topic).await?.into()))
 }
 
@@ -331,9 +327,10 @@ struct TopicTrim {
     /// Only this partition. An offset needs one if the topic has several.
     #[schema(maximum = 9_999)]
     partition: Option<u32>,
-    /// Report what would be deleted, and change nothing.
+    /// Report what would be deleted and which groups have not finished it, and change nothing.
     dry_run: Option<bool>,
-    /// Also trim a replay journal, whose dead letters are then pending again.
+    /// Also trim a replay journal, whose dead letters are then pending again. Unfinished records are deleted without
+    /// this.
     allow_data_loss: Option<bool>,
 }
 
@@ -350,7 +347,8 @@ async fn trim_topic(
     let before = trim::parse_before(&wanted.before).map_err(|advice| Problem::invalid(format!("before: {advice}")))?;
     let dry_run = wanted.dry_run == Some(true);
     let trim = Trim { topic: &topic, before, partition: wanted.partition, dry_run };
-    let trimmed = allow_data_loss(wanted.allow_data_loss == Some(true), trim.run(&caller.client().admin())).await?;
+    let admin = caller.client().admin().allow_data_loss(wanted.allow_data_loss == Some(true));
+    let trimmed = trim.run(&admin).await?;
 
     let Some(failure) = trimmed.failures.first() else { return Ok(Json(trimmed)) };
     let detail = format!("the trim is incomplete: partition {}: {}", failure.partition, failure.message);

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use busbar_broker::service::{Broker, loss, validate};
+use busbar_broker::service::{Broker, loss::Consent, validate};
 use busbar_macros::grpc_service;
 use busbar_proto::{
     NodeId, PartitionId,
@@ -55,11 +55,8 @@ impl Admin for AdminService {
     async fn alter_topic(&self, request: Request<AlterTopicRequest>) -> Result<Response<AlterTopicResponse>, Status> {
         let (context, request) = convert::split(request);
         let change = convert::config_change(&request);
-        if loss::is_guarded(request.allow_data_loss) {
-            let wanted = loss::TopicChange { settings: change, ..loss::TopicChange::default() };
-            loss::check_change(&self.broker, &context, &request.name, wanted).await?;
-        }
-        let topic = self.broker.topics.alter(&context, request.name, change).await?;
+        let consent = Consent::of(request.allow_data_loss);
+        let topic = self.broker.topics.alter(&context, request.name, change, consent).await?;
         Ok(Response::new(AlterTopicResponse { topic: Some(topic) }))
     }
 
@@ -107,10 +104,7 @@ impl Admin for AdminService {
         let (context, MovePartitionRequest { topic, partition, to, allow_data_loss }) = convert::split(request);
         let partition = PartitionId::new(partition);
         let to: Vec<NodeId> = to.into_iter().map(NodeId::new).collect();
-        if loss::is_guarded(allow_data_loss) {
-            loss::check_move(&self.broker, &context, &topic, partition, &to).await?;
-        }
-        self.broker.cluster_admin.move_partition(&context, topic, partition, to).await?;
+        self.broker.cluster_admin.move_partition(&context, topic, partition, to, Consent::of(allow_data_loss)).await?;
         Ok(Response::new(MovePartitionResponse {}))
     }
 

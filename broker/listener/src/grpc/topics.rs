@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use busbar_broker::service::{self, Broker, loss, validate};
+use busbar_broker::service::{
+    self, Broker,
+    loss::{Consent, TopicChange},
+    validate,
+};
 use busbar_machine::catalog::{ConfigChange, Growth, NewTopic};
 use busbar_macros::grpc_service;
 use busbar_proto::{
@@ -95,14 +99,9 @@ impl Topics for TopicsService {
     async fn grow_topic(&self, request: Request<GrowTopicRequest>) -> Result<Response<GrowTopicResponse>, Status> {
         let (context, request) = convert::split(request);
         let partitions = request.partitions;
-        if loss::is_guarded(request.allow_data_loss) {
-            let change = loss::TopicChange { partitions: Some(partitions), ..loss::TopicChange::default() };
-            loss::check_change(&self.broker, &context, &request.name, change).await?;
-        }
-
         let raft_groups = chosen(request.raft_groups);
         let growth = Growth { partitions, raft_groups, ..Growth::default() };
-        self.broker.topics.grow(&context, request.name, growth).await?;
+        self.broker.topics.grow(&context, request.name, growth, Consent::of(request.allow_data_loss)).await?;
         Ok(Response::new(GrowTopicResponse::default()))
     }
 
@@ -113,7 +112,7 @@ impl Topics for TopicsService {
         let (context, request) = convert::split(request);
         let CheckTopicChangeRequest { name, retention_bytes, retention_ms, partitions, replicas, .. } = request;
         let settings = ConfigChange { retention_bytes, retention_ms, max_batch_bytes: None };
-        loss::check_change(&self.broker, &context, &name, loss::TopicChange { settings, partitions, replicas }).await?;
+        self.broker.topics.check_change(&context, &name, TopicChange { settings, partitions, replicas }).await?;
         Ok(Response::new(CheckTopicChangeResponse::default()))
     }
 

@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{CONTEXT, TIMEOUT, TestCluster, until};
+use super::{CONTEXT, Consent, TIMEOUT, TestCluster, until};
 
 fn names_all_leaders(broker: &Broker) -> bool {
     let topics = broker.metadata.visible_topics(&CONTEXT);
@@ -142,7 +142,11 @@ async fn topics_are_created_and_grow_with_all_their_replicas_while_a_node_is_dow
         }
     }
     assert_eq!(four.unwrap_err().reason, Reason::FailedPrecondition);
-    broker.topics.grow(&CONTEXT, "t3".to_owned(), Growth { partitions: 4, ..Growth::default() }).await.unwrap();
+    broker
+        .topics
+        .grow(&CONTEXT, "t3".to_owned(), Growth { partitions: 4, ..Growth::default() }, Consent::Given)
+        .await
+        .unwrap();
     until("all partitions have leaders", || names_all_leaders(broker)).await;
 
     cluster.restart(2).await;

@@ -56,7 +56,11 @@ async fn a_kafka_group_has_offset_0_in_a_partition_as_soon_as_that_exists() {
     assert_eq!(fetch("billing").await, [1, -1, -1]);
 
     let grow = async {
-        broker.topics.grow(&CONTEXT, TOPIC.to_string(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
+        broker
+            .topics
+            .grow(&CONTEXT, TOPIC.to_string(), Growth { partitions: 2, ..Growth::default() }, Consent::Given)
+            .await
+            .unwrap();
     };
     // This asks before the shard has learned of the growth, or at least right after.
     let fetch_early = async {

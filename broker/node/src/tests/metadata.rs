@@ -57,7 +57,11 @@ async fn a_change_wakes_only_its_watchers_and_nothing_is_sent_twice() {
 
     broker.topics.create(&CONTEXT, "t0".parse().unwrap(), 1, TopicConfig::default()).await.unwrap();
     read_until(&mut own, 1).await;
-    broker.topics.grow(&CONTEXT, "t0".to_owned(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
+    broker
+        .topics
+        .grow(&CONTEXT, "t0".to_owned(), Growth { partitions: 2, ..Growth::default() }, Consent::Given)
+        .await
+        .unwrap();
     read_until(&mut own, 2).await;
     read_until(&mut all, 3).await;
     broker.topics.delete(&CONTEXT, "t0".to_owned()).await.unwrap();

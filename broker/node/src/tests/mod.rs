@@ -47,7 +47,7 @@ use std::{
 use busbar_broker::{
     config::{Config, HostPort, Millis},
     partition::{PublishBatch, PublishResult, Replica},
-    service::{Broker, ClientProtocol, RequestContext},
+    service::{Broker, ClientProtocol, RequestContext, loss::Consent},
 };
 use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, bucket::MemoryBuckets, state::MemoryState};
 use busbar_machine::catalog::{Command, FeatureLevel, TopicConfig};

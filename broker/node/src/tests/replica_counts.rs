@@ -105,7 +105,7 @@ async fn replicas_from_a_move_reach_clients_dead_letter_topics_and_new_partition
     assert_eq!(cluster.sizes("t.dlq"), [3]);
     assert_eq!(cluster.sizes("bad-t"), [3]);
 
-    topics.grow(&CONTEXT, "t".to_owned(), Growth { partitions: 2, ..Growth::default() }).await.unwrap();
+    topics.grow(&CONTEXT, "t".to_owned(), Growth { partitions: 2, ..Growth::default() }, Consent::Given).await.unwrap();
     assert_eq!(cluster.sizes("t"), [3, 3]);
     cluster.shutdown().await;
 }
@@ -330,7 +330,7 @@ async fn every_export_applies() {
             let retention_ms = pick(&mut random, &[None, Some(0), Some(60_001), Some(u64::MAX)]);
             let retention_bytes = pick(&mut random, &[Some(0), Some(4096), Some(u64::MAX)]);
             let change = ConfigChange { retention_ms, retention_bytes, max_batch_bytes: None };
-            if let Err(refusal) = broker.topics.alter(&CONTEXT, name.clone(), change).await {
+            if let Err(refusal) = broker.topics.alter(&CONTEXT, name.clone(), change, Consent::Given).await {
                 assert!(refusal.message.contains("cleanup both"), "{refusal}");
             }
             check_export(node, &name).await;

@@ -140,16 +140,27 @@ async fn no_way_to_say_forever_takes_the_default_size() {
     }
 }
 
+/// Gives a topic two records of one key, with timestamps in 1970.
+async fn publish_twice(node: &Node, name: &str) {
+    let id = node.broker().catalog().read(|catalog| catalog.topics().by_name(name).unwrap().id);
+    for _ in 0..2 {
+        publish_keyed(&[node.broker()], id, Some(b"key"), Some(b"value")).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_deleted_or_lost_without_its_flag() {
     let node = single_node().await;
     apply(&node, FILE, "").await.unwrap();
+    for name in ["orders", "plain", "null"] {
+        publish_twice(&node, name).await;
+    }
     let before = export(&node).await;
     let fewer = "topics: {plain: {}, copy: {}}";
     for (file, flags) in [
-        ("topics: {a-new: {}, orders: {retention: 400d}}", ""),
+        ("topics: {a-new: {}, orders: {retention: 4h}}", ""),
         ("topics: {plain: {configs: {retention.ms: 5}}}", ""),
-        ("topics: {plain: {retention_bytes: 1GB}}", ""),
+        ("topics: {plain: {retention_bytes: 1}}", ""),
         ("topics: {plain: {cleanup: both}}", ""),
         ("topics: {plain: {configs: {busbar.retention.by: record_time}}}", ""),
         ("topics: {'null': {configs: {delete.retention.ms: 1}}}", ""),
@@ -234,9 +245,11 @@ async fn concurrent_applies_of_one_file_all_converge() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_apply_that_is_overtaken_loses_nothing_without_the_flag() {
     let node = single_node().await;
-    // Each file lowers a limit of the other.
+    apply(&node, "topics: {t: {retention: 1h, retention_bytes: 1}}", "").await.unwrap();
+    publish_twice(&node, "t").await;
+    // Each file raises a limit that the other lowers again.
     let files =
-        ["topics: {t: {retention: 1d, retention_bytes: 2GB}}", "topics: {t: {retention: 2d, retention_bytes: 1GB}}"];
+        ["topics: {t: {retention: 1h, retention_bytes: 2}}", "topics: {t: {retention: 2h, retention_bytes: 1}}"];
     let results = futures::future::join_all(files.map(|file| apply(&node, file, ""))).await;
     let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     assert!(matches!(&failures[..], [only] if only.contains("--allow-data-loss")), "{failures:?}");

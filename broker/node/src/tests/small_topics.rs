@@ -7,7 +7,7 @@ use busbar_env::state::MemoryState;
 use busbar_machine::catalog::{Growth, NewTopic, TopicConfig};
 use futures::future::join_all;
 
-use super::{ANY_PORTS, CONTEXT, TestDisk, start, wait_until_formed};
+use super::{ANY_PORTS, CONTEXT, Consent, TestDisk, start, wait_until_formed};
 
 /// The number of partitions in each of a topic's groups.
 fn sets(broker: &Broker, name: &str) -> Vec<usize> {
@@ -43,7 +43,7 @@ async fn a_small_topic_gets_one_group_while_the_nodes_have_many() {
     }
     for (partitions, raft_groups) in [(11, None), (11, None), (13, Some(2))] {
         let growth = Growth { partitions, raft_groups, ..Growth::default() };
-        broker.topics.grow(&CONTEXT, "b".into(), growth).await.unwrap();
+        broker.topics.grow(&CONTEXT, "b".into(), growth, Consent::Given).await.unwrap();
     }
     assert_eq!(sets(broker, "b"), [8, 3, 1, 1]);
 

@@ -220,7 +220,7 @@ async fn publishing_resumes_when_retention_has_deleted_records_of_the_open_segme
 
     let expire =
         |topic: &Topic| Ok((TopicConfig { retention_ms: Some(1000), ..topic.config }, topic.properties.clone()));
-    broker.topics.reconfigure(&CONTEXT, &TOPIC.to_string(), false, expire).await.unwrap();
+    broker.topics.reconfigure(&CONTEXT, &TOPIC.to_string(), false, Consent::Given, expire).await.unwrap();
     eventually("publishing resumes", async || try_publish(broker, TOPIC, None, Some(b"x")).await.ok()).await;
     node.shutdown().await;
 }
@@ -262,7 +262,9 @@ async fn concurrent_creations_and_growth_stay_within_the_counts() {
     let name = names[results.iter().position(Result::is_ok).unwrap()];
 
     let context = CONTEXT;
-    let grow = |partitions| broker.topics.grow(&context, name.to_owned(), Growth { partitions, ..Growth::default() });
+    let grow = |partitions| {
+        broker.topics.grow(&context, name.to_owned(), Growth { partitions, ..Growth::default() }, Consent::Given)
+    };
     let refusal = grow(3).await.unwrap_err();
     assert!(refusal.message.contains("allows 3 partitions, 2 are in use"), "{refusal}");
     assert_eq!(refusal.error_code(), Some(ErrorCode::Throttled));
@@ -293,7 +295,9 @@ async fn a_further_replica_needs_room_for_its_copy() {
 
     let nodes: Vec<_> = brokers.iter().map(|broker| broker.node().id()).collect();
     let context = CONTEXT;
-    let move_to = |nodes| broker.cluster_admin.move_partition(&context, single.to_string(), PartitionId::new(0), nodes);
+    let move_to = |nodes| {
+        broker.cluster_admin.move_partition(&context, single.to_string(), PartitionId::new(0), nodes, Consent::Given)
+    };
     let refusal = move_to(nodes.clone()).await.unwrap_err();
     assert!(refusal.message.contains("to which this would add"), "{refusal}");
     assert_eq!(refusal.error_code(), Some(ErrorCode::Throttled));

@@ -6,7 +6,7 @@ use busbar_broker::config::Millis;
 use busbar_machine::catalog::{Command, PlacedSet, TopicConfig};
 use busbar_proto::{NodeId, PartitionId};
 
-use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, eventually, until};
+use super::{CONTEXT, Consent, TIMEOUT, TOPIC, TestCluster, eventually, until};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 /// Below the reserve, but so much that the replicas on the disk stay in sync.
@@ -29,7 +29,12 @@ fn placed(cluster: &TestCluster) -> PlacedSet {
 
 async fn move_to(cluster: &TestCluster, ids: &[u64]) {
     let to: Vec<NodeId> = ids.iter().copied().map(NodeId::new).collect();
-    cluster.broker(0).cluster_admin.move_partition(&CONTEXT, TOPIC.to_string(), PARTITION, to.clone()).await.unwrap();
+    cluster
+        .broker(0)
+        .cluster_admin
+        .move_partition(&CONTEXT, TOPIC.to_string(), PARTITION, to.clone(), Consent::Given)
+        .await
+        .unwrap();
     until("the move ends", || placed(cluster).replicas == to).await;
 }
 
@@ -106,7 +111,12 @@ async fn a_full_leader_hands_over_during_a_move() {
     fill(&cluster, full.get()).await;
 
     // A move to the full node alone would halt publishing, so the move stays in progress.
-    cluster.broker(0).cluster_admin.move_partition(&CONTEXT, TOPIC.to_string(), PARTITION, vec![full]).await.unwrap();
+    cluster
+        .broker(0)
+        .cluster_admin
+        .move_partition(&CONTEXT, TOPIC.to_string(), PARTITION, vec![full], Consent::Given)
+        .await
+        .unwrap();
 
     let leads = |node| cluster.replica(node).is_some_and(|replica| replica.require_leading().is_ok());
     until("a node with space leads", || (0..3).any(|node| node != leader && leads(node))).await;

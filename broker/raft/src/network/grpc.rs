@@ -10,7 +10,7 @@ use busbar_peer::{
     FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
     GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ProbeManifestRequest,
     ProbeManifestResponse, ReadIndexRequest, ReadIndexResponse, ReadRecordTimesRequest, RecordTimes, ResetGroupCall,
-    TransactRequest, TransactResponse,
+    SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
@@ -189,6 +189,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     ) -> Result<Response<ProbeManifestResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
         Ok(Response::new(self.hooks.probe_manifest(request.into_inner()).await?))
+    }
+
+    async fn survey_records(
+        &self,
+        request: Request<SurveyRecordsRequest>,
+    ) -> Result<Response<SurveyRecordsResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.survey_records(request.into_inner()).await?))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {

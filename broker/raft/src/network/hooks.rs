@@ -7,7 +7,7 @@ use busbar_machine::{
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
     FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
-    ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes,
+    ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
@@ -52,6 +52,11 @@ pub trait PeerHooks: Send + Sync + 'static {
         &self,
         request: ProbeManifestRequest,
     ) -> BoxFuture<'static, Result<ProbeManifestResponse, Refusal>>;
+    /// Finds the records in this node's replicas that a change of their topic would reach.
+    fn survey_records(
+        &self,
+        request: SurveyRecordsRequest,
+    ) -> BoxFuture<'static, Result<SurveyRecordsResponse, Refusal>>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

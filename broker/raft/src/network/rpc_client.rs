@@ -22,7 +22,8 @@ use busbar_peer::{
     FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
     GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
     ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest, ReadRecordTimesRequest, RecordTime, RecordTimes,
-    ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
+    ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest, peer_client::PeerClient,
+    seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal,
@@ -405,6 +406,19 @@ impl RpcClient {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = ProbeManifestRequest { hello: self.hello_to(callee), ..request };
         callee.call_within(limit, client.probe_manifest(request)).await
+    }
+
+    /// Finds the records in the replicas of `callee` that a change of their topic would reach.
+    #[boxed]
+    pub async fn survey_records(
+        &self,
+        callee: &Callee,
+        request: SurveyRecordsRequest,
+        limit: Duration,
+    ) -> Result<SurveyRecordsResponse, Refusal> {
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let request = SurveyRecordsRequest { hello: self.hello_to(callee), ..request };
+        callee.call_within(limit, client.survey_records(request)).await
     }
 
     /// Lists the consumer groups of the shards that `callee` leads.

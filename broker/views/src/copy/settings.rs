@@ -89,7 +89,7 @@ impl Settings {
 
         if !is_same_cluster && self.remote.get(REMOTE_STORAGE).is_some_and(|value| value == "true") {
             reporter
-                .note(&format!("warning: the copy has no remote storage; `busbar topic set {name} --remote` adds it"));
+                .note(&format!("warning: the copy has no remote storage; `busbar topic set {name} --remote` adds it, if its cluster has a bucket"));
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Settings {
 
         // The source has these settings too, so its copy loses nothing that it would keep.
         let changes = TopicChanges { configs: changes, ..TopicChanges::default() };
-        busbar_client::allow_data_loss(true, admin.alter_topic(name, changes)).await?;
+        admin.allow_data_loss(true).alter_topic(name, changes).await?;
         if is_raised {
             reporter.note(&format!(
                 "warning: {name} keeps {needed} bytes of each partition, because the source's {limit} would delete \

@@ -364,7 +364,13 @@ impl State {
             let commits = queue.partitions.iter().map(|(key, leases)| (key, Some(leases.committed())));
             let partitions = commits.filter_map(|(key, committed)| self.describe_partition(key, committed)).collect();
             let leader = self.coordinator.node;
-            return Ok(v1::DescribeGroupResponse { group: name.to_owned(), leader, partitions, ..Default::default() });
+            return Ok(v1::DescribeGroupResponse {
+                group: name.to_owned(),
+                leader,
+                partitions,
+                is_queue: true,
+                ..Default::default()
+            });
         }
 
         let group = self.coordinator.groups.get(name).ok_or_else(unknown)?;
@@ -387,6 +393,7 @@ impl State {
         Ok(v1::DescribeGroupResponse {
             can_rewind: false,
             patterns: Vec::new(),
+            is_queue: false,
             filter: group.filter.as_ref().map(|stored| describe_group_response::Filter {
                 expression: Some(stored.current.clone()),
                 waiting_members: group.members.keys().copied().filter(|id| group.waits_for_filter(*id)).collect(),

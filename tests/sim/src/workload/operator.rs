@@ -43,7 +43,7 @@ impl Workload {
             let done = match command {
                 Command::Move(partition) => return self.clone().move_partition(TOPIC, partition, self.rng()).await,
                 Command::MoveTo(partition, to) => {
-                    busbar_client::allow_data_loss(true, admin.move_partition(TOPIC, partition, to.to_vec())).await
+                    admin.allow_data_loss(true).move_partition(TOPIC, partition, to.to_vec()).await
                 }
                 Command::CreateTopic(name) => {
                     let options = TopicOptions {
@@ -126,9 +126,7 @@ async fn redirect_moves(client: &Client, ours: &BTreeSet<u64>) {
     for partition in cluster.partitions {
         let Some(to) = partition.state.as_ref().and_then(|state| redirected(&state.moving_to, ours)) else { continue };
         let number = partition.state.map_or(0, |state| state.partition);
-        if let Err(error) =
-            busbar_client::allow_data_loss(true, client.admin().move_partition(partition.topic, number, to)).await
-        {
+        if let Err(error) = client.admin().allow_data_loss(true).move_partition(partition.topic, number, to).await {
             tracing::debug!(%error, number, "not redirected yet");
         }
     }

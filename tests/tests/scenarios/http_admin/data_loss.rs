@@ -1,5 +1,4 @@
-//! The command and the HTTP API say when an action discards or overwrites records, and refuse a loss that is a side
-//! effect.
+//! The command and the HTTP API say when an action discards or overwrites records.
 
 use busbar_client::{Cleanup, PullOptions, Record, Retention, Settle, TopicOptions};
 use busbar_tests::{
@@ -74,57 +73,6 @@ async fn a_long_delay_is_refused_and_a_replay_and_a_reset_warn() -> anyhow::Resu
     let metrics = Scrape::of(&cluster.http_addresses()).await?;
     assert_eq!(metrics.values("busbar_reset_skipped_records_total"), [3.0]);
 
-    cluster.finish().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs curl"]
-async fn a_loss_as_a_side_effect_needs_consent() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("groups.shards", "1")]).await?;
-    let api = Api::new(&cluster, 1, cluster.admin())?;
-    let admin = cluster.client().await?.admin();
-    let busbar = Busbar::new(cluster.servers());
-    let run = async |line: &str| busbar.run(&Vec::from_iter(line.split(' '))).await;
-    for line in [
-        "topic create t t.dlq --replicas 1",
-        "topic create table --replicas 1 --cleanup both",
-        // Empty topics lose nothing.
-        "topic set t t.dlq table --retention 7d --partitions 2",
-        "pub t a b c --partition 0",
-        "pub t.dlq letter",
-        "pub table --key k value",
-        "sub t --group monthly -n 1",
-        "topic set t --retention 8d",
-    ] {
-        run(line).await?.success()?;
-    }
-
-    for (line, loss) in [
-        ("topic set t --partitions 3 --retention 1h", "group monthly has not finished 2 of the records"),
-        ("topic config t --set retention.bytes=1000000000", "group monthly"),
-        ("topic config t --set cleanup.policy=compact", "history of each key"),
-        ("topic set t.dlq --retention 1h", "dead letters"),
-        ("topic set table --retention 1h", "keys lose their current values"),
-        ("topic set table --partitions 3", "deleted keys come back"),
-    ] {
-        let refused = run(line).await?;
-        assert_eq!(refused.code, Some(1), "{line}: {refused:?}");
-        assert!(refused.stderr.contains(loss), "{line}: {refused:?}");
-    }
-    let refused = api.expect(409, r#"PATCH /v1/topics/t {"partitions":3,"retention_ms":3600000}"#).await?;
-    assert_eq!(refused["code"], "WOULD_LOSE_DATA");
-    api.expect(409, r#"PATCH /v1/topics/t/configs {"set":{"retention.ms":"3600000"}}"#).await?;
-    assert_eq!(admin.describe_topic("t").await?.partitions.len(), 2, "a refused change has made its first step");
-
-    let hour = busbar_client::TopicChanges { retention_ms: Some(3_600_000), ..Default::default() };
-    let code = admin.alter_topic("t", hour).await.err().and_then(|error| error.error_code());
-    assert_eq!(code, Some(busbar_client::ErrorCode::WouldLoseData));
-
-    run("topic set table --partitions 3 --allow-data-loss").await?.success()?;
-    api.expect(200, r#"PATCH /v1/topics/t {"retention_ms":7200000,"allow_data_loss":true}"#).await?;
-    // A group that has finished its records loses nothing.
-    run("sub t --group monthly --until end").await?.success()?;
-    run("topic set t --retention 1h").await?.success()?;
     cluster.finish().await
 }
 

@@ -174,7 +174,7 @@ fn first_state<T: Default>(set: &PartitionSet, read: impl FnOnce(&PartitionMachi
 }
 
 /// The id of the manifest that the group has committed last.
-fn committed_id(set: &PartitionSet) -> Option<ObjectId> {
+pub(crate) fn committed_id(set: &PartitionSet) -> Option<ObjectId> {
     first_state(set, |state| state.remote()?.manifest)
 }
 

@@ -256,6 +256,7 @@ impl LedGroups {
             shard: shard.partition().get(),
             leader: self.node.id().get(),
             generation: group.generation().get(),
+            is_queue: group.queue().is_some(),
             members: members.collect(),
             partitions: partitions.collect(),
             patterns: group.patterns().to_vec(),

@@ -28,11 +28,6 @@ impl AuthorizedGroupAdmin {
         Self { admin: GroupAdminHandler::new(node), authorizer }
     }
 
-    /// The handler without the checks of rights, for a caller that shows nothing unchecked.
-    pub(crate) fn unrestricted(&self) -> &GroupAdminHandler {
-        &self.admin
-    }
-
     #[boxed]
     pub async fn list(&self, context: &RequestContext, direct: bool) -> Result<v1::ListGroupsResponse, Refusal> {
         self.authorizer.admit(context).await?;

@@ -137,16 +137,17 @@ async fn scan(node: &LocalNode, record: &mut RecordTime, bytes_left: &mut usize)
 
     while position < end && *bytes_left > 0 {
         let limit = end.distance_from(position).min(RECORDS_PER_SCAN_MAX) as usize;
-        let visit = |offset: Offset, due_ms: Option<i64>, bytes: usize| {
-            *bytes_left = bytes_left.saturating_sub(bytes.max(SCANNED_RECORD_BYTES_MIN));
-            let delayed_until = due_ms.filter(|due_ms| *due_ms > now_ms);
-            record.delayed.extend(delayed_until.map(|due_ms| DelayedRecord { offset: offset.get(), due_ms }));
-        };
-        match batches.visit_due_times(position, limit, visit).await {
-            Ok(next) if next > position => position = next,
+        let (records, next) = match batches.summaries(position, limit).await {
+            Ok((records, next)) if next > position => (records, next),
             // The records count as lag, and a later lookup tries again.
             _ => return,
+        };
+        for found in records {
+            *bytes_left = bytes_left.saturating_sub(found.bytes.max(SCANNED_RECORD_BYTES_MIN));
+            let delayed_until = found.due_ms.filter(|due_ms| *due_ms > now_ms);
+            record.delayed.extend(delayed_until.map(|due_ms| DelayedRecord { offset: found.offset.get(), due_ms }));
         }
+        position = next;
         record.scanned_end = position.get();
     }
 }

@@ -238,7 +238,7 @@ async fn back_up(shared: &Shared, source: &str, target: &str, chooser: Option<&A
     if let Some(topic) = links.without_backup(node).first()
         && may_warn()
     {
-        tracing::warn!("a restore of {source} would lack the topic {topic}: run `busbar topic set {topic} --remote`");
+        tracing::warn!("a restore of {source} would lack the topic {topic}: run `busbar topic set {topic} --backup`");
     }
     Ok(())
 }

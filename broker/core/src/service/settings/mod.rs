@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `file`, `units`, `readings` | the format, and warnings about doubtful values |
 //! | `plan` | the steps, their order and their descriptions |
+//! | `losses` | what the steps would lose of the stored records |
 //! | `defaults`, `topics`, `queues`, `rules`, `policies` | one section each: its keys, its export and its steps |
 //!
 //! Invariants: nothing is changed unless the whole plan is valid and allowed. Nothing is remembered of an earlier file,
@@ -15,6 +16,7 @@
 
 mod defaults;
 mod file;
+mod losses;
 mod plan;
 mod policies;
 mod queues;
@@ -38,7 +40,7 @@ use self::{
     file::SettingsFile,
     plan::{Action, Plan, Step},
 };
-use super::{Broker, RequestContext, topic_configs::defaults::ALL_BROKERS};
+use super::{Broker, RequestContext, loss::Consent, topic_configs::defaults::ALL_BROKERS};
 
 /// A request starts no step after this time, so that it responds within its deadline however long the file is.
 const STEPS_TIME_MAX: Duration = Duration::from_secs(10);
@@ -60,6 +62,8 @@ pub fn apply<'a>(
         let (file, readings) =
             broker.tasks().spawn_blocking(move || SettingsFile::read(&file)).await.map_err(internal)??;
         let mut plan = Plan::make(broker, context, &file, prune).await?;
+        let consent = Consent::of(Some(allow_data_loss));
+        losses::count(&mut plan, consent).await;
 
         let end = broker.clock().now() + STEPS_TIME_MAX;
         let mut response = ApplySettingsResponse::default();
@@ -67,9 +71,9 @@ pub fn apply<'a>(
         loop {
             if !allow_data_loss && let Some(subject) = plan.first_loss() {
                 let what = if response.changes.is_empty() { "nothing" } else { "nothing more" };
-                response.failure =
-                    format!("{what} was changed, because {subject} can lose records: add --allow-data-loss");
-                topics::name_victims(&mut plan).await;
+                response.failure = format!(
+                    "{what} was changed, because {subject} can lose records or their order: add --allow-data-loss"
+                );
                 break;
             }
             if dry_run {
@@ -84,6 +88,7 @@ pub fn apply<'a>(
                 break;
             };
             plan = new_plan;
+            losses::count(&mut plan, consent).await;
         }
 
         // The steps that are left in the plan are reported as not done.
@@ -149,11 +154,19 @@ async fn plan_if_overtaken<'a>(plan: &Plan<'a>, file: &SettingsFile, refusal: &R
     }
     let failed = plan.steps.front()?;
     let next = Box::pin(Plan::make(plan.broker, plan.context, file, plan.prunes)).await.ok()?;
-    let is_obsolete = next.steps.iter().all(|step| step.changes != failed.changes);
+    // Only the losses of the earlier plan have been counted.
+    let without_losses = |step: &Step| {
+        let mut changes = step.changes.clone();
+        changes.iter_mut().for_each(|change| change.loss.clear());
+        changes
+    };
+    let failed = without_losses(failed);
+    let is_obsolete = next.steps.iter().all(|step| without_losses(step) != failed);
     is_obsolete.then_some(next)
 }
 
-/// The handlers authorize and audit each change, as if it had been asked for alone.
+/// The handlers authorize and audit each change, as if it had been asked for alone. The plan has passed the
+/// guard as a whole, so each change has consent.
 async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Result<(), Refusal> {
     let validate_only = false;
     let options = PolicyChangeOptions::default();
@@ -166,7 +179,7 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
         }
         Action::CreateTopic(name, wanted) => broker.topics.create_with(context, name, *wanted).await.map(drop),
         Action::GrowTopic(name, partitions) => {
-            broker.topics.grow(context, name, Growth { partitions, ..Growth::default() }).await
+            broker.topics.grow(context, name, Growth { partitions, ..Growth::default() }, Consent::Given).await
         }
         Action::ChangeReplicas(change) => broker.topics.change_replicas(context, change).await,
         Action::ConfigureTopic(wanted) => topics::configure(broker, context, &wanted).await,

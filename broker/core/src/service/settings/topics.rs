@@ -30,14 +30,12 @@ use crate::{
     config::Config,
     queue::settings::is_chosen_for_dead_letters,
     service::{
-        Broker, RequestContext, derived_topics, loss,
+        Broker, RequestContext, derived_topics,
+        loss::{Consent, effects},
         topic_configs::{TopicConfigs, defaults::TopicDefaults, keys},
         validate,
     },
 };
-
-/// Each search may take seconds in an outage.
-const VICTIM_SEARCHES_MAX: usize = 3;
 
 mapping! {
     /// A topic. What is left out has its default in a new topic, and stays as it is in an existing one.
@@ -146,7 +144,12 @@ impl TopicSpec {
             return Err(invalid("a retention needs `cleanup: delete` or `cleanup: both`"));
         }
         if is_limited(self.local_retention, self.local_retention_bytes) && !settings.remote.has_remote_storage() {
-            return Err(invalid("a local retention needs `remote: true`"));
+            let advice = if settings.cleanup.compacts() {
+                "a compacted topic stays whole on the nodes' disks, so leave its local retention out"
+            } else {
+                "a local retention needs `remote: true`"
+            };
+            return Err(invalid(advice));
         }
         Ok(settings)
     }
@@ -382,7 +385,7 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &changed)));
     if !change.differences.is_empty() {
         plan.catalog.check_reconfiguration(topic, &changed.config, &changed.properties)?;
-        change.loss = loss::effect(node, &topic.config, &changed.config);
+        change.loss = effects::of_settings(node, &topic.config, &changed.config);
         change.notes.extend(ignored_note(&configs));
         plan.push(Action::ConfigureTopic(Box::new(changed.clone())), change);
     }
@@ -398,7 +401,7 @@ async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitio
     let mut change = describe(subject, Some(&spec(topic.partition_count())), Some(&spec(partitions)));
     change.notes.push("a key's new records may go to another partition than its earlier ones".to_owned());
     if topic.config.cleanup.compacts() {
-        change.loss = loss::MOVED_KEYS.to_owned();
+        change.loss = effects::MOVED_KEYS.to_owned();
     }
     plan.push(Action::GrowTopic(topic.name.to_string(), partitions), change);
     Ok(())
@@ -425,7 +428,7 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
     let shown = if current == to { from } else { current };
     let mut change = describe(subject, Some(&spec(shown)), Some(&spec(to)));
     if to < current {
-        change.loss = loss::FEWER_REPLICAS.to_owned();
+        change.loss = effects::FEWER_REPLICAS.to_owned();
     }
     change.notes.push("the replicas move in the background; `busbar cluster status` shows the progress".to_owned());
 
@@ -454,25 +457,6 @@ fn check_fixed(topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
     Err(invalid(format!("{fault}: correct the key, or leave it out")))
 }
 
-/// Adds the victims to the first losses of a plan that is refused for them.
-pub(super) async fn name_victims(plan: &mut Plan<'_>) {
-    let mut searches_left = VICTIM_SEARCHES_MAX;
-    for step in &mut plan.steps {
-        let (Action::ConfigureTopic(wanted), [change]) = (&step.action, step.changes.as_mut_slice()) else { continue };
-        if change.loss.is_empty() || searches_left == 0 {
-            continue;
-        }
-
-        searches_left -= 1;
-        let Some(topic) = plan.broker.catalog().read(|catalog| catalog.topics().by_id(wanted.id).cloned()) else {
-            continue;
-        };
-        if let Some(text) = loss::of_settings(plan.broker, plan.context, &topic, &wanted.config).await {
-            change.loss = text;
-        }
-    }
-}
-
 /// Stores planned settings, unless the topic has changed since: they were judged against the old ones.
 pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted: &Topic) -> Result<(), Refusal> {
     let change = |topic: &Topic| {
@@ -484,7 +468,7 @@ pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted:
         }
     };
     let is_dry_run = false;
-    broker.topics.reconfigure(context, wanted.name.as_str(), is_dry_run, change).await.map(drop)
+    broker.topics.reconfigure(context, wanted.name.as_str(), is_dry_run, Consent::Given, change).await.map(drop)
 }
 
 pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
@@ -497,7 +481,7 @@ pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String
 
         let Some(topic) = plan.catalog.topics().by_name(&name).cloned() else { continue };
         let mut change = describe(&subject, Some(&TopicSpec::brief(plan.broker.config(), &plan.catalog, &topic)), None);
-        change.loss = "all its records are deleted".to_owned();
+        change.loss = effects::ALL_DELETED.to_owned();
         plan.rehearse(Command::DeleteTopic { name, id: Some(topic.id) }).await?;
         plan.push(Action::DeleteTopic(Box::new(topic)), change);
     }

@@ -1,6 +1,6 @@
 //! Creating, growing and deleting topics.
 
-use busbar_broker::service::{topic_configs::TopicConfigs, validate};
+use busbar_broker::service::{loss::Consent, topic_configs::TopicConfigs, validate};
 use busbar_kafka::{
     ErrorCode, Uuid,
     messages::{
@@ -190,7 +190,7 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
     let grown = if validate_only {
         topics.check_growth(&topic, growth).await
     } else {
-        topics.grow(&call.context, wanted.name.clone(), growth).await
+        topics.grow(&call.context, wanted.name.clone(), growth, Consent::Given).await
     };
     grown.map_err(|refusal| Failure::of_topic_or(invalid, refusal))
 }

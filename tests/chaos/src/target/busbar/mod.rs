@@ -204,8 +204,7 @@ impl Nodes for BusbarNodes {
         if !absent.is_empty() {
             replicas.push(absent[draw / 3 % absent.len()]);
         }
-        busbar_client::allow_data_loss(true, self.client.admin().move_partition(TOPIC, state.partition, replicas))
-            .await?;
+        self.client.admin().allow_data_loss(true).move_partition(TOPIC, state.partition, replicas).await?;
         Ok(())
     }
 

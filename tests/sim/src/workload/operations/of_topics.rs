@@ -183,7 +183,7 @@ impl Operator {
     async fn try_grow(&self, name: &str, partitions: u32) -> Result<(), ClientError> {
         let described = self.admin.describe_topic(name).await?;
         if described.partitions.len() < partitions as usize {
-            busbar_client::allow_data_loss(true, self.admin.grow_topic(name, partitions)).await?;
+            self.admin.allow_data_loss(true).grow_topic(name, partitions).await?;
         }
         Ok(())
     }
@@ -287,7 +287,7 @@ impl Operator {
         let retention_ms = *rng.pick(&RETENTION_MS);
         self.note(&format!("sets the retention to {retention_ms} ms"));
         let changes = TopicChanges { retention_ms: Some(retention_ms), ..TopicChanges::default() };
-        busbar_client::allow_data_loss(true, self.admin.alter_topic(name, changes)).await?;
+        self.admin.allow_data_loss(true).alter_topic(name, changes).await?;
         Ok(())
     }
 
@@ -295,7 +295,7 @@ impl Operator {
         let name = self.operations.topic(number).name;
         self.require_offsets(&name).await?;
         let changes = TopicChanges { retention_bytes: Some(RETENTION_BYTES), ..TopicChanges::default() };
-        busbar_client::allow_data_loss(true, self.admin.alter_topic(name.as_str(), changes)).await?;
+        self.admin.allow_data_loss(true).alter_topic(name.as_str(), changes).await?;
         let quota = json!({"bytes": QUOTA_BYTES * REPLICAS as u64});
         let policy = json!({"name": quota_of(&name), "topics": [name], "storage_quota": quota}).to_string();
         self.admin.policies().apply(policy).await?;

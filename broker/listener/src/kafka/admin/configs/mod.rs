@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use self::dynamic::Edit;
 use busbar_broker::service::{
     Broker,
+    loss::Consent,
     topic_configs::{
         IGNORED_CONFIGS, TopicConfigs,
         defaults::{DefaultKey, TopicDefaults},
@@ -343,7 +344,7 @@ async fn alter(
     // lists of throttled replicas: they have no effect, and must not fail a reassignment of many topics.
     let mut is_table_full = false;
     let topic = loop {
-        let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
+        let altered = broker.topics.reconfigure(&call.context, name, validate_only, Consent::Given, |topic| {
             let mut configs = configs_of(broker, topic);
             edit(&mut configs, &defaults)?;
             cap_warning = configs.cap_warning();

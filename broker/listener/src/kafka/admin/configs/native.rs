@@ -1,7 +1,8 @@
 //! Topic configs for the native API, with the names and the rules that they have in Kafka's protocol.
 
 use busbar_broker::service::{
-    Broker, RequestContext, loss,
+    Broker, RequestContext,
+    loss::Consent,
     topic_configs::{TopicConfigs, defaults::REPLICAS},
 };
 use busbar_machine::catalog::{Access, NewTopic, Operation, Topic, TopicConfig};
@@ -83,14 +84,9 @@ pub(crate) async fn alter(
         apply(&request.changes, &mut configs)?;
         Ok::<_, Refusal>((configs.checked_settings()?, configs.overrides().clone()))
     };
-    if loss::is_guarded(request.allow_data_loss) {
-        let validate_only = true;
-        let planned = broker.topics.reconfigure(context, name, validate_only, change).await?;
-        loss::check_settings(broker, context, name, planned.config).await?;
-    }
 
     let validate_only = false;
-    let altered = broker.topics.reconfigure(context, name, validate_only, change);
+    let altered = broker.topics.reconfigure(context, name, validate_only, Consent::of(request.allow_data_loss), change);
     let configs = configs_of(broker, &altered.await?);
     report_ignored(name, &configs, validate_only);
     Ok(list(&configs))
