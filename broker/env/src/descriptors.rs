@@ -3,8 +3,6 @@
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// The most files that the state store and the store of the key indexes open.
-const STATE_FILES: u64 = 32 + 48;
 /// Listeners, peer links, pipes, the runtime's descriptors and briefly opened files.
 const OTHERS: u64 = 160;
 /// The range for the number of open segment files. A segment's index is also read while its log is opened.
@@ -62,6 +60,24 @@ pub fn http_shares(limit: Option<u64>) -> HttpShares {
     HttpShares { connections: 64 + extra / 5, tunnels: 32 + extra / 5 * 4 }
 }
 
+/// The most files that each RocksDB store keeps open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreShares {
+    /// The state store.
+    pub state: u16,
+    /// The store of the key indexes.
+    pub index: u16,
+}
+
+/// A store with more tables than open files reopens them for its reads. So the stores get up to 1,024 more files from a
+/// `limit` that has room for all else. `None` means no limit.
+pub fn store_shares(limit: Option<u64>) -> StoreShares {
+    let extra = (limit.unwrap_or(u64::MAX).saturating_sub(16_384) / 8).min(1024) as u16;
+    // The state is small, and each of its open tables has its block index in memory.
+    let for_state = extra / 16;
+    StoreShares { state: 32 + for_state, index: 48 + extra - for_state }
+}
+
 /// The limit is too low even for a node without clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the limit of {limit} open files is too low, a node needs {needed}: raise the limit (ulimit -n, LimitNOFILE)")]
@@ -78,7 +94,8 @@ pub struct LimitTooLow {
 /// [`LimitTooLow`].
 pub fn allocate(limit: Option<u64>, journal_files: u64, connections_wanted: usize) -> Result<Shares, LimitTooLow> {
     // With direct I/O, each journal file is open twice.
-    let fixed = 2 * (journal_files + 1) + STATE_FILES + OTHERS;
+    let stores = store_shares(limit);
+    let fixed = 2 * (journal_files + 1) + u64::from(stores.state + stores.index) + OTHERS;
     let needed = fixed + SEGMENTS_MIN + CONNECTIONS_MIN;
     let limit = limit.unwrap_or(u64::MAX);
     if limit < needed {
@@ -105,8 +122,17 @@ mod tests {
         assert_eq!(shares(Some(1 << 20)), Ok(Shares { connections: 4096, segments: 256, pipes: 48 }));
         let few = shares(Some(1024)).expect("enough to start");
         assert_eq!(few, Shares { connections: 575, segments: 191, pipes: 0 });
-        assert!(2 * 9 + STATE_FILES + OTHERS + few.connections as u64 + few.segments as u64 <= 1024);
+        assert!(2 * 9 + 32 + 48 + OTHERS + few.connections as u64 + few.segments as u64 <= 1024);
         assert_eq!(shares(Some(290)), Ok(Shares { connections: 16, segments: 16, pipes: 0 }));
         assert_eq!(shares(Some(289)), Err(LimitTooLow { limit: 289, needed: 290 }));
+    }
+
+    #[test]
+    fn the_stores_get_more_files_only_from_a_limit_that_clients_do_not_need() {
+        assert_eq!(store_shares(Some(1024)), StoreShares { state: 32, index: 48 });
+        assert_eq!(store_shares(None), StoreShares { state: 96, index: 1008 });
+        for limit in [16_384, 20_000, 24_576] {
+            assert_eq!(allocate(Some(limit), 8, 4096), allocate(None, 8, 4096), "{limit}");
+        }
     }
 }

@@ -21,6 +21,11 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 /// fastest to visit there.
 pub const INDEX_PREFIX_BYTES: usize = 29;
 
+/// A range that has every key of a store.
+pub fn all_keys() -> RangeInclusive<Vec<u8>> {
+    Vec::new()..=vec![u8::MAX; 64]
+}
+
 /// An ordered key-value store. Calls block; writes are durable when they return.
 pub trait StateStore: Send + Sync + 'static {
     /// The value under `key`.
@@ -74,6 +79,18 @@ pub trait StateStore: Send + Sync + 'static {
     }
     /// Prepares for a full disk, or recovers from one. Called periodically.
     fn maintain(&self) {}
+    /// Looks for files that were removed under the store, which would otherwise lose its writes at the next start. The
+    /// store is then rebuilt, or reported as lost. Called periodically.
+    fn check_files(&self) {}
+    /// Whether the store was rebuilt from the readable rows of a damaged one, which it still keeps. Rows may be missing
+    /// then, and deleted rows may be back. Does not block.
+    fn has_damaged_copy(&self) -> bool {
+        false
+    }
+    /// Deletes the damaged store.
+    fn delete_damaged_copy(&self) -> Result<(), StateError> {
+        Ok(())
+    }
     /// Sets the hook that is called when writes fail until the store is reopened, or an index is damaged.
     /// Only the first hook is kept. A store that can't fail this way ignores it.
     fn on_lost(&self, _hook: LostHook) {}

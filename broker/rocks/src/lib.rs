@@ -3,29 +3,42 @@
 //!
 //! After a failed write RocksDB refuses all writes until it is reopened. If the disk was full, the store deletes its
 //! reserve file and reopens itself. If that frees too little space, the store only serves reads, and reopens once there
-//! is space. [`StateStore::on_lost`] reports any other failure.
+//! is space.
+//!
+//! The call that finds the state damaged has it rebuilt (`salvage`), and then goes on. [`StateStore::on_lost`] reports a
+//! damaged index, and any other failure.
 
 use std::{
     fs::DirBuilder,
+    io,
     ops::RangeInclusive,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::{
         OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
 use busbar_env::state::{INDEX_PREFIX_BYTES, LostHook, Pair, StateError, StateStore};
 use parking_lot::RwLock;
-use rocksdb::{
-    BottommostLevelCompaction, CompactOptions, DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, ReadOptions, WriteBatch, WriteOptions};
+
+use self::{
+    damage::{is_damage, is_unreadable},
+    profile::Profile,
 };
 
-use self::profile::Profile;
-
+mod damage;
+mod files;
 mod profile;
+mod salvage;
 mod space;
+#[cfg(test)]
+mod tests;
+
+type Keys = RangeInclusive<Vec<u8>>;
+type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
 
 /// The texts in RocksDB's errors for a full disk.
 const FULL: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
@@ -41,6 +54,14 @@ pub struct RocksState {
     opened: RwLock<Opened>,
     /// The disk was full, and the store must be reopened before the next write.
     is_full: AtomicBool,
+    is_read_only: bool,
+    /// The device and inode of `dir` when the store was opened.
+    dir_id: Option<(u64, u64)>,
+    /// Counts the rebuilds, so that the calls which meet the same damage cause only one.
+    rebuilds: AtomicU64,
+    has_damaged_copy: AtomicBool,
+    /// Whether the log has a warning about the background work of the current instance.
+    has_warned: AtomicBool,
     lost: OnceLock<LostHook>,
 }
 
@@ -59,10 +80,21 @@ impl Opened {
             space::release_preallocated(dir);
         }
 
-        let open = || DB::open(&profile.options(), dir).map_err(|error| not_opened(dir, &error));
+        files::finish_replacement(dir).map_err(|error| io_failed("finish the rebuild of", dir, &error))?;
+        let open = || {
+            damage::check_closed(dir, profile)?;
+            DB::open(&profile.options(), dir).map_err(|error| not_opened(dir, &error))
+        };
         let mut result = open();
         if result.as_ref().is_err_and(is_full) {
             space::release_reserve(dir); // a quota does not show in the free space
+            result = open();
+        }
+        if let Err(error) = &result
+            && profile == Profile::State
+            && is_unreadable(error)
+        {
+            salvage::rebuild(dir, None, error)?;
             result = open();
         }
 
@@ -86,12 +118,12 @@ impl Opened {
     }
 
     fn db(&self) -> Result<&DB, StateError> {
-        self.db.as_ref().ok_or_else(|| StateError("it could not be reopened after the disk was full".to_owned()))
+        self.db.as_ref().ok_or_else(|| StateError("it could not be reopened".to_owned()))
     }
 }
 
 impl RocksState {
-    /// Opens or creates the store in `dir`. An existing store opens on a full disk too.
+    /// Opens, creates or rebuilds the store in `dir`. An intact store opens on a full disk too.
     ///
     /// # Errors
     /// If RocksDB can't open the store.
@@ -99,7 +131,7 @@ impl RocksState {
         Self::open_as(dir, Profile::State)
     }
 
-    /// Like [`Self::open`], for the key indexes.
+    /// Like [`Self::open`], for the key indexes, which their caller rebuilds.
     ///
     /// # Errors
     /// If RocksDB can't open the store.
@@ -110,7 +142,8 @@ impl RocksState {
     fn open_as(dir: &Path, profile: Profile) -> Result<Self, StateError> {
         // RocksDB would let every user read the store, and the directory around it may be a mount point that does too.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        created.map_err(|error| StateError(format!("can't create {}: {error}", dir.display())))?;
+        created.map_err(|error| io_failed("create", dir, &error))?;
+        profile.reserve_threads().map_err(failed)?;
 
         let (opened, is_full) = Opened::new(dir, profile)?;
         if !is_full {
@@ -119,17 +152,31 @@ impl RocksState {
         Ok(Self::new(dir, profile, opened, is_full))
     }
 
-    /// Opens an existing store read-only. Writes fail.
+    /// Opens an existing store read-only. Writes fail, and visits leave out the rows that are damaged.
     ///
     /// # Errors
     /// If there is no store or RocksDB can't open it.
     pub fn open_read_only(dir: &Path) -> Result<Self, StateError> {
-        let fail_if_wal_exists = false;
-        let db = DB::open_for_read_only(&Options::default(), dir, fail_if_wal_exists)
-            .map_err(|error| not_opened(dir, &error))?;
-
+        let db = salvage::open_despite_damage(&files::current(dir))?;
         let is_full = false;
-        Ok(Self::new(dir, Profile::State, Opened { db: Some(db), too_little: 0 }, is_full))
+        let store = Self::new(dir, Profile::State, Opened { db: Some(db), too_little: 0 }, is_full);
+        Ok(Self { is_read_only: true, ..store })
+    }
+
+    /// Reads all of a closed store, and changes nothing. A store that does not exist has no damage.
+    ///
+    /// # Errors
+    /// The first damage, or why the store can't be read.
+    pub fn verify(dir: &Path) -> Result<(), StateError> {
+        damage::verify(&files::current(dir), Profile::State)
+    }
+
+    /// Like [`Self::verify`], for the key indexes.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub fn verify_index(dir: &Path) -> Result<(), StateError> {
+        damage::verify(dir, Profile::Index)
     }
 
     fn new(dir: &Path, profile: Profile, opened: Opened, is_full: bool) -> Self {
@@ -138,6 +185,11 @@ impl RocksState {
             profile,
             opened: RwLock::new(opened),
             is_full: is_full.into(),
+            is_read_only: false,
+            dir_id: files::dir_id(dir).ok(),
+            rebuilds: AtomicU64::new(0),
+            has_damaged_copy: files::has_damaged_copy(dir).into(),
+            has_warned: AtomicBool::new(false),
             lost: OnceLock::new(),
         }
     }
@@ -155,10 +207,11 @@ impl RocksState {
             })
         };
 
-        let mut result = attempt();
-        if result.as_ref().is_err_and(is_full) {
-            result = attempt();
-        }
+        // An I/O error of a write is no damage. It may be a failed sync, after which the process must exit.
+        let result = self.run_healing(is_damage, || match attempt() {
+            Err(error) if is_full(&error) => attempt(),
+            result => result,
+        });
 
         if let Err(error) = &result
             && !is_full(error)
@@ -174,12 +227,66 @@ impl RocksState {
         }
     }
 
-    /// A damaged index is of no use. The state's callers fetch single checkpoints again instead.
-    fn read_failed(&self, error: rocksdb::Error) -> StateError {
-        if self.profile == Profile::Index && error.kind() == ErrorKind::Corruption {
-            self.report_lost(error.as_ref());
+    /// Runs `call`. If its error shows damage, rebuilds the store and runs `call` once more. `call` must release the
+    /// lock of the instance before it returns.
+    fn run_healing<T>(
+        &self,
+        shows_damage: fn(&StateError) -> bool,
+        mut call: impl FnMut() -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
+        let rebuilds = self.rebuilds.load(Relaxed);
+        let result = match call() {
+            Err(error) if shows_damage(&error) => self.rebuild(rebuilds, error).and_then(|()| call()),
+            result => return result,
+        };
+        if let Err(error) = &result
+            && shows_damage(error)
+        {
+            self.report_lost(&error.0);
         }
-        failed(error)
+        result
+    }
+
+    /// Rebuilds the state, unless that has happened since the count was `rebuilds`. An index can't be rebuilt from a
+    /// part of its rows, because it would give wrong answers.
+    fn rebuild(&self, rebuilds: u64, damage: StateError) -> Result<(), StateError> {
+        if self.profile == Profile::Index || self.is_read_only {
+            return Err(damage);
+        }
+
+        let mut opened = self.opened.write();
+        if self.rebuilds.load(Relaxed) != rebuilds {
+            return Ok(());
+        }
+        let rebuilt = salvage::rebuild(&self.dir, opened.db.take(), &damage);
+        let reopened = rebuilt.and_then(|()| self.replace_instance(&mut opened));
+        self.rebuilds.fetch_add(1, Relaxed);
+        reopened.inspect_err(|error| self.report_lost(&error.0))
+    }
+
+    /// The flushes and compactions of the current instance that have failed. RocksDB returns no error for those that
+    /// ran out of space, and goes on accepting writes.
+    fn background_errors(&self) -> Result<u64, StateError> {
+        let count = self.opened.read().db()?.property_int_value(rocksdb::properties::BACKGROUND_ERRORS);
+        Ok(count.map_err(failed)?.unwrap_or(0))
+    }
+
+    /// Visits a range in one direction. After a rebuild, goes on behind the last row that `visitor` has had.
+    fn visit_in(&self, direction: Direction, range: &Keys, visitor: Visitor<'_>) -> Result<(), StateError> {
+        // Only the state is rebuilt, and an index has too many rows to copy their keys for nothing.
+        let may_repeat = self.profile == Profile::State;
+        let mut last_seen = None::<Vec<u8>>;
+        self.run_healing(is_unreadable, || {
+            walk(self.opened.read().db()?, self.profile, direction, range, &mut |key, value| {
+                if last_seen.as_deref().is_some_and(|seen| !direction.is_before(seen, key)) {
+                    return true;
+                }
+                if may_repeat {
+                    key.clone_into(last_seen.get_or_insert_default());
+                }
+                visitor(key, value)
+            })
+        })
     }
 
     fn replace_instance(&self, opened: &mut Opened) -> Result<(), StateError> {
@@ -187,11 +294,13 @@ impl RocksState {
         let (reopened, is_full) = Opened::new(&self.dir, self.profile)?;
         *opened = reopened;
         self.is_full.store(is_full, Relaxed);
+        self.has_damaged_copy.store(files::has_damaged_copy(&self.dir), Relaxed);
+        self.has_warned.store(false, Relaxed);
         Ok(())
     }
 
     /// The keys in the range, or `None` if there are more than [`KEY_DELETES_MAX`].
-    fn few_keys(&self, range: &RangeInclusive<Vec<u8>>) -> Result<Option<Vec<Vec<u8>>>, StateError> {
+    fn few_keys(&self, range: &Keys) -> Result<Option<Vec<Vec<u8>>>, StateError> {
         let mut keys = Vec::new();
         self.visit(range.clone(), &mut |key, _| {
             keys.push(key.to_vec());
@@ -230,6 +339,10 @@ fn not_opened(dir: &Path, error: &rocksdb::Error) -> StateError {
     StateError(format!("can't open {}: {error}", dir.display()))
 }
 
+fn io_failed(action: &str, dir: &Path, error: &io::Error) -> StateError {
+    StateError(format!("can't {action} {}: {error}", dir.display()))
+}
+
 /// The exclusive end of a range whose last key is `last`.
 fn end_after(last: &[u8]) -> Vec<u8> {
     [last, &[0]].concat()
@@ -247,18 +360,18 @@ fn failed(error: rocksdb::Error) -> StateError {
 
 impl StateStore for RocksState {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.opened.read().db()?.get(key).map_err(|error| self.read_failed(error))
+        self.run_healing(is_unreadable, || self.opened.read().db()?.get(key).map_err(failed))
     }
 
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
         self.run_write(|db| db.put_opt(key, value, &synced()))
     }
 
-    fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
+    fn delete_range(&self, range: Keys) -> Result<(), StateError> {
         self.write(&[], &[range])
     }
 
-    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+    fn write(&self, puts: &[Pair], deletes: &[Keys]) -> Result<(), StateError> {
         let mut keys = Vec::new();
         let mut ranges = Vec::new();
         for range in deletes {
@@ -286,7 +399,7 @@ impl StateStore for RocksState {
         })
     }
 
-    fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
+    fn scan(&self, range: Keys) -> Result<Vec<Pair>, StateError> {
         let mut pairs = Vec::new();
         self.visit(range, &mut |key, value| {
             pairs.push((key.to_vec(), value.to_vec()));
@@ -295,66 +408,56 @@ impl StateStore for RocksState {
         Ok(pairs)
     }
 
-    fn visit(
-        &self,
-        range: RangeInclusive<Vec<u8>>,
-        visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StateError> {
-        let (first, last) = range.into_inner();
-        let opened = self.opened.read();
-
-        let mut options = read_options(self.profile == Profile::Index, &first, &last);
-        // With a bound, the iterator does not step over the deleted keys after the range.
-        options.set_iterate_upper_bound(end_after(&last));
-        let mut pairs = opened.db()?.raw_iterator_opt(options);
-        pairs.seek(first);
-
-        while pairs.item().is_some_and(|(key, value)| visitor(key, value)) {
-            pairs.next();
+    fn visit(&self, range: Keys, visitor: Visitor<'_>) -> Result<(), StateError> {
+        if self.is_read_only {
+            return salvage::visit_readable(self.opened.read().db()?, range, visitor).map(drop);
         }
-        pairs.status().map_err(|error| self.read_failed(error))
+        self.visit_in(Direction::Forward, &range, visitor)
     }
 
-    fn visit_backward(
-        &self,
-        range: RangeInclusive<Vec<u8>>,
-        visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StateError> {
-        let (first, last) = range.into_inner();
-        let opened = self.opened.read();
-
-        let mut options = read_options(self.profile == Profile::Index, &first, &last);
-        options.set_iterate_lower_bound(first);
-        let mut pairs = opened.db()?.raw_iterator_opt(options);
-        pairs.seek_for_prev(last);
-
-        while pairs.item().is_some_and(|(key, value)| visitor(key, value)) {
-            pairs.prev();
-        }
-        pairs.status().map_err(|error| self.read_failed(error))
+    fn visit_backward(&self, range: Keys, visitor: Visitor<'_>) -> Result<(), StateError> {
+        self.visit_in(Direction::Backward, &range, visitor)
     }
 
-    fn size_bytes(&self, range: RangeInclusive<Vec<u8>>) -> Result<u64, StateError> {
+    fn size_bytes(&self, range: Keys) -> Result<u64, StateError> {
         let end = end_after(range.end());
         let sizes = self.opened.read().db()?.get_approximate_sizes(&[rocksdb::Range::new(range.start(), &end)]);
         Ok(sizes.into_iter().sum())
     }
 
-    fn compact(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
+    fn compact(&self, range: Keys) -> Result<(), StateError> {
+        // After an error, RocksDB may skip a compaction without counting that.
+        if self.background_errors()? > 0 {
+            self.reopen()?;
+        }
+
         self.run_write(|db| {
             // The flush also deletes the write-ahead log.
             db.flush()?;
             let mut options = CompactOptions::default();
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
             db.compact_range_opt(Some(range.start()), Some(range.end()), &options);
-            // A compaction returns no error, but after a failed one the next write does.
+            // A compaction returns no error. If it has met damage, the next write does.
             db.write_opt(WriteBatch::default(), &synced())
-        })
+        })?;
+
+        if self.background_errors()? > 0 {
+            return Err(StateError(format!("a compaction in {} has failed: is the disk full?", self.dir.display())));
+        }
+        Ok(())
     }
 
     fn reopen(&self) -> Result<(), StateError> {
-        let reopened = self.replace_instance(&mut self.opened.write());
-        reopened.inspect_err(|error| self.report_lost(&error.0))
+        let mut opened = self.opened.write();
+        let obsolete = damage::unused_tables(&self.dir, opened.db.as_ref());
+        self.replace_instance(&mut opened).inspect_err(|error| self.report_lost(&error.0))?;
+
+        // Opening deletes the unused tables, but RocksDB only logs a deletion that fails.
+        let unused = damage::unused_tables(&self.dir, opened.db.as_ref())?;
+        match obsolete?.intersection(&unused).next() {
+            Some(name) => Err(StateError(format!("can't delete {}", self.dir.join(name).display()))),
+            None => Ok(()),
+        }
     }
 
     fn maintain(&self) {
@@ -363,9 +466,77 @@ impl StateStore for RocksState {
         }
     }
 
+    fn check_files(&self) {
+        let is_replaced = match files::dir_id(&self.dir) {
+            Ok(id) => self.dir_id.is_some_and(|known| known != id),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        if is_replaced {
+            return self.report_lost(&format!("{} was removed or replaced while the node ran", self.dir.display()));
+        }
+
+        let checked = self.run_healing(is_damage, || damage::check_open(&self.dir, self.opened.read().db()?));
+        if let Err(error) = checked {
+            tracing::debug!(%error, "can't check the files of a store");
+        }
+        if self.background_errors().is_ok_and(|count| count > 0) && !self.has_warned.swap(true, Relaxed) {
+            tracing::warn!(dir = %self.dir.display(), "a flush or compaction of RocksDB has failed: is the disk full?");
+        }
+    }
+
+    fn has_damaged_copy(&self) -> bool {
+        self.has_damaged_copy.load(Relaxed)
+    }
+
+    fn delete_damaged_copy(&self) -> Result<(), StateError> {
+        let _no_rebuild = self.opened.read();
+        let deleted = files::delete_damaged_copy(&self.dir);
+        deleted.map_err(|error| io_failed("delete the damaged store in", &self.dir, &error))?;
+        self.has_damaged_copy.store(false, Relaxed);
+        Ok(())
+    }
+
     fn on_lost(&self, hook: LostHook) {
         drop(self.lost.set(hook));
     }
+}
+
+#[derive(Clone, Copy)]
+enum Direction {
+    Forward,
+    Backward,
+}
+
+impl Direction {
+    fn is_before(self, key: &[u8], other: &[u8]) -> bool {
+        match self {
+            Self::Forward => key < other,
+            Self::Backward => key > other,
+        }
+    }
+}
+
+/// Calls `visitor` for the rows in `range`, until it returns false or a row can't be read.
+fn walk(db: &DB, profile: Profile, direction: Direction, range: &Keys, visitor: Visitor<'_>) -> Result<(), StateError> {
+    let mut options = read_options(profile == Profile::Index, range.start(), range.end());
+    // With a bound, the iterator does not step over the deleted keys beyond the range.
+    match direction {
+        Direction::Forward => options.set_iterate_upper_bound(end_after(range.end())),
+        Direction::Backward => options.set_iterate_lower_bound(range.start().clone()),
+    }
+
+    let mut pairs = db.raw_iterator_opt(options);
+    match direction {
+        Direction::Forward => pairs.seek(range.start()),
+        Direction::Backward => pairs.seek_for_prev(range.end()),
+    }
+    while pairs.item().is_some_and(|(key, value)| visitor(key, value)) {
+        match direction {
+            Direction::Forward => pairs.next(),
+            Direction::Backward => pairs.prev(),
+        }
+    }
+    pairs.status().map_err(failed)
 }
 
 /// The options for a visit of the keys from `first` to `last`. Only a visit within one prefix may use the Bloom filters.
@@ -375,170 +546,4 @@ fn read_options(has_prefixes: bool, first: &[u8], last: &[u8]) -> ReadOptions {
     options.set_prefix_same_as_start(has_one_prefix);
     options.set_total_order_seek(!has_one_prefix);
     options
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc;
-
-    use rocksdb::DBCompressionType;
-
-    use super::*;
-
-    #[test]
-    fn a_new_store_is_private() {
-        let parent = tempfile::tempdir().unwrap();
-        let dir = parent.path().join("state");
-        drop(RocksState::open(&dir).unwrap());
-        assert_eq!(std::os::unix::fs::MetadataExt::mode(&dir.metadata().unwrap()) & 0o777, 0o700);
-    }
-
-    #[test]
-    fn pairs_are_visited_in_order_until_the_visitor_stops() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = RocksState::open(dir.path()).unwrap();
-        for key in [b"a", b"d", b"b", b"c", b"e"] {
-            store.put(key, key).unwrap();
-        }
-        let range = || b"b".to_vec()..=b"d".to_vec();
-        let mut seen = Vec::new();
-        let visitor = &mut |key: &[u8], value: &[u8]| {
-            assert_eq!(key, value);
-            seen.extend_from_slice(key);
-            key != b"c"
-        };
-        store.visit(range(), visitor).unwrap();
-        assert_eq!(seen, b"bc");
-        assert_eq!(store.scan(range()).unwrap().len(), 3);
-    }
-
-    #[test]
-    fn a_write_deletes_short_and_long_ranges_before_it_stores() {
-        let key = |n: u16| n.to_be_bytes().to_vec();
-        for last in [20, 20 + KEY_DELETES_MAX as u16] {
-            let dir = tempfile::tempdir().unwrap();
-            let store = RocksState::open(dir.path()).unwrap();
-            store.write(&(9..=last + 1).map(|n| (key(n), vec![1])).collect::<Vec<_>>(), &[]).unwrap();
-            store.write(&[(key(15), vec![2])], &[key(10)..=key(last), key(0)..=key(5)]).unwrap();
-            drop(store);
-            let left = RocksState::open(dir.path()).unwrap().scan(key(0)..=key(u16::MAX)).unwrap();
-            assert_eq!(left, [(key(9), vec![1]), (key(15), vec![2]), (key(last + 1), vec![1])]);
-        }
-    }
-
-    /// Version 0.2.0 wrote LZ4 if it linked an installed RocksDB.
-    #[test]
-    fn compressed_files_are_read_and_never_written() {
-        let dir = tempfile::tempdir().unwrap();
-        let value = vec![7; 1 << 16];
-        let file_sizes = |db: &DB| {
-            db.flush().unwrap();
-            let mut sizes: Vec<_> = db.live_files().unwrap().iter().map(|file| file.size).collect();
-            sizes.sort_unstable();
-            sizes
-        };
-        let mut compressing = Profile::State.options();
-        compressing.set_compression_type(DBCompressionType::Lz4);
-        let db = DB::open(&compressing, dir.path()).unwrap();
-        db.put(b"old", &value).unwrap();
-        assert!(file_sizes(&db)[0] < value.len());
-        drop(db);
-
-        let store = RocksState::open(dir.path()).unwrap();
-        assert_eq!(store.get(b"old").unwrap().as_ref(), Some(&value));
-        store.put(b"new", &value).unwrap();
-        assert!(file_sizes(store.opened.read().db().unwrap())[1] > value.len());
-    }
-
-    fn index_key(prefix: u8, suffix: u8) -> Vec<u8> {
-        [&[prefix; INDEX_PREFIX_BYTES][..], &[suffix]].concat()
-    }
-
-    fn all_keys() -> RangeInclusive<Vec<u8>> {
-        vec![0]..=vec![u8::MAX]
-    }
-
-    /// An index whose rows are in a table file: three prefixes with three suffixes each.
-    fn filled_index(dir: &Path) -> RocksState {
-        let store = RocksState::open_index(dir).unwrap();
-        let keys = b"ace".iter().flat_map(|prefix| (1..=3).map(move |suffix| index_key(*prefix, suffix)));
-        store.write(&keys.map(|key| (key, vec![0])).collect::<Vec<_>>(), &[]).unwrap();
-        store.compact(all_keys()).unwrap();
-        store
-    }
-
-    fn files_with(dir: &Path, bytes: &[u8]) -> Vec<PathBuf> {
-        let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        let paths = paths.filter(|path| !path.ends_with("reserve"));
-        paths.filter(|path| std::fs::read(path).is_ok_and(|it| it.windows(bytes.len()).any(|it| it == bytes))).collect()
-    }
-
-    #[test]
-    fn an_index_is_visited_in_both_directions_within_and_across_prefixes() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = filled_index(dir.path());
-        for (range, want) in [
-            (index_key(b'c', 2)..=index_key(b'c', 9), vec![index_key(b'c', 2), index_key(b'c', 3)]),
-            (index_key(b'b', 0)..=index_key(b'b', 9), vec![]),
-            (index_key(b'b', 0)..=index_key(b'c', 1), vec![index_key(b'c', 1)]),
-            (index_key(b'c', 3)..=index_key(b'e', 1), vec![index_key(b'c', 3), index_key(b'e', 1)]),
-        ] {
-            let forward: Vec<_> = store.scan(range.clone()).unwrap().into_iter().map(|(key, _)| key).collect();
-            let mut backward = Vec::new();
-            let visitor = &mut |key: &[u8], _: &[u8]| {
-                backward.insert(0, key.to_vec());
-                true
-            };
-            store.visit_backward(range, visitor).unwrap();
-            assert_eq!((&forward, &backward), (&want, &want));
-        }
-        assert!(store.size_bytes(all_keys()).unwrap() > 0);
-    }
-
-    /// RocksDB's own manifest names the first and the last key of each file.
-    #[test]
-    fn an_erased_key_is_in_no_file_of_an_index() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = filled_index(dir.path());
-        let erased = [b'a'; INDEX_PREFIX_BYTES];
-        assert!(!files_with(dir.path(), &erased).is_empty());
-
-        let rows: Vec<_> = (1..=3).map(|suffix| index_key(b'a', suffix)..=index_key(b'a', suffix)).collect();
-        store.write(&[], &rows).unwrap();
-        store.compact(all_keys()).unwrap();
-        store.reopen().unwrap();
-        assert_eq!(files_with(dir.path(), &erased), Vec::<PathBuf>::new());
-        assert_eq!(store.scan(all_keys()).unwrap().len(), 6);
-    }
-
-    #[test]
-    fn a_damaged_index_is_reported_as_lost() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(filled_index(dir.path()));
-        let mut files = files_with(dir.path(), &[b'c'; INDEX_PREFIX_BYTES]).into_iter();
-        let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst")).unwrap();
-        let mut bytes = std::fs::read(&table).unwrap();
-        bytes[10] ^= 1;
-        std::fs::write(&table, bytes).unwrap();
-
-        let store = RocksState::open_index(dir.path()).unwrap();
-        let (report, reports) = mpsc::channel();
-        store.on_lost(Box::new(move |why: &str| report.send(why.to_owned()).unwrap()));
-        assert!(store.scan(all_keys()).is_err());
-        assert!(reports.try_recv().is_ok());
-    }
-
-    /// Without checkpoints no log can be purged, and only a restart helps.
-    #[test]
-    fn a_permanent_write_failure_is_reported() {
-        let dir = tempfile::tempdir().unwrap();
-        RocksState::open(dir.path()).unwrap().put(b"a", b"1").unwrap();
-        let store = RocksState::open_read_only(dir.path()).unwrap();
-        let (report, reports) = mpsc::channel();
-        store.on_lost(Box::new(move |why: &str| report.send(why.to_owned()).unwrap()));
-        assert_eq!(store.get(b"a").unwrap(), Some(b"1".to_vec()));
-        assert!(reports.try_recv().is_err(), "no write has failed yet");
-        assert!(store.put(b"a", b"2").is_err());
-        assert!(reports.try_recv().is_ok());
-    }
 }

@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-const RESERVE_FILE: &str = "reserve";
+pub(crate) const RESERVE_FILE: &str = "reserve";
 /// The size of the reserve: enough to flush both write buffers and start a new manifest. The reserve is smaller than
 /// the smallest journal file, so the journal cannot take the released space.
 pub(crate) const RESERVE_BYTES: u64 = 15 << 20;

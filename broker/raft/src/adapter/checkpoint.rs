@@ -170,6 +170,32 @@ pub fn newest(
     Ok(newest)
 }
 
+/// Deletes the checkpoints that do not belong to `log`. The rebuild of a damaged store can bring back those of entries
+/// that were truncated since, or of an earlier replica of the group.
+pub(crate) async fn delete_foreign(store: &dyn StateStore, group: GroupId, log: &GroupLog) -> Result<(), StateError> {
+    let mut rows = Vec::new();
+    for_each(store, group, 0, Some(u64::MAX), |row| {
+        rows.push((convert::position(&row.at), row.installed));
+        true
+    })?;
+
+    for (at, installed) in rows {
+        let is_foreign = if Some(at.index) > durable_end(log) {
+            !installed
+        } else if let Some(purged) = log.state().purged.filter(|purged| purged.index == at.index) {
+            purged.term != at.term
+        } else {
+            // A checkpoint may be all that is left of an entry that can't be read.
+            log.term_of(at.index).await.is_ok_and(|term| term != at.term)
+        };
+        if is_foreign {
+            tracing::warn!(%group, index = at.index, "deleting a checkpoint that does not belong to the log");
+            delete(store, group, at.index)?;
+        }
+    }
+    Ok(())
+}
+
 /// Deletes the checkpoints below `index`.
 pub(crate) fn delete_below(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
     match index.checked_sub(1) {
@@ -248,6 +274,37 @@ mod tests {
             delete(&store, GroupId::new(7)).unwrap();
             let left: Vec<_> = store.scan(vec![]..=vec![0xff]).unwrap().into_iter().map(|(key, _)| key).collect();
             assert_eq!(left, [index_key(6, &[0xff; 20]), index_key(8, &[])]);
+        }
+    }
+
+    #[tokio::test]
+    async fn checkpoints_that_the_log_contradicts_are_deleted() {
+        use busbar_storage::{Entry, LogEngine, LogOptions, Position, Threading, sim::SimVfs};
+
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(std::sync::Arc::new(SimVfs::new()), "/log".as_ref(), options).unwrap();
+        let log = engine.group(busbar_storage::GroupId(7)).unwrap();
+        let entry = |index| Entry { term: 2, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
+        log.append((0..=9).map(entry).collect(), Box::new(drop)).unwrap();
+        log.save_committed(Some(Position { term: 2, index: 9 }));
+        log.purge(Position { term: 2, index: 3 });
+        engine.drive();
+
+        let group = GroupId::new(7);
+        for (term, index, installed, is_kept) in [
+            (2, 3, false, true),
+            (1, 3, false, false),
+            (2, 6, false, true),
+            (1, 6, false, false),
+            (1, 6, true, false),
+            (2, 12, false, false),
+            (3, 12, true, true),
+        ] {
+            let store = MemoryState::default();
+            save(&store, group, &Checkpoint { at: convert::log_id(term, index), ..row(index, installed) }).unwrap();
+            delete_foreign(&store, group, &log).await.unwrap();
+            let kept = newest(&store, group, Some(u64::MAX)).unwrap();
+            assert_eq!(kept.is_some(), is_kept, "{term}/{index}, installed: {installed}");
         }
     }
 

@@ -85,6 +85,23 @@ async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     Ok(())
 }
 
+/// The positions of a group's usable checkpoints, oldest first, and the newest checkpoint.
+fn read_checkpoints(
+    store: &dyn StateStore,
+    group: GroupId,
+    log: &GroupLog,
+) -> io::Result<(Vec<LogId>, Option<Checkpoint>)> {
+    let mut rows = Vec::new();
+    let mut newest = None;
+    let collect = |row: Checkpoint| {
+        rows.push(row.at);
+        newest = Some(row);
+        true
+    };
+    checkpoint::for_each(store, group, 0, durable_end(log), collect).map_err(io::Error::other)?;
+    Ok((rows, newest))
+}
+
 /// The last check of the log's size.
 #[derive(Clone, Copy, Debug, Default)]
 struct SizeCheck {
@@ -165,14 +182,12 @@ impl StateMachine {
     pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
         let StateMachineParts { group, store, log, tasks, applier } = parts;
 
-        let mut rows = Vec::new();
-        let mut newest = None::<Checkpoint>;
-        let collect = |row: Checkpoint| {
-            rows.push(row.at);
-            newest = Some(row);
-            true
-        };
-        checkpoint::for_each(&*store, group, 0, durable_end(&log), collect).map_err(io::Error::other)?;
+        // Read first, because this read may be the one that finds the store damaged.
+        let (mut rows, mut newest) = read_checkpoints(&*store, group, &log)?;
+        if store.has_damaged_copy() {
+            checkpoint::delete_foreign(&*store, group, &log).await.map_err(io::Error::other)?;
+            (rows, newest) = read_checkpoints(&*store, group, &log)?;
+        }
 
         // With an older checkpoint, the entries between it and the start of the log would be skipped silently.
         if let Some(purged) = log.state().purged
@@ -180,9 +195,9 @@ impl StateMachine {
         {
             return Err(io::Error::other(format!(
                 "the log starts after entry {}, and the checkpoint for that entry is missing or damaged: the state \
-                 directory was deleted or does not belong to this log, and no peer has sent a matching checkpoint. \
-                 Check that a quorum of the nodes is running. Otherwise add a node with an empty data directory, then \
-                 drain and remove this one. Keep this directory until the drain is done: it may hold the only copy",
+                 directory was damaged, deleted or does not belong to this log, and no peer has sent a matching \
+                 checkpoint. Start the other nodes. If none has a replica, export the records with `busbar log export`, \
+                 or restore this node from a backup. Keep this directory: it may hold the only copy",
                 purged.index
             )));
         }

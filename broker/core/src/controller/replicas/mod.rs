@@ -3,15 +3,16 @@
 //! | loop | job | helpers |
 //! |---|---|---|
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
-//! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
+//! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range`, `rebuilt_store` |
 //! | `rollback` | lets replicas catch up after the data directory was restored from an older copy | |
 //! | `conflicts` | stops, archives and replaces replicas with another history | `removal` |
-//! | `scrub` | searches segments for damage | |
+//! | `scrub` | searches segments and stores for damage | |
 
 pub(super) mod conflicts;
 pub mod group_init;
 pub(crate) mod offset_range;
 pub mod rebuild;
+mod rebuilt_store;
 pub(super) mod reconcile;
 pub mod removal;
 pub(super) mod repair;

@@ -10,7 +10,7 @@ use busbar_storage::GroupLog;
 
 use super::{
     offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
-    rebuild,
+    rebuild, rebuilt_store,
     supervisor::Supervisor,
 };
 use crate::{cluster::LocalNode, controller::placement::lag::is_responsive, raft::recovery::sections::offsets_in};
@@ -44,6 +44,7 @@ impl RepairController {
         let mut stalls = BTreeMap::new();
         loop {
             tokio::time::sleep(REPAIR_INTERVAL).await;
+            rebuilt_store::complete(&self.node).await;
             for (group, log) in open_logs(&self.node) {
                 repair_known(group, &log).await;
                 let missing = log.missing();

@@ -194,11 +194,20 @@ impl KeyIndexStore {
         let open = self.open().await?;
         let permit = open.write_permit().await;
         let work = open.write(permit, move |store| {
+            store.check_files();
             store.maintain();
             let groups = rows::groups_with(store, MANIFEST)?;
             groups.into_iter().filter(|group| !has_log(*group)).try_for_each(|group| rows::delete_all(store, group))
         });
         work.await
+    }
+
+    /// Runs blocking reads of the store. `None` if this node has never had a key index.
+    pub(crate) async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&dyn StateStore) -> Result<Option<T>, StateError> + Send + 'static,
+    ) -> Result<Option<T>, StateError> {
+        if self.exists().await { self.open().await?.run(call).await } else { Ok(None) }
     }
 
     /// Removes all deleted rows from the disk. An interrupted erasure is finished by the next, also after a restart.

@@ -155,7 +155,7 @@ async fn a_log_without_its_checkpoint_is_refused_with_advice() {
     fixture.log().purge(Position { term: 1, index: 4 });
     let error = fixture.open().await.map(drop).unwrap_err().to_string();
     assert!(error.contains("after entry 4"), "{error}");
-    assert!(error.contains("empty data directory"), "{error}");
+    assert!(error.contains("busbar log export"), "{error}");
 }
 
 fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
