@@ -21,14 +21,17 @@ use busbar_proto::NodeId;
 use busbar_raft::network::replacement_steps;
 use busbar_storage::vfs::{Open, Vfs};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 const FORMAT: u32 = 1;
+const CHECKSUM: &str = "checksum";
 pub const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
 const RECOVERING: &str = "recovering";
 pub(crate) const REFUSED: &str = "refused";
 /// The file with which an operator ends the wait for a node that will not return.
 pub(crate) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
+const RESTORE_IDENTITY: &str = "copy it from a backup of this node, or replace this node with a new one";
 
 /// The content of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +88,29 @@ impl DirIdentity {
     pub fn with_origin(self, origin: Origin) -> Self {
         Self { origin, ..self }
     }
+
+    /// One wrong digit would make this node another one, so the file has a checksum.
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut fields = serde_json::to_value(self)?;
+        fields[CHECKSUM] = checksum(fields.clone()).into();
+        Ok(serde_json::to_vec_pretty(&fields)?)
+    }
+
+    /// Releases up to 0.7.0 write no checksum.
+    fn decode(text: &[u8]) -> io::Result<Self> {
+        let mut fields: Value = serde_json::from_slice(text)?;
+        let stored = fields.as_object_mut().and_then(|fields| fields.remove(CHECKSUM));
+        if stored.is_some_and(|stored| stored != checksum(fields.clone())) {
+            return Err(io::Error::other("its checksum is wrong"));
+        }
+        Ok(serde_json::from_value(fields)?)
+    }
+}
+
+/// Covers the fields that a later release adds too, so that this one can still read the file.
+fn checksum(mut fields: Value) -> u32 {
+    fields.sort_all_objects();
+    crc32fast::hash(fields.to_string().as_bytes())
 }
 
 /// A node's data directory.
@@ -149,16 +175,34 @@ impl DataDir {
         let text = match self.read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io::Error::new(error.kind(), format!("can't read {}: {error}", path.display()))),
+            Err(error) => {
+                let advice = "check the disk, and that this user has read and write access to the whole data directory";
+                return Err(io::Error::new(error.kind(), format!("can't read {}: {error}; {advice}", path.display())));
+            }
         };
 
-        let identity: DirIdentity = serde_json::from_slice(&text)
-            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", path.display())))?;
+        let identity = DirIdentity::decode(&text).map_err(|error| {
+            io::Error::other(format!(
+                "{} is damaged: {error}. If neither cluster.seeds nor cluster.join is set, delete the file, and the node \
+                 writes it again. Otherwise {RESTORE_IDENTITY}",
+                path.display()
+            ))
+        })?;
         if identity.format != FORMAT {
             let message = format!("{} has format {}, but this version reads {FORMAT}", path.display(), identity.format);
             return Err(io::Error::other(message));
         }
         Ok(Some(identity))
+    }
+
+    /// Fails if a directory with a log has no identity. Call this before such a node asks others for its id: it would
+    /// join as a new node, with the votes and the replicas of the old one.
+    pub fn require_identity(&self) -> io::Result<()> {
+        if self.identity()?.is_some() {
+            return Ok(());
+        }
+        let message = format!("{} is missing, but the directory has a log: {RESTORE_IDENTITY}", self.file().display());
+        Err(io::Error::new(io::ErrorKind::NotFound, message))
     }
 
     /// Fails if the directory belongs to a node but has no log, as when a disk is not mounted. The node would silently
@@ -251,7 +295,7 @@ impl DataDir {
 
     /// Writes the identity, durably.
     pub fn claim(&self, identity: &DirIdentity) -> io::Result<()> {
-        self.write(IDENTITY, &serde_json::to_vec_pretty(identity)?)?;
+        self.write(IDENTITY, &identity.encode()?)?;
         match self.files.remove_file(&self.path.join(TICKET)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -266,6 +310,42 @@ impl DataDir {
         file.sync_data()?;
         self.files.rename(&temp_path, &self.path.join(name))?;
         self.files.sync_dir(&self.path)
+    }
+}
+
+/// Writes `node.json` again if it is removed or truncated while the node runs. Only now is its content still known.
+pub struct IdentityWatch {
+    dir: DataDir,
+    /// The last intact content, and the length of its file.
+    known: Option<(DirIdentity, u64)>,
+    has_warned: bool,
+}
+
+impl IdentityWatch {
+    pub fn new(dir: DataDir) -> Self {
+        Self { dir, known: None, has_warned: false }
+    }
+
+    /// Blocks.
+    pub fn check(&mut self) {
+        let len = self.dir.files.file_len(&self.dir.file()).ok();
+        if len == self.known.as_ref().map(|(_, len)| *len) {
+            return;
+        }
+        if let Some(found) = self.dir.identity().ok().flatten().zip(len) {
+            self.known = Some(found);
+            return;
+        }
+
+        let Some((identity, _)) = &self.known else { return };
+        let written = self.dir.claim(identity);
+        let file = self.dir.file();
+        match &written {
+            Ok(()) => tracing::warn!("{} was removed or damaged; the node has written it again", file.display()),
+            Err(_) if self.has_warned => {}
+            Err(error) => tracing::warn!(%error, "{} is missing or damaged, and can't be written", file.display()),
+        }
+        self.has_warned = written.is_err();
     }
 }
 
@@ -293,6 +373,44 @@ mod tests {
         }
         std::fs::write(dir.file(), "{").unwrap();
         assert!(dir.identity().unwrap_err().to_string().contains("node.json is damaged"));
+    }
+
+    #[test]
+    fn no_wrong_bit_gives_a_node_another_identity() {
+        let files = SimVfs::new();
+        let dir = DataDir::open(Arc::new(files.clone()), Path::new("/data")).unwrap();
+        let identity = DirIdentity::new("c".into(), "1234".into(), NodeId::new(3));
+        dir.claim(&identity).unwrap();
+        let intact = dir.read(&dir.file()).unwrap();
+        for bit in 0..intact.len() * 8 {
+            let mut damaged = intact.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            files.set_content(&dir.file(), damaged);
+            assert!(dir.identity().ok().is_none_or(|found| found.as_ref() == Some(&identity)), "bit {bit}");
+        }
+
+        files.set_content(&dir.file(), serde_json::to_vec_pretty(&identity).unwrap());
+        assert_eq!(dir.identity().unwrap(), Some(identity), "earlier releases wrote no checksum");
+    }
+
+    #[test]
+    fn a_running_node_writes_its_lost_identity_again() {
+        let files = SimVfs::new();
+        let dir = DataDir::open(Arc::new(files.clone()), Path::new("/data")).unwrap();
+        assert!(dir.require_identity().unwrap_err().to_string().contains("is missing"));
+        dir.claim(&DirIdentity::new("c".into(), String::new(), NodeId::new(3))).unwrap();
+        let mut watch = IdentityWatch::new(dir.clone());
+        watch.check();
+        let identity = DirIdentity::new("c".into(), "learned later".into(), NodeId::new(3));
+        dir.claim(&identity).unwrap();
+        watch.check();
+
+        files.remove_file(&dir.file()).unwrap();
+        watch.check();
+        assert_eq!(dir.identity().unwrap(), Some(identity.clone()));
+        files.set_content(&dir.file(), b"{".to_vec());
+        watch.check();
+        assert_eq!(dir.identity().unwrap(), Some(identity));
     }
 
     #[test]

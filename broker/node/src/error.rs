@@ -21,9 +21,8 @@ pub enum StartError {
     Log(#[from] OpenError),
     /// The state store did not open.
     #[error(
-        "{0}; keep the `state` directory, because partitions with retention can't be read without it. Check the disk's \
-         free space and the directory's permissions. If it is damaged and this node's partitions have replicas on \
-         other nodes, replace this node with a new one"
+        "{0}; keep the `state` directory, because partitions with retention can't be read without it. Check the disk and \
+         its free space, and give this user read and write access to the whole data directory"
     )]
     State(#[from] StateError),
     /// The catalog's Raft group did not start.

@@ -7,6 +7,7 @@
 
 mod bootstrap;
 mod error;
+mod file_watch;
 mod guard;
 mod join;
 mod seeds;
@@ -83,6 +84,9 @@ impl Node {
         let listeners = wiring::listen(&config, &*net, &*clock)?;
         let engine = wiring::open_log(&config, &*disk, &dir, shares)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
+        if config.cluster.contacts().next().is_some() && !engine.groups().is_empty() {
+            dir.require_identity()?;
+        }
 
         // Find this node's id and cluster. A new node may have to ask other nodes.
         let rpc = Arc::new(RpcClient::new(routes.clone()).with_reply_timeout(wiring::reply_timeout(&config)));
@@ -171,6 +175,7 @@ impl Node {
         tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
 
         local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));
+        local.tasks.spawn("watch files", file_watch::run(local.clone(), guard.dir.clone()));
         local.tasks.spawn("read barrier", read_barrier::serve(local.clone()));
         local.tasks.spawn("guard", guard.run());
         let controllers = Controllers::start(local.clone());

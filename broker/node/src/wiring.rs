@@ -282,7 +282,10 @@ pub(super) fn watch_fatal(engine: &LogEngine) -> (watch::Sender<Option<String>>,
 
 /// Reports the loss of the state store as the node's fatal error.
 pub(super) fn watch_store(store: &dyn StateStore, failed: watch::Sender<Option<String>>) {
-    store.on_lost(Box::new(move |reason: &str| drop(failed.send_replace(Some(reason.to_owned())))));
+    store.on_lost(Box::new(move |reason: &str| {
+        let advice = "Check the state store's disk and this user's write access, and start the node again";
+        failed.send_replace(Some(format!("{reason}. {advice}")));
+    }));
 }
 
 /// Starts node heartbeats, failover, tick suppression and hibernation.

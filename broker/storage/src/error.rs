@@ -54,7 +54,7 @@ pub enum OpenError {
     #[error("the log engine is stopped: {0}")]
     Stopped(String),
     /// An I/O error.
-    #[error("cannot {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}{}", path.display(), advice(source))]
     Io {
         /// The operation that failed, as a verb.
         action: &'static str,
@@ -70,6 +70,16 @@ impl OpenError {
         let path = path.into();
         move |source| OpenError::Io { action, path, source }
     }
+}
+
+/// Whether a file's owner, its mode or its mount forbids an access.
+pub(crate) fn is_forbidden(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
+}
+
+/// What an operator can do about an I/O error, as the end of its message.
+pub(crate) fn advice(error: &io::Error) -> &'static str {
+    if is_forbidden(error) { "; give this user read and write access to the whole data directory" } else { "" }
 }
 
 /// Why a write was rejected. Nothing was changed, and the callback will not be called.

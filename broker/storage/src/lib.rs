@@ -27,6 +27,7 @@
 //! | `repair` | finding damaged entries and replacing them with other replicas' copies |
 //! | `erase` | removing the bytes of deleted entries from all files |
 //! | `merge` | choosing the small segments that become one |
+//! | `file_watch` | stopping the engine when its files are removed under it |
 //! | `inspect` | read-only access to a stopped node's directory |
 //! | `frame`, `scan`, `hard_state`, `replica_tombstone` | on-disk formats |
 //! | `vfs`, `sim`, `file_systems` | the file system, real and simulated, and which ones are in use |
@@ -41,6 +42,7 @@ mod engine;
 mod erase;
 mod error;
 mod file_systems;
+mod file_watch;
 mod frame;
 mod group;
 mod hard_state;
@@ -73,6 +75,7 @@ pub use cold::ReaderState;
 pub use engine::LogEngine;
 pub use erase::{Eraser, Removal};
 pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
+pub use file_watch::FileWatch;
 pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;

@@ -32,6 +32,7 @@ mod docker;
 mod erasure;
 mod failover;
 mod feature_level;
+mod file_faults;
 mod filters;
 mod full_disk;
 mod group_command;

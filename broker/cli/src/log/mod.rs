@@ -29,8 +29,8 @@ pub(crate) struct Args {
 enum Command {
     /// Check every stored byte of a stopped node, or of a bucket; exit with 1 if any is damaged
     ///
-    /// Prints the damage by topic, partition and offset. A running node repairs damage by itself from the other
-    /// replicas. Use this command to inspect the damage first, or to check a suspect disk.
+    /// Prints the damage by topic, partition and offset, and that in the state store and the key indexes. A running node
+    /// repairs damage by itself from the other replicas. Use this command to inspect the damage first, or to check a suspect disk.
     Verify(VerifyArgs),
     /// Print the log entries of a stopped node, without the records
     Dump(DumpArgs),
@@ -154,14 +154,49 @@ fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         }
     }
 
+    let others = damage_beside_logs(&offline);
+    for (owner, place) in &others {
+        match (args.output.format, owner) {
+            (Format::Text, Some(owner)) => line(format_args!("{owner}: {place}"))?,
+            (Format::Text, None) => line(place)?,
+            (Format::Json, owner) => {
+                let topic = owner.as_ref().and_then(|owner| owner.topic.as_deref());
+                let partition = owner.as_ref().and_then(Owner::sole_partition);
+                let group = owner.as_ref().map(|owner| owner.group.get());
+                json(&Damage { topic, partition, group, place, ..Damage::default() })?;
+            }
+        }
+    }
+
+    let is_intact = ranges == 0 && others.is_empty();
     if args.output.format == Format::Text {
         let found = match ranges {
-            0 => "nothing is damaged".to_owned(),
+            0 if is_intact => "nothing is damaged".to_owned(),
+            0 => "every entry can be read, but other files are damaged".to_owned(),
             _ => format!("{ranges} damaged ranges, {lost} entries can't be read"),
         };
         line(format_args!("{logs} logs: {found}"))?;
     }
-    Ok(if ranges == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_intact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The damage in the identity and in both stores, and the logs whose checkpoint is lost.
+fn damage_beside_logs(offline: &Offline) -> Vec<(Option<Owner>, String)> {
+    let dir = offline.dir();
+    let mut found = Vec::from_iter(offline.identity_damage().map(|damage| (None, damage)));
+    for (path, verified) in
+        [(dir.state(), RocksState::verify(&dir.state())), (dir.keys(), RocksState::verify_index(&dir.keys()))]
+    {
+        if let Err(error) = verified {
+            found.push((None, format!("{} is damaged, and the node rebuilds it: {}", path.display(), error.0)));
+        }
+    }
+
+    for log in offline.inspection().groups().iter().filter(|log| offline.lacks_checkpoint(log)) {
+        let place = format!("its checkpoint in {} can't be read, so it needs another replica's", dir.state().display());
+        found.push((Some(offline.owner(log)), place));
+    }
+    found
 }
 
 fn damage_text(finding: &Finding, partition: Option<u32>, offsets: Offsets) -> String {

@@ -21,6 +21,7 @@ use crate::{
     env::{OpenState, StateStore},
     raft::{
         Machine,
+        adapter::checkpoint,
         recovery::conflict::archive::{Archive, Description},
     },
 };
@@ -135,6 +136,27 @@ impl Offline {
             .map(|conflict| (conflict.topic.clone(), conflict.partitions().iter().map(|own| own.partition).collect()));
         let (topic, partitions) = named.or(archived).unzip();
         Owner { group, topic, partitions: partitions.unwrap_or_default() }
+    }
+
+    /// The data directory.
+    pub fn dir(&self) -> &DataDir {
+        &self.dir
+    }
+
+    /// Why `node.json` can't be used.
+    pub fn identity_damage(&self) -> Option<String> {
+        self.dir.require_identity().err().filter(|_| self.conflict.is_none()).map(|error| error.to_string())
+    }
+
+    /// Whether a log was purged, and no readable checkpoint has the state that its purged entries had made.
+    pub fn lacks_checkpoint(&self, log: &InspectedLog) -> bool {
+        let state = log.state();
+        // The archive of a conflict has only records.
+        let Some(purged) = state.purged.filter(|_| self.conflict.is_none()) else { return false };
+        let last = state.last.unwrap_or(purged).index;
+        let group = GroupId::new(log.id().0);
+        let newest = self.store.as_deref().and_then(|store| checkpoint::newest(store, group, Some(last)).ok()?);
+        newest.is_none_or(|row| row.at.index() < purged.index)
     }
 
     /// Finds all damage in one log. Blocks while it reads the whole log.

@@ -8,6 +8,7 @@ mod crashes;
 mod erase;
 mod faults;
 mod file_systems;
+mod file_watch;
 mod forged;
 mod gaps;
 mod lost;

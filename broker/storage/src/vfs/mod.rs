@@ -72,6 +72,14 @@ pub trait Vfs: Send + Sync + std::fmt::Debug {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Length of a file in bytes, without opening it.
     fn file_len(&self, path: &Path) -> io::Result<u64>;
+    /// Whether `path` still leads to the open `file`, and not to another file that has taken its name.
+    fn is_name_of(&self, path: &Path, _file: &dyn VfsFile) -> io::Result<bool> {
+        self.file_len(path).map(|_| true)
+    }
+    /// Fails if [`Vfs::open`] would not find the file, or not be allowed to open it.
+    fn check_access(&self, path: &Path) -> io::Result<()> {
+        self.file_len(path).map(drop)
+    }
     /// Renames a file, replacing the target.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Creates a hard link. Fails if the file system has no hard links or the name exists.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{Open, SEPARATE_BUFFER_BYTES, Vfs, VfsFile, VfsLock, syncfs};
+use crate::error::is_forbidden;
 
 /// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
@@ -114,6 +115,18 @@ impl Vfs for RealVfs {
         Ok(std::fs::metadata(path)?.len())
     }
 
+    fn is_name_of(&self, path: &Path, file: &dyn VfsFile) -> io::Result<bool> {
+        let named = rustix::fs::stat(path)?;
+        let open = rustix::fs::fstat(file.descriptor().ok_or(io::ErrorKind::Unsupported)?)?;
+        Ok((named.st_dev, named.st_ino) == (open.st_dev, open.st_ino))
+    }
+
+    fn check_access(&self, path: &Path) -> io::Result<()> {
+        // `access` wakes no program that watches for writers. But it ignores capabilities, so only an open may refuse.
+        let allowed = rustix::fs::access(path, rustix::fs::Access::READ_OK | rustix::fs::Access::WRITE_OK);
+        allowed.or_else(|_| self.open(path, Open::Existing).map(drop))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         std::fs::rename(from, to)
     }
@@ -167,10 +180,9 @@ impl Vfs for RealVfs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
-        let forbids_writes = |kind| matches!(kind, io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied);
         match OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path) {
             Ok(file) => RealLock::take(file, File::try_lock),
-            Err(error) if self.is_for_reading && forbids_writes(error.kind()) => RealLock::without_writing(path),
+            Err(error) if self.is_for_reading && is_forbidden(&error) => RealLock::without_writing(path),
             Err(error) => Err(error),
         }
     }

@@ -27,6 +27,7 @@ use super::file::{JournalFile, Spare};
 use super::file_size::scaled_size;
 use super::queue::Lane;
 use crate::options::LogOptions;
+use crate::vfs::VfsFile;
 
 mod fill_rate;
 mod state;
@@ -284,6 +285,13 @@ impl Ring {
         let sealed = state.sealed.iter().map(|file| (file.slot, Role::Sealed));
         let active = state.active.iter().map(|file| file.slot).chain(state.next_active);
         obsolete.chain(spares).chain(sealed).chain(active.map(|slot| (slot, Role::Active))).collect()
+    }
+
+    /// The slot, the size and the handle of each file in use, and of each spare that is not taken.
+    pub(crate) fn files(&self) -> Vec<(u32, u64, Arc<dyn VfsFile>)> {
+        let state = self.state.lock();
+        let used = state.active.iter().chain(&state.sealed).map(|it| (it.slot, it.bytes, Arc::clone(&it.file)));
+        used.chain(state.spares.iter().map(|it| (it.slot, it.bytes, Arc::clone(&it.file)))).collect()
     }
 
     /// Returns a spare that was taken for zero-filling, filled or not.
