@@ -16,7 +16,7 @@ use protox::{
     file::{File, FileResolver, GoogleFileResolver},
 };
 
-use super::{any, descriptor_set, source::parse};
+use super::{any, descriptor_set, field_names, source::parse};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The files of protoc that only define options, and that the library lacks.
@@ -99,11 +99,12 @@ impl Resolver {
         // Imports start at the root of a tree of files, which is at or above the file's directory.
         self.dirs.extend(std::path::absolute(path)?.ancestors().skip(1).map(Path::to_owned));
 
-        let Some(files) = descriptor_set::decode(&bytes)? else {
+        let Some(mut files) = descriptor_set::decode(&bytes)? else {
             let name = path.display().to_string();
             self.sources.insert(name.clone(), bytes);
             return Ok(vec![name]);
         };
+        files.iter_mut().for_each(field_names::separate);
         let mut names: Vec<String> = files.iter().map(|file| file.name().to_owned()).collect();
         names.retain(|name| !files.iter().any(|file| file.dependency.contains(name)));
         self.compiled.extend(files.into_iter().map(|file| (file.name().to_owned(), file)));

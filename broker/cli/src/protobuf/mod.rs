@@ -3,6 +3,7 @@
 mod any;
 mod confluent;
 mod descriptor_set;
+mod field_names;
 mod files;
 mod source;
 mod validity;

@@ -11,7 +11,7 @@ use prost_reflect::prost_types::{
 };
 use protox::{Error, file::File};
 
-use super::descriptor_set;
+use super::{descriptor_set, field_names};
 
 const EDITIONS: [&str; 2] = ["2023", "2024"];
 
@@ -21,15 +21,16 @@ pub(super) fn parse(name: &str, bytes: &[u8]) -> Result<File, Error> {
     let tokens = tokens(&source);
     let words: Vec<&str> = tokens.iter().map(|range| &source[range.clone()]).collect();
 
-    let mut file = if let ["edition", "=", edition, ..] = words[..] {
-        check_edition(name, edition, &words)?;
-        let parsed = File::from_source(name, &as_proto3(&source, &tokens, &words))?;
-        descriptor_set::of_edition(parsed.file_descriptor_proto().clone())
-            .map_err(|error| Error::new(format!("{name}: {error:#}")))?
-    } else {
-        File::from_source(name, &source)?.file_descriptor_proto().clone()
-    };
+    let edition = if let ["edition", "=", edition, ..] = words[..] { Some(edition) } else { None };
+    edition.iter().try_for_each(|edition| check_edition(name, edition, &words))?;
+
+    let parsed = File::from_source(name, &rewrite(&source, &tokens, &words, edition.is_some()))?;
+    let mut file = parsed.file_descriptor_proto().clone();
+    if edition.is_some() {
+        file = descriptor_set::of_edition(file).map_err(|error| Error::new(format!("{name}: {error:#}")))?;
+    }
     drop_options(&mut file);
+    field_names::separate(&mut file);
     Ok(File::from_file_descriptor_proto(file))
 }
 
@@ -88,8 +89,8 @@ fn quoted_length(rest: &str, quote: char) -> Option<usize> {
     None
 }
 
-/// Replaces what only an edition may write. `words` are the texts of `tokens`.
-fn as_proto3(source: &str, tokens: &[Range<usize>], words: &[&str]) -> String {
+/// Replaces what the library's parser lacks. `words` are the texts of `tokens`.
+fn rewrite(source: &str, tokens: &[Range<usize>], words: &[&str], is_edition: bool) -> String {
     let mut rewritten = String::with_capacity(source.len());
     let mut copied = 0;
     let mut statement_start = 0;
@@ -97,6 +98,11 @@ fn as_proto3(source: &str, tokens: &[Range<usize>], words: &[&str]) -> String {
         let is_name = word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
         let statement = &words[statement_start..];
         let replacement = match (statement, at - statement_start) {
+            // The parser takes options only after a range, and not after a single number.
+            (["extensions", ..], 2..) if *word == "[" && matches!(words[at - 2], "extensions" | ",") => {
+                format!(" to {} [", words[at - 1])
+            }
+            _ if !is_edition => (*word).to_owned(),
             (["edition", ..], 0) if at == 0 => "syntax".to_owned(),
             (["edition", ..], 2) if at == 2 => r#""proto3""#.to_owned(),
             (["import", "option", ..], _) | (["export" | "local", "message" | "enum", _, "{", ..], 0) => String::new(),

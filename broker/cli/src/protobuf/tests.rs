@@ -291,3 +291,26 @@ fn a_source_of_an_edition_gives_the_bytes_of_protoc() {
     assert_eq!(order.encode(json, None).unwrap(), &want[..]);
     assert!(order.encode(b"{}", None).is_err());
 }
+
+#[test]
+fn names_may_differ_only_in_case_or_underscores() {
+    let source = br#"syntax = "proto3"; message User { int32 username = 1; int32 user_name = 2; int32 Username = 3; }"#;
+    let user = load(source, None).unwrap();
+    let value = user.encode(br#"{"username":1,"user_name":2,"Username":3}"#, None).unwrap();
+    assert_eq!(user.decode(&value).unwrap(), r#"{"username":1,"userName":2,"Username":3}"#);
+}
+
+#[test]
+fn a_single_extension_number_may_have_options() {
+    let source = b"message A { extensions 1 to 2, 4[verification = UNVERIFIED]; } extend A { optional int32 x = 4; }";
+    assert_eq!(load(source, None).unwrap().decode(b"\x20\x01").unwrap(), r#"{"[x]":1}"#);
+}
+
+#[test]
+fn a_double_keeps_its_last_digit() {
+    let point = load(br#"syntax = "proto3"; message Point { double x = 1; }"#, None).unwrap();
+    for number in (1..1000).map(|step| f64::from(step).sqrt() * 31.0) {
+        let value = point.encode(format!(r#"{{"x":{number}}}"#).as_bytes(), None).unwrap();
+        assert_eq!(value[1..], number.to_le_bytes(), "{number}");
+    }
+}
