@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 #[cfg(feature = "contexts")]
 pub use crate::target::{Context, Contexts};
 use crate::{
-    Admin, Client, ClientError, Condition, ConsumedRecord, Consumer, ConsumerBuilder, GroupProgress, KeyError, Keys,
-    Producer, Record, ShadowBuilder, StoredOnce, Version,
+    Admin, Client, ClientError, Condition, ConsumedRecord, Consumer, ConsumerBuilder, Delivery, GroupProgress,
+    KeyError, Keys, Producer, Record, ShadowBuilder, StoredOnce, Version,
     env::{Dialer, Env},
 };
 pub use crate::{
@@ -126,6 +126,10 @@ pub async fn publish_if_once<'a>(
     idempotency: impl Into<Idempotency<'a>>,
 ) -> Result<(Version, bool), KeyError> {
     keys.write(records, conditions, Some(idempotency.into())).await
+}
+
+pub fn is_unsplit(delivery: &Delivery) -> bool {
+    delivery.is_unsplit()
 }
 
 pub fn has_key_index(producer: &Producer) -> bool {

@@ -53,6 +53,9 @@ pub enum PolicyAction {
     Abort,
     /// The policy injected a duplicate.
     Duplicate,
+    /// The policy's split selects the record but can't move it, so it stayed in the producer's topic. That happens to
+    /// the records of named producers, relays and transactions, and to one that names a partition.
+    Unsplit,
 }
 
 impl PolicyAction {
@@ -69,6 +72,7 @@ impl PolicyAction {
             Self::Delay => "delay",
             Self::Abort => "abort",
             Self::Duplicate => "duplicate",
+            Self::Unsplit => "unsplit",
         }
     }
 }

@@ -19,6 +19,8 @@ use crate::{
 pub const DERIVED_ID_MIN: ProducerId = ProducerId::new(1 << 62);
 /// The most key ids of one request.
 pub const IDS_MAX: usize = 1024;
+/// How long a partition remembers an id, and so how long a split that has ended may hold a first copy.
+pub const KEPT_MS: i64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// The ids under which a batch may be stored already.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,7 @@ pub struct Once {
     record_count: u32,
     growths: u32,
     is_lookup: bool,
+    policy_revision: Option<u64>,
 }
 
 /// What a partition knows of a producer's last batch.
@@ -73,6 +76,7 @@ impl Once {
             record_count: header.record_count,
             growths: request.growths,
             is_lookup: request.is_lookup,
+            policy_revision: request.policy_revision,
         })
     }
 
@@ -110,6 +114,30 @@ impl Once {
             return Ok(());
         }
         Err(Refusal::new(Reason::UnknownPartition, "the topic has just grown: read its metadata again, and retry"))
+    }
+
+    /// Checks that the client knows of each change of a split, for the same reason. The node has the policies of
+    /// `revision`, and `has_split_changed_since` tells whether a later revision than the given one concerns the topic.
+    ///
+    /// A lookup promises that no client with older policies stores the batch here afterwards. A node can keep that
+    /// promise only if it has the client's policies itself.
+    ///
+    /// # Errors
+    /// `OVERLOADED`, because the same request may succeed in a moment.
+    pub fn check_splits(
+        &self,
+        revision: u64,
+        has_split_changed_since: impl FnOnce(u64) -> bool,
+    ) -> Result<(), Refusal> {
+        let Some(known) = self.policy_revision else { return Ok(()) };
+        let laggard = if known < revision && has_split_changed_since(known) {
+            "the client"
+        } else if known > revision && self.is_lookup {
+            "the partition's leader"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(Reason::Overloaded, format!("a policy has just changed, and {laggard} does not have it yet")))
     }
 }
 

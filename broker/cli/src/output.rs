@@ -48,6 +48,11 @@ pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
 
 /// Prints bytes as they are, without a line end.
 pub(crate) fn bytes(bytes: &[u8]) -> io::Result<()> {
+    #[cfg(test)]
+    if capture(String::from_utf8_lossy(bytes)) {
+        return Ok(());
+    }
+
     if let Some(pushed) = batching::push(bytes) {
         return pushed;
     }
@@ -64,17 +69,34 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
 
 /// Prints one diagnostic line to stderr.
 pub(crate) fn diagnose(text: impl fmt::Display) {
+    #[cfg(test)]
+    if capture(&text) {
+        return;
+    }
+
     // Both streams may go to one terminal or file, where their order shows.
     batching::flush();
     progress::suspend(|| Stderr::Diagnostic.print(format!("{text}\n").into_bytes()));
 }
 
-/// Prints the client's warnings that an action will discard or overwrite records, as they arise. Call it at most once.
+/// Prints the client's warnings that an action will discard or overwrite records, as they arise.
 pub(crate) fn report_data_loss() {
     let message = tracing_subscriber::fmt::format::debug_fn(|line, _, text| write!(line, "warning: {text:?}"));
     let log = tracing_subscriber::fmt().without_time().with_level(false).with_target(false).with_ansi(false);
     let log = log.log_internal_errors(false).fmt_fields(message).with_writer(|| Stderr::Diagnostic);
-    log.with_env_filter("busbar_client::data_loss=warn").init();
+    // Only a test runs a second command in one process, and the first command's subscriber then serves.
+    drop(log.with_env_filter("busbar_client::data_loss=warn").try_init());
+}
+
+#[cfg(test)]
+tokio::task_local! {
+    /// Takes the output of a command that a test runs in its own process.
+    pub(crate) static CAPTURED: std::cell::RefCell<String>;
+}
+
+#[cfg(test)]
+fn capture(text: impl fmt::Display) -> bool {
+    CAPTURED.try_with(|captured| captured.borrow_mut().push_str(&format!("{text}\n"))).is_ok()
 }
 
 /// A mistake in the arguments or the user's configuration that clap can't find. The command exits with 2.

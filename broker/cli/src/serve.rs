@@ -32,7 +32,7 @@ const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const START_GRACE: Duration = Duration::from_secs(1);
 /// The variable with which the container image sets its default data directory.
 const DEFAULT_DATA_DIR_VARIABLE: &str = "BUSBAR_DEFAULT_NODE__DATA_DIR";
-const DISK: SystemDisk = SystemDisk {
+pub(crate) const DISK: SystemDisk = SystemDisk {
     open_state: |dir| Ok(Arc::new(RocksState::open(dir)?)),
     open_index: |dir| Ok(Arc::new(RocksState::open_index(dir)?)),
 };

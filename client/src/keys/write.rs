@@ -28,7 +28,7 @@ use super::{
 use crate::{
     context::{metrics, spans::SendSpan},
     error::{ClientError, KeyError},
-    producer::{WholeBatch, conditional_ids, with_producer},
+    producer::{WholeBatch, conditional_ids, selected_by_split, with_producer},
     record::Record,
     time,
 };
@@ -231,10 +231,17 @@ impl Write<'_> {
             once = Some(ids);
         }
 
+        let unsplit_records = selected_by_split(&topic.cluster, &topic.watch.name, self.records);
         let whole = {
             let view = topic.watch.view();
             let options = BatchOptions { max_bytes: view.batch_bytes_max, compression: Compression::None };
-            WholeBatch { partition, options, digest: topic.digest.clone(), is_compacted: view.compacted }
+            WholeBatch {
+                partition,
+                options,
+                digest: topic.digest.clone(),
+                is_compacted: view.compacted,
+                unsplit_records,
+            }
         };
         let (batch, envelope) = whole.build(self.records.iter(), producer, env.unix_ms())?;
         let to_wire = |it: &Condition| v1::KeyCondition { key: it.key.clone(), version: it.version.map(Into::into) };

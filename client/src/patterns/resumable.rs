@@ -171,6 +171,11 @@ impl ResumableProducer {
         Err(ClientError::Timeout { what, waited: self.cluster.request_timeout, last })
     }
 
+    /// How many of the records so far a policy's split has selected. It moves none of them.
+    pub(crate) fn unsplit(&self) -> u64 {
+        self.producer.stats().unsplit
+    }
+
     /// The batch size limit as of the last delivery.
     pub(crate) fn batch_bytes(&self) -> usize {
         self.producer.batch_bytes_max().min(BATCH_BYTES)

@@ -68,16 +68,18 @@ pub struct Delivery {
     slot: Option<usize>,
     /// Whether the record's failure is counted as read.
     is_read: AtomicBool,
+    /// Whether a split selects the record for another topic than its own. The batch's report has only their number.
+    is_unsplit: bool,
 }
 
 impl Delivery {
     pub(crate) fn new(completion: Arc<Completion>, index: u32) -> Self {
-        Self { completion, index, slot: None, is_read: AtomicBool::new(false) }
+        Self { completion, index, slot: None, is_read: AtomicBool::new(false), is_unsplit: false }
     }
 
     /// A future for a whole batch. A failure that it returns stays unread, because the records' senders have not seen it.
     pub(super) fn observer(completion: Arc<Completion>) -> Self {
-        Self { completion, index: 0, slot: None, is_read: AtomicBool::new(true) }
+        Self { completion, index: 0, slot: None, is_read: AtomicBool::new(true), is_unsplit: false }
     }
 
     /// Attaches a span that ends with the record's outcome, which may be known already.
@@ -85,6 +87,15 @@ impl Delivery {
         self.completion.spans.add(self.index, span);
         self.completion.end_spans();
         self
+    }
+
+    pub(super) fn unsplit_if(self, is_unsplit: bool) -> Self {
+        Self { is_unsplit, ..self }
+    }
+
+    /// Always false for a record that was accepted before its producer's topic was open.
+    pub(crate) fn is_unsplit(&self) -> bool {
+        self.is_unsplit
     }
 
     /// Another future for the same record.

@@ -445,7 +445,11 @@ impl Core {
             topic_id: bytes::Bytes::copy_from_slice(self.topic.view().id.as_bytes()),
             partition: correlation.partition.get(),
             batch: batch.bytes.clone(),
-            envelope: Some(v1::Envelope { digest: batch.digest.clone(), keys: batch.keys.clone() }),
+            envelope: Some(v1::Envelope {
+                digest: batch.digest.clone(),
+                keys: batch.keys.clone(),
+                unsplit_records: batch.effects.unsplit_records(),
+            }),
             deadline_unix_ms: if skewed { 0 } else { self.cluster.env.unix_ms_at(deadline) },
             once: None,
         }

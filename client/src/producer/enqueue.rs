@@ -54,6 +54,8 @@ pub(super) struct Enqueue<'a> {
     pub(super) record: &'a Record,
     /// The policy whose split or shadow chose this core.
     pub(super) routed_by: Option<&'a PolicyRef>,
+    /// The policy whose split selects the record, but can't move it.
+    pub(super) unsplit_by: Option<&'a PolicyRef>,
     /// `None` for a shadow's copy.
     pub(super) sender: Option<Sender>,
     /// Whether the statistics count the record as accepted already.
@@ -347,7 +349,7 @@ impl Enqueue<'_> {
             self.core.dispatch(&mut queue, env.now());
         }
 
-        Ok(Some(Delivery::new(appended.completion, appended.index)))
+        Ok(Some(Delivery::new(appended.completion, appended.index).unsplit_if(self.unsplit_by.is_some())))
     }
 
     /// Chooses and locks the queue for a record that may go to any partition. Such records stay with one *sticky*
@@ -406,7 +408,11 @@ impl Enqueue<'_> {
     }
 
     fn note_route(&self, effects: Option<&mut BatchEffects>) {
-        if let Some((policy, effects)) = self.routed_by.zip(effects) {
+        let Some(effects) = effects else { return };
+        if let Some(policy) = self.unsplit_by {
+            effects.on_record(policy, PolicyAction::Unsplit);
+        }
+        if let Some(policy) = self.routed_by {
             let is_copy = self.core.options.role == Role::Shadow;
             effects.on_record(policy, if is_copy { PolicyAction::Shadow } else { PolicyAction::Split });
         }

@@ -19,7 +19,7 @@
 // | `responses`, `clock_skew` | handling responses; detecting a broker's wrong clock |
 // | `identity` | the producer id and its epochs |
 // | `schedule` | refuses a record that could never be delivered |
-// | `once`, `once_ids`, `once_stream` | lists of records under an idempotency key, which bypass all of the above |
+// | `once`, `once_ids`, `once_stream` | lists of records under an idempotency key, which bypass the queues |
 // | `whole_batch` | one batch of records that are stored together |
 // | `sealed`, `attempt_log` | a batch's bytes; its attempts |
 // | `outcome`, `failure` | a batch's result; the error of one that failed |
@@ -78,7 +78,7 @@ pub(crate) use self::{
     identity::{Named, fence_and_read_in},
     once_ids::conditional_ids,
     policy::Role,
-    routing::REPLY_HEADERS,
+    routing::{REPLY_HEADERS, selected_by_split},
     schedule::{Confirmations, TimeChecks, TimeWarnings},
     sealed::with_producer,
     sender::as_handler,
@@ -284,8 +284,9 @@ impl Producer {
     /// repetition of a record that names its partition must name the same one. Headers and times are not compared.
     ///
     /// The record is sent at once in a batch of its own, and may overtake the records in the buffer. Concurrent
-    /// calls share a stream and the brokers' syncs. A call is retried for the delivery timeout. Of the policies only rate
-    /// limits and storage quotas apply, because a split could send a repetition to another topic.
+    /// calls share a stream and the brokers' syncs. A call is retried for the delivery timeout. Of the policies, rate
+    /// limits, storage quotas, splits and shadows apply. While the topic has a split, and for 7 days after, a call first
+    /// looks for an earlier copy in the split's other topics, so it is stored once under any change of the policy.
     ///
     /// ```no_run
     /// # async fn example(orders: busbar_client::Producer) -> Result<(), busbar_client::Refusal> {
@@ -298,8 +299,8 @@ impl Producer {
     /// `OUTCOME_UNKNOWN` if this call may have stored the record. Otherwise it has stored nothing: the id is empty, the
     /// producer is closed, the topic can't take the record, or a broker has refused it.
     pub async fn publish_once(&self, id: impl AsRef<[u8]>, record: impl Into<Record>) -> Result<StoredOnce, Refusal> {
-        let record = record.into();
-        once::send_one(&self.handle.opened().await?.own, id.as_ref(), record).await
+        let records = [record.into()];
+        self.publish_list_once(id.as_ref(), id.as_ref(), &records).await?.remove(0)
     }
 
     /// [`Self::publish_once`] for the gateway's lists under one key. `content_key` stands for `key` in the content id.
@@ -312,7 +313,7 @@ impl Producer {
         content_key: &[u8],
         records: &[Record],
     ) -> Result<Vec<Result<StoredOnce, Refusal>>, Refusal> {
-        once::send(&self.handle.opened().await?.own, key, content_key, records).await
+        routing::once::send(self.handle.opened().await?, key, content_key, records).await
     }
 
     /// Accepts a record if there is buffer space now and no rate limit holds it back, and returns it otherwise.

@@ -8,11 +8,15 @@
 //!   from before the growth;
 //! - for a record without a key, to the partition of its content id, unless that has just said that it remembers none.
 //!
-//! Invariants: a batch is never split or routed to another topic. A record is stored only after all lookups of its list
-//! have had a response, so that every repetition forms the same batches.
+//! This is about one topic. `routing::once` chooses the topics.
+//!
+//! Invariant: a record is stored only after all lookups of its list have had a response, so that every repetition forms
+//! the same batches.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -24,19 +28,19 @@ use busbar_proto::{
     v1::{self, publish_response::Acknowledged},
 };
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{
     batcher::BatcherOptions,
     core::Core,
-    once_ids::{content, content_id, key_id, list_id},
+    once_ids::{content, key_id, list_id},
     once_stream::attempt,
     stats::Ending,
     whole_batch::WholeBatch,
 };
 use crate::{
-    context::{metrics, spans::SendSpan},
+    context::metrics,
     record::Record,
     time::{sleep, timeout_at},
 };
@@ -47,7 +51,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Where a record of [`Producer::publish_once`](super::Producer::publish_once) is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredOnce {
     /// The record's partition.
@@ -59,9 +63,19 @@ pub struct StoredOnce {
     /// Whether the earlier call had other content. The position is then that of its first record in the partition, and
     /// this record is not stored.
     pub differs: bool,
+    /// Whether this call has stored a record that a policy's split selects but [can't move](crate::PolicyAction::Unsplit).
+    pub unsplit: bool,
+    topic: Arc<str>,
 }
 
-type Outcome = Result<StoredOnce, Refusal>;
+impl StoredOnce {
+    /// The topic that the record is stored in: the producer's, or the target of a policy's split.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+}
+
+pub(super) type Outcome = Result<StoredOnce, Refusal>;
 /// The indexes of the records that go to each partition.
 type Routes = BTreeMap<u32, Vec<usize>>;
 
@@ -72,56 +86,37 @@ struct Batch {
     deadline: Instant,
 }
 
+/// The records of one call for one topic.
+pub(super) struct List<'a> {
+    pub(super) core: Arc<Core>,
+    pub(super) key: Vec<u8>,
+    pub(super) content_id: ProducerId,
+    pub(super) records: Cow<'a, [Record]>,
+    /// For each record, whether a split selects it for another topic.
+    pub(super) unsplit: Vec<bool>,
+    /// The revision of the policies that have chosen the topic, if any could have chosen another.
+    pub(super) policy_revision: Option<u64>,
+    pub(super) deadline: Instant,
+}
+
 /// One pass over a list, with the partition counts that were known at its start.
 struct Pass<'a> {
+    list: &'a List<'a>,
     core: &'a Core,
     key: &'a [u8],
-    content_id: ProducerId,
     records: &'a [Record],
     /// Whether the records may go to several partitions.
     is_list: bool,
-    deadline: Instant,
+    /// The pass stores nothing, and only asks whether the list's ids are used.
+    only_looks: bool,
     earlier_counts: Vec<u32>,
     count: u32,
     /// For each record; `None` while it is still to be found or stored.
     stored: Vec<Option<Outcome>>,
 }
 
-pub(super) async fn send_one(core: &Core, key: &[u8], record: Record) -> Outcome {
-    send(core, key, key, &[record]).await?.remove(0)
-}
-
-/// The outcome of each record. An error of the whole list means that nothing is stored. `content_key` stands for `key`
-/// in the content id.
-pub(super) fn send<'a>(
-    core: &'a Core,
-    key: &'a [u8],
-    content_key: &'a [u8],
-    records: &'a [Record],
-) -> BoxFuture<'a, Result<Vec<Outcome>, Refusal>> {
-    Box::pin(async move {
-        let mut records = records.to_vec();
-        let mut spans = Vec::new();
-        for record in &mut records {
-            record.write_schedule_headers(|| core.cluster.time_ms_unless_wrong());
-            spans.push(SendSpan::begin(&core.cluster.server, &core.topic.name, record));
-        }
-
-        let begun = core.cluster.env.now();
-        let outcomes = store(core, key, content_id(content_key, &records), &records).await;
-        if let Ok(outcomes) = &outcomes {
-            count(core, outcomes, begun);
-        }
-
-        for (index, span) in spans.into_iter().enumerate() {
-            let outcome = outcomes.as_ref().and_then(|outcomes| outcomes[index].as_ref());
-            span.end(outcome.map(|stored| (stored.partition, stored.offset)));
-        }
-        outcomes
-    })
-}
-
-async fn store(core: &Core, key: &[u8], content_id: ProducerId, records: &[Record]) -> Result<Vec<Outcome>, Refusal> {
+/// Refuses a call that the producer of `core` can't serve, whichever topics get its records.
+pub(super) async fn check_call(core: &Core, key: &[u8], records: &[Record]) -> Result<(), Refusal> {
     // An id that was left empty by mistake would drop every later record with the same record key.
     if key.is_empty() {
         return Err(Refusal::new(Reason::InvalidArgument, "the id of a record that is published once is empty"));
@@ -139,48 +134,69 @@ async fn store(core: &Core, key: &[u8], content_id: ProducerId, records: &[Recor
         let message = format!("topic {:?} has partitions 0 to {last}, not {highest}", core.topic.name);
         return Err(Refusal::new(Reason::UnknownPartition, message));
     }
+    Ok(())
+}
 
-    for record in records {
-        core.time_checks()
-            .confirm(record)
-            .await
-            .map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
-        core.time_checks().warn(record);
+impl List<'_> {
+    /// Refuses the list if one of its records could never be delivered.
+    pub(super) async fn check_times(&self) -> Result<(), Refusal> {
+        for record in self.records.iter() {
+            let confirmed = self.core.time_checks().confirm(record).await;
+            confirmed.map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
+            self.core.time_checks().warn(record);
+        }
+        Ok(())
     }
 
-    let deadline = core.cluster.env.now() + core.options.delivery_timeout;
-    let is_list = records.windows(2).any(|pair| pair[0].key != pair[1].key || pair[0].partition != pair[1].partition);
-    let new_pass = || {
-        let view = core.topic.view();
-        let earlier_counts = view.earlier_counts.clone();
-        let count = view.partitions();
-        let stored = vec![None; records.len()];
-        Pass { core, key, content_id, records, is_list, deadline, earlier_counts, count, stored }
-    };
+    /// The outcome of each record. An error of the whole list means that nothing is stored.
+    pub(super) async fn store(&self) -> Result<Vec<Outcome>, Refusal> {
+        let mut pass = Pass::new(self);
+        let mut outcomes = pass.store().await?;
+        // A leader refuses a batch of a pass that has missed a growth. The next pass finds what that one has stored.
+        while outcomes.iter().any(Result::is_err) && has_grown(&self.core, pass.earlier_counts.len()) {
+            pass = Pass::new(self);
+            merge(&mut outcomes, pass.store().await);
+        }
+        Ok(outcomes)
+    }
 
-    let mut pass = new_pass();
-    let mut outcomes = pass.run().await?;
-    // A leader refuses a batch of a pass that has missed a growth. The next pass finds what that one has stored.
-    while outcomes.iter().any(Result::is_err) && has_grown(core, pass.earlier_counts.len()) {
-        pass = new_pass();
-        let again = pass.run().await.unwrap_or_else(|refusal| vec![Err(refusal); records.len()]);
-        for (outcome, again) in outcomes.iter_mut().zip(again) {
-            if outcome.as_ref().is_err_and(|before| again.is_ok() || before.reason.has_no_side_effects()) {
-                *outcome = again;
+    /// Whether any batch of the list is stored, with this content or another. Stores nothing.
+    pub(super) async fn is_begun(&self) -> Result<bool, Refusal> {
+        loop {
+            let mut pass = Pass { only_looks: true, ..Pass::new(self) };
+            pass.run().await?;
+            if pass.stored.iter().flatten().any(Result::is_ok) {
+                return Ok(true);
+            }
+
+            let Some(refusal) = pass.stored.into_iter().flatten().find_map(Result::err) else { return Ok(false) };
+            if !has_grown(&self.core, pass.earlier_counts.len()) {
+                return Err(refusal);
             }
         }
     }
-    Ok(outcomes)
+}
+
+/// Replaces failures by the outcomes of a repetition. That a record may be stored is never forgotten for another error.
+pub(super) fn merge(outcomes: &mut [Outcome], again: Result<Vec<Outcome>, Refusal>) {
+    let again = again.unwrap_or_else(|refusal| vec![Err(refusal); outcomes.len()]);
+    for (outcome, again) in outcomes.iter_mut().zip(again) {
+        if outcome.as_ref().is_err_and(|before| again.is_ok() || before.reason.has_no_side_effects()) {
+            *outcome = again;
+        }
+    }
 }
 
 fn has_grown(core: &Core, known_growths: usize) -> bool {
     core.topic.view().earlier_counts.len() != known_growths
 }
 
-fn count(core: &Core, outcomes: &[Outcome], begun: Instant) {
+/// Adds the outcomes of a call to the statistics and metrics of its producer.
+pub(super) fn count(core: &Core, outcomes: &[Outcome], begun: Instant) {
     let took = core.cluster.env.now().saturating_duration_since(begun);
     let kind = |outcome: &Outcome| outcome.as_ref().map(|stored| stored.duplicate).map_err(Refusal::label);
-    for alike in outcomes.chunk_by(|one, next| kind(one) == kind(next)) {
+    let topic = |outcome: &Outcome| outcome.as_ref().map_or(&core.topic.name, |stored| &stored.topic).clone();
+    for alike in outcomes.chunk_by(|one, next| kind(one) == kind(next) && topic(one) == topic(next)) {
         let ending = match &alike[0] {
             Ok(stored) if stored.duplicate => Ending::Duplicate,
             Ok(_) => Ending::Stored,
@@ -190,13 +206,37 @@ fn count(core: &Core, outcomes: &[Outcome], begun: Instant) {
         let records = alike.len() as u32;
         core.counters.taken(records);
         core.counters.finished(records, ending);
-        metrics::sent(&core.cluster.server, &core.topic.name, records, took, kind(&alike[0]).err());
+        metrics::sent(&core.cluster.server, &topic(&alike[0]), records, took, kind(&alike[0]).err());
     }
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
+    fn new(list: &'a List<'a>) -> Self {
+        let records = &*list.records;
+        let view = list.core.topic.view();
+        Self {
+            list,
+            core: &list.core,
+            key: &list.key,
+            records,
+            is_list: records
+                .windows(2)
+                .any(|pair| pair[0].key != pair[1].key || pair[0].partition != pair[1].partition),
+            only_looks: false,
+            earlier_counts: view.earlier_counts.clone(),
+            count: view.partitions(),
+            stored: vec![None; records.len()],
+        }
+    }
+
     /// An error means that this pass has stored nothing.
-    async fn run(&mut self) -> Result<Vec<Outcome>, Refusal> {
+    async fn store(&mut self) -> Result<Vec<Outcome>, Refusal> {
+        self.run().await?;
+        let no_outcome = || Err(Refusal::new(Reason::OutcomeUnknown, "a broker has taken a publish for a lookup"));
+        Ok(self.stored.drain(..).map(|outcome| outcome.unwrap_or_else(no_outcome)).collect())
+    }
+
+    async fn run(&mut self) -> Result<(), Refusal> {
         for count in self.earlier_counts.clone().into_iter().chain([self.count]) {
             let batches = self.batches(self.content_routes(count), count, |_| Vec::new())?;
             self.exchange(&batches).await;
@@ -212,9 +252,7 @@ impl Pass<'_> {
             let batches = self.batches(routes, count, |records| self.key_ids(records, count))?;
             self.exchange(&batches).await;
         }
-
-        let no_outcome = || Err(Refusal::new(Reason::OutcomeUnknown, "a broker has taken a publish for a lookup"));
-        Ok(self.stored.drain(..).map(|outcome| outcome.unwrap_or_else(no_outcome)).collect())
+        Ok(())
     }
 
     /// Where the remaining records go among `count` partitions. The idempotency key stands for a missing record key.
@@ -228,7 +266,7 @@ impl Pass<'_> {
             return Routes::new();
         }
 
-        let mut routes = self.routes_with(&self.content_id.get().to_be_bytes(), count);
+        let mut routes = self.routes_with(&self.list.content_id.get().to_be_bytes(), count);
         if routes == self.routes(count) {
             return Routes::new();
         }
@@ -271,25 +309,35 @@ impl Pass<'_> {
     }
 
     /// Builds all requests before any is sent, so that nothing of an invalid list is stored. A request is a lookup if
-    /// `count` is an earlier one, or if it has no ids.
+    /// the pass only looks, if `count` is an earlier one, or if it has no ids.
     fn batches(&self, routes: Routes, count: u32, ids: impl Fn(&[&Record]) -> Vec<i64>) -> Result<Vec<Batch>, Refusal> {
-        let is_lookup = count < self.count;
+        let is_lookup = self.only_looks || count < self.count;
         let mut batches = Vec::new();
         for (partition, indexes) in routes {
             let records: Vec<&Record> = indexes.iter().map(|&index| &self.records[index]).collect();
-            let mut request = match request(self.core, self.content_id, partition, &records) {
+            let built = if self.only_looks {
+                // The ids say all. The topic may not even accept the records, so one empty record stands for them.
+                let stand_in = Record { key: records[0].key.clone(), ..Record::default() };
+                request(self.list, partition, &[&stand_in], 0)
+            } else {
+                let unsplit_records = indexes.iter().filter(|&&index| self.list.unsplit[index]).count();
+                request(self.list, partition, &records, unsplit_records as u32)
+            };
+            let mut request = match built {
                 // Records that don't fit into a batch were not stored as one.
                 Err(_) if is_lookup => continue,
                 built => built?,
             };
             let growths = self.earlier_counts.len() as u32;
-            request.once = Some(v1::Once { ids: ids(&records), content: content(&records), growths, is_lookup });
+            let policy_revision = self.list.policy_revision;
+            request.once =
+                Some(v1::Once { ids: ids(&records), content: content(&records), growths, is_lookup, policy_revision });
 
             let own_deadline_ms = records.iter().filter_map(|record| record.send_before_ms).min();
             let own_deadline = own_deadline_ms.map(|ms| self.core.cluster.env.at_unix_ms(ms));
             // The stream stays open for other calls, so only the broker can drop a batch that waits beyond this time.
             request.deadline_unix_ms = own_deadline.map_or(0, |at| self.core.cluster.deadline_ms(at));
-            let deadline = own_deadline.map_or(self.deadline, |at| at.min(self.deadline));
+            let deadline = own_deadline.map_or(self.list.deadline, |at| at.min(self.list.deadline));
             batches.push(Batch { request, indexes, deadline });
         }
         Ok(batches)
@@ -330,14 +378,22 @@ impl Pass<'_> {
             Acknowledged { base_offset, duplicate, differs, .. } => {
                 for (position, &index) in (0..).zip(&batch.indexes) {
                     let offset = if differs { base_offset } else { base_offset + position };
-                    self.stored[index] = Some(Ok(StoredOnce { partition, offset, duplicate, differs }));
+                    let unsplit = self.list.unsplit[index] && !duplicate;
+                    let topic = self.core.topic.name.clone();
+                    self.stored[index] = Some(Ok(StoredOnce { partition, offset, duplicate, differs, unsplit, topic }));
                 }
             }
         }
     }
 }
 
-fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> Result<v1::PublishRequest, Refusal> {
+fn request(
+    list: &List<'_>,
+    partition: u32,
+    records: &[&Record],
+    unsplit_records: u32,
+) -> Result<v1::PublishRequest, Refusal> {
+    let core = &list.core;
     let (topic_id, max_bytes) = {
         let view = core.topic.view();
         (Bytes::copy_from_slice(view.id.as_bytes()), view.batch_bytes_max)
@@ -345,14 +401,14 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
 
     let BatcherOptions { compression, digest, .. } = core.batching();
     let options = BatchOptions { max_bytes, compression };
-    let whole = WholeBatch { partition, options, digest, is_compacted: core.options.compacted };
-    let producer = ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) };
+    let whole = WholeBatch { partition, options, digest, is_compacted: core.options.compacted, unsplit_records };
+    let producer = ProducerState { id: list.content_id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) };
     let (batch, envelope) = whole.build(records.iter().copied(), producer, core.cluster.env.unix_ms())?;
     Ok(v1::PublishRequest { topic_id, partition, batch, envelope: Some(envelope), ..v1::PublishRequest::default() })
 }
 
-/// Retries until the deadline, or until the topic has grown. The error is `OUTCOME_UNKNOWN` if any attempt may have
-/// stored the batch.
+/// Retries until the deadline, or until the topic has grown or the policies have changed. The error is `OUTCOME_UNKNOWN`
+/// if any attempt may have stored the batch.
 async fn retry(
     core: &Core,
     request: &v1::PublishRequest,
@@ -382,7 +438,10 @@ async fn retry(
         // A node may not have heard of a new topic or partition yet.
         let is_early =
             matches!(refusal.reason, Reason::UnknownTopic | Reason::UnknownPartition) && !core.topic.view().gone;
-        let may_retry = (refusal.reason.is_retryable() || is_early) && !has_grown(core, growths);
+        let routed_at = request.once.as_ref().and_then(|once| once.policy_revision);
+        let is_outdated =
+            has_grown(core, growths) || routed_at.is_some_and(|at| at != core.cluster.policies.revision());
+        let may_retry = (refusal.reason.is_retryable() || is_early) && !is_outdated;
         if !may_retry || core.cluster.env.now() + wait >= deadline {
             return Err(if may_be_stored {
                 Refusal::new(Reason::OutcomeUnknown, format!("may or may not be stored: {refusal}"))

@@ -43,6 +43,13 @@ pub(super) fn list_id(key: &[u8], record_key: Option<&[u8]>, partitions: u32) ->
     Chain::default().field(Some(key)).field(record_key).field(Some(&partitions.to_le_bytes()[..])).0 as i64
 }
 
+/// What stands for `key` in a part of a list that was sent to `source`. `indexes` are the places of the part's records
+/// in the list, or none if it has them all. So a part matches neither another part, nor a publish to its topic itself.
+pub(super) fn part_key(key: &[u8], source: &str, indexes: &[usize]) -> [u8; 16] {
+    let indexes: Vec<u8> = indexes.iter().flat_map(|&index| (index as u64).to_le_bytes()).collect();
+    Chain::default().field(Some(key)).field(Some(source.as_bytes())).field(Some(&indexes)).0.to_le_bytes()
+}
+
 /// The content id of a whole list.
 pub(super) fn content_id(key: &[u8], records: &[Record]) -> ProducerId {
     derived_id(records.iter().fold(Chain::default().field(Some(key)), Chain::record).0 as i64)
@@ -67,7 +74,7 @@ pub(crate) fn conditional_ids<'a>(
 
     let record_keys: BTreeSet<Option<&[u8]>> = records.iter().map(|record| record.key.as_deref()).collect();
     let ids = record_keys.into_iter().map(|record_key| key_id(key, record_key)).take(IDS_MAX).collect();
-    let once = v1::Once { ids, content: content.0 as u32, growths: 0, is_lookup: false };
+    let once = v1::Once { ids, content: content.0 as u32, growths: 0, is_lookup: false, policy_revision: None };
     (derived_id(content.field(Some(key)).0 as i64), once)
 }
 

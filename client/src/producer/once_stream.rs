@@ -77,6 +77,10 @@ struct Requests {
 
 /// Sends a request to its partition's leader, once. Cancel safe, but the batch may then still be stored.
 pub(super) async fn attempt(core: &Core, request: &PublishRequest) -> Result<Acknowledged, Refusal> {
+    if core.topic.view().gone {
+        return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", core.topic.name)));
+    }
+
     let partition = request.partition;
     let no_leader = || Refusal::new(Reason::NoLeader, format!("partition {partition} has no leader now"));
     let node = core.topic.view().leader(PartitionId::new(partition)).ok_or_else(no_leader)?;

@@ -52,6 +52,8 @@ pub struct ProducerStats {
     pub waited: Duration,
     /// Finished records that a policy's split sent to another topic. The other counters include them.
     pub split: u64,
+    /// Finished records that a policy's split selects but [can't move](crate::PolicyAction::Unsplit).
+    pub unsplit: u64,
     /// Copies that a policy's shadow has stored. The other counters do not include copies.
     pub shadowed: u64,
     /// Copies that were dropped, because the shadow topic was too slow or could not be used.

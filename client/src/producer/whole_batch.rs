@@ -17,6 +17,8 @@ pub(crate) struct WholeBatch {
     pub(crate) options: BatchOptions,
     pub(crate) digest: DigestNames,
     pub(crate) is_compacted: bool,
+    /// How many of the records a split selects for another topic.
+    pub(crate) unsplit_records: u32,
 }
 
 impl WholeBatch {
@@ -27,7 +29,7 @@ impl WholeBatch {
         producer: ProducerState,
         now_ms: i64,
     ) -> Result<(Bytes, v1::Envelope), Refusal> {
-        let Self { partition, options, digest, is_compacted } = self;
+        let Self { partition, options, digest, is_compacted, unsplit_records } = self;
         let too_large = |limit: String| {
             let message = format!("the records for partition {partition} must fit into one batch, of at most {limit}");
             Refusal::new(Reason::BatchTooLarge, message)
@@ -49,6 +51,6 @@ impl WholeBatch {
         }
 
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
-        Ok((batch.build(producer), v1::Envelope { digest: digest.build(), keys }))
+        Ok((batch.build(producer), v1::Envelope { digest: digest.build(), keys, unsplit_records }))
     }
 }

@@ -70,6 +70,12 @@ impl TransactionalProducer {
         &self.id
     }
 
+    /// What policies have done to the records of its recently used topics, as [`Producer::policy_effects`]. That
+    /// includes the records that a split [could not move](crate::PolicyAction::Unsplit).
+    pub fn policy_effects(&self) -> Vec<crate::PolicyEffect> {
+        self.producers.iter().flat_map(Producer::policy_effects).collect()
+    }
+
     /// Begins a transaction. That takes no request, unless the previous one has not ended or was minutes ago. Cancel
     /// safe.
     ///

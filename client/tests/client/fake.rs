@@ -195,11 +195,20 @@ impl Cluster {
                     version
                 }));
             }
+            for ended in before.into_iter().filter(|version| version.document.contains("split")) {
+                if !policies.in_force.contains(&ended) {
+                    let mut former = ops::FormerSplit::default();
+                    former.version = Some(ended);
+                    former.ended_at_ms = now_ms;
+                    policies.former_splits.insert(0, former);
+                }
+            }
             policies.revision += 1;
             policies.revision
         });
         let have_it = |state: &mut State| {
-            state.policies.streams.values().all(|(_, report)| report.revision >= revision).then_some(())
+            let is_delayed = state.policies.delayed_update.is_some();
+            (is_delayed || state.policies.streams.values().all(|(_, report)| report.revision >= revision)).then_some(())
         };
         let waited = tokio::time::timeout(Duration::from_secs(20), self.shared.until(have_it)).await;
         waited.expect("the clients have the policies");

@@ -367,8 +367,8 @@ async fn spans_are_linked_and_metrics_are_counted() {
     settling(&telemetry, &cluster, &client).await;
     request_and_reply(&telemetry, &client).await;
     baggage_and_filters(&telemetry, &cluster, &client).await;
-    policies(&telemetry, &cluster, &producer).await;
     publishing_once(&telemetry, &cluster, &client).await;
+    policies(&telemetry, &cluster, &producer).await;
     publishing_conditionally(&telemetry, &cluster, &client).await;
     let topic = ("messaging.destination.name", "t");
     assert_eq!(telemetry.total("messaging.client.sent.messages", topic), 6);

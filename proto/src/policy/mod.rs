@@ -14,6 +14,7 @@ mod redelivery;
 mod resilience;
 mod routing;
 mod set;
+mod split_table;
 mod storage_quota;
 mod units;
 
@@ -25,6 +26,7 @@ pub use redelivery::Redelivery;
 pub use resilience::{Breaker, Retries, Timeouts};
 pub use routing::{Shadow, Split};
 pub use set::{ActivePolicy, PolicyRef, PolicySet, Scope};
+pub use split_table::SplitTable;
 pub use storage_quota::StorageQuota;
 pub use units::{Percent, Period};
 

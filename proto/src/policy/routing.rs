@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Percent, Policy};
+use super::{Percent, Policy, Scope};
 
 /// Records that producers publish to another topic instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +49,11 @@ impl Policy {
     /// Whether the split or the shadow writes to `topic`. Neither applies to the producers of such a topic.
     pub fn routes_to(&self, topic: &str) -> bool {
         self.split.iter().any(|split| split.topic == topic) || self.shadow.iter().any(|shadow| shadow.topic == topic)
+    }
+
+    /// Whether the policy has a split for the producers of `scope`.
+    pub fn splits(&self, scope: Scope<'_>) -> bool {
+        !self.split.is_empty() && !self.routes_to(scope.topic) && scope.is_selected_by(self)
     }
 }
 

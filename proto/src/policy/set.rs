@@ -105,6 +105,11 @@ impl PolicySet {
         self.policies.iter().filter(move |active| scope.is_selected_by(&active.policy))
     }
 
+    /// The policy whose split applies to the producers of `scope`.
+    pub fn split(&self, scope: Scope<'_>) -> Option<&Arc<ActivePolicy>> {
+        self.policies.iter().find(|active| active.policy.splits(scope))
+    }
+
     /// The section that applies to `scope`, and its policy. Overlaps are refused, so there is at most one.
     pub fn find<'a, T>(
         &'a self,

@@ -2,7 +2,7 @@
 //! nowhere that its principal may not.
 
 use anyhow::ensure;
-use busbar_client::{Client, Permission, TopicOptions, policy::Split};
+use busbar_client::{Client, Permission, Record, TopicOptions, policy::Split};
 use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user, topic::stored};
 use serde_json::json;
 
@@ -89,6 +89,51 @@ async fn pub_stops_where_its_principal_may_not_publish() -> anyhow::Result<()> {
         ensure!(!is_clear.contains(&false), "an explanation is missing: {output:?}");
     }
     for (topic, records) in TOPICS.into_iter().zip([1, 0, 0]) {
+        ensure!(stored(&admin, topic).await? == records, "{topic}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idempotency_key_is_split_and_stored_once_while_the_policy_changes() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let admin = with_topics(&cluster, &["orders", "orders.eu", "orders.v2", "readable", "hidden"]).await?;
+    let rights = [Permission::Publish("orders*".into()), Permission::Subscribe("readable".into())];
+    let shop = cluster.certificates()?.token(&create_user(&admin, "shop", &rights).await?);
+    let split = async |target: &str| {
+        // Targets that the principal can't use must not stop its other records.
+        let forbidden = "{topic: readable, when: 'exists(a)'}, {topic: hidden, when: 'exists(b)'}";
+        let policy = format!("name: p\ntopics: [orders]\nsplit: [{forbidden}, {{topic: {target}, percent: 100}}]");
+        admin.admin().policies().apply(policy).await.map(drop)
+    };
+    // Each call has a new client, which knows of earlier splits only from the node.
+    let publish = async |id: &str| {
+        let producer = shop.connect(&cluster.servers()).await?.producer("orders").build().await?;
+        let stored = producer.publish_once(id, "9.99").await?;
+        anyhow::Ok(format!("{} {}", stored.topic(), if stored.duplicate { "again" } else { "first" }))
+    };
+
+    assert_eq!(publish("before").await?, "orders first");
+    split("orders.eu").await?;
+    assert_eq!(publish("before").await?, "orders again");
+    assert_eq!(publish("added").await?, "orders.eu first");
+
+    let producer = shop.connect(&cluster.servers()).await?.producer("orders").build().await?;
+    for header in ["a", "b"] {
+        let refused = producer.publish_once(header, Record::new("9.99").header(header, "")).await;
+        ensure!(refused.as_ref().is_err_and(|refusal| refusal.reason.has_no_side_effects()), "{refused:?}");
+    }
+
+    split("orders.v2").await?;
+    assert_eq!(publish("added").await?, "orders.eu again");
+    assert_eq!(publish("changed").await?, "orders.v2 first");
+    admin.admin().policies().delete("p").await?;
+    assert_eq!(publish("added").await?, "orders.eu again");
+    assert_eq!(publish("changed").await?, "orders.v2 again");
+
+    admin.admin().delete_topic("orders.v2").await?;
+    assert_eq!(publish("removed").await?, "orders first");
+    for (topic, records) in [("orders", 2), ("orders.eu", 1), ("readable", 0), ("hidden", 0)] {
         ensure!(stored(&admin, topic).await? == records, "{topic}");
     }
     cluster.finish().await

@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use busbar_views::{
     groups::Canary,
-    policies::{PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
+    policies::{PolicyId, PolicyStatus, PolicyUse, UnreachableNode, UnsplitRecords, canary_groups},
 };
 
 use super::CommonArgs;
@@ -63,6 +63,7 @@ fn status_text(status: &PolicyStatus) -> String {
         let counts: Vec<_> = faults.iter().map(|injected| format!("{} {}", injected.fault, injected.count)).collect();
         parts.push(format!("policy {} has injected for Kafka clients: {}", faults[0].policy, counts.join(", ")));
     }
+    parts.extend(status.unsplit.iter().map(unsplit_text));
 
     // `reach` names the clients on which a policy's settings have no effect.
     parts.extend(status.reach.paragraphs());
@@ -70,6 +71,15 @@ fn status_text(status: &PolicyStatus) -> String {
         parts.push(format!("the clients of node {node} are missing: {error}"));
     }
     parts.join("\n\n")
+}
+
+fn unsplit_text(UnsplitRecords { policy, records, kafka_records }: &UnsplitRecords) -> String {
+    format!(
+        "policy {policy}: {} that its split selects stayed unsplit, {kafka_records} of them from Kafka's producers\n  \
+         A split does not move the records of Kafka's producers, named producers, relays, transactions and conditional \
+         publishes, those that name a partition, or those without the key that the target needs.",
+        count(*records, "record")
+    )
 }
 
 fn clients_text(status: &PolicyStatus) -> String {

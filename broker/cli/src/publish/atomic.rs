@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Args, format::RecordParser, input::Input};
+use super::{Args, format::RecordParser, input::Input, tally::PolicySummary};
 use crate::{
     availability::outage_text,
     batching,
@@ -34,6 +34,8 @@ struct Summary {
     /// `committed`, or with exit code 1 `aborted` or `unknown`.
     outcome: Outcome,
     seconds: f64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    policies: Vec<PolicySummary>,
 }
 
 /// The transaction's outcome if the run stopped now.
@@ -72,6 +74,7 @@ pub(super) async fn run(
     };
 
     if let Some(producer) = producer {
+        run.summary.policies = producer.policy_effects().into_iter().map(PolicySummary::from).collect();
         let _ = timeout(CLOSE_TIMEOUT, producer.close()).await;
     }
     if let Err(error) = &published {
@@ -97,7 +100,10 @@ pub(super) async fn run(
         (Format::Json, Outcome::Committed) => output::json(&summary)?,
         // A closed stdout must not turn a failure into a quiet success.
         (Format::Json, _) => drop(output::json(&summary)),
-        (_, Outcome::Committed) => output::diagnose(format_args!("{records} committed, in {:.3} s", summary.seconds)),
+        (_, Outcome::Committed) => {
+            output::diagnose(format_args!("{records} committed, in {:.3} s", summary.seconds));
+            summary.policies.iter().for_each(output::diagnose);
+        }
         (_, Outcome::Aborted) => output::diagnose(format_args!("no line of {name} was published")),
         (_, Outcome::Unknown) => output::diagnose(format_args!(
             "either all of {name} was published or none of it; read the topic before you publish it again"

@@ -31,6 +31,8 @@ mod pace;
 mod positions;
 mod publisher;
 mod tally;
+#[cfg(test)]
+mod tests;
 mod tombstone;
 
 use std::{cell::RefCell, process::ExitCode, time::Instant};

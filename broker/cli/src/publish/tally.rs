@@ -3,9 +3,9 @@
 //! Invariant: every failed line is named on stderr. Failures with one cause share a message, which is printed at the
 //! next [`Tally::report`].
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{collections::BTreeMap, fmt, ops::RangeInclusive};
 
-use busbar_client::{PolicyEffect, Producer};
+use busbar_client::{PolicyAction, PolicyEffect, Producer};
 use serde::Serialize;
 
 use crate::output::{self, count};
@@ -34,11 +34,28 @@ pub(super) struct Summary {
 
 /// One way in which a policy acted.
 #[derive(Debug, Serialize)]
-struct PolicySummary {
+pub(super) struct PolicySummary {
     name: String,
     version: u64,
     action: &'static str,
     records: u64,
+}
+
+impl From<PolicyEffect> for PolicySummary {
+    fn from(PolicyEffect { policy, action, records, .. }: PolicyEffect) -> Self {
+        Self { name: policy.name.to_string(), version: policy.version, action: action.as_str(), records }
+    }
+}
+
+impl fmt::Display for PolicySummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, version, action, records } = self;
+        write!(f, "policy {name} version {version}: {action}, {}", count(*records, "record"))?;
+        if *action == PolicyAction::Unsplit.as_str() {
+            f.write_str(" (its split selects them, but can't move them out of this topic)")?;
+        }
+        Ok(())
+    }
 }
 
 impl Summary {
@@ -52,14 +69,8 @@ impl Summary {
 
     /// Takes what only the producer has counted.
     pub(super) fn complete(&mut self, producer: &Producer) {
-        let summary = |PolicyEffect { policy, action, records, .. }| PolicySummary {
-            name: policy.name.to_string(),
-            version: policy.version,
-            action: action.as_str(),
-            records,
-        };
         self.retries = producer.stats().retries;
-        self.policies = producer.policy_effects().into_iter().map(summary).collect();
+        self.policies = producer.policy_effects().into_iter().map(PolicySummary::from).collect();
     }
 
     pub(super) fn text(&self) -> String {
@@ -76,8 +87,8 @@ impl Summary {
         for (topic, records) in &self.split {
             text += &format!("\n{} went to topic {topic}", count(*records, "record"));
         }
-        for PolicySummary { name, version, action, records } in &self.policies {
-            text += &format!("\npolicy {name} version {version}: {action}, {}", count(*records, "record"));
+        for policy in &self.policies {
+            text += &format!("\n{policy}");
         }
         text
     }

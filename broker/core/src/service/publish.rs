@@ -7,6 +7,7 @@ use busbar_proto::{
     PartitionId, Reason, Refusal, TopicId,
     batch::{BatchError, BatchHeader},
     once::Once,
+    policy::SplitTable,
     v1,
 };
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use super::{
     append_times::AppendTimes,
     authorization::{Authorizer, derived_ids::bind_key_id},
     monitoring::traffic::TrafficHandler,
+    policies::unsplit::{UnsplitCount, split_of},
     publish_throttle::header_of,
     publish_verification::Verifier,
     record_check::RecordCheck,
@@ -44,8 +46,14 @@ struct UnusedKey {
 
 impl Precondition for UnusedKey {
     fn check(&self, _: &BatchHeader, _: i64) -> Result<(), Refusal> {
-        let growths = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(self.topic)?.earlier_counts.len()));
-        growths.map_or(Ok(()), |growths| self.once.check_growths(growths))
+        self.node.catalog.read(|catalog| {
+            let Some(topic) = catalog.topics().by_id(self.topic) else { return Ok(()) };
+            self.once.check_growths(topic.earlier_counts.len())?;
+
+            let policies = catalog.policies();
+            let has_changed = |known| policies.has_split_changed_since(known, topic.name.as_str());
+            self.once.check_splits(policies.revision(), has_changed)
+        })
     }
 
     /// The sequence is a hash of the records, and no batch comes before this one.
@@ -90,6 +98,25 @@ impl PublishHandler {
     /// The positions of the records for which a topic that needs keys has refused a batch. Cancel safe.
     pub async fn keyless_records(&self, batch: &Bytes) -> Vec<usize> {
         self.records.keyless(batch).await
+    }
+
+    /// What to count for a batch whose client has stated that a split selects this many of its records.
+    pub fn stated_unsplit(&self, context: &RequestContext, topic: TopicId, records: u32) -> Option<UnsplitCount> {
+        if records == 0 {
+            return None;
+        }
+        let split = split_of(&self.node, context, topic)?;
+        let is_kafka = false;
+        Some(UnsplitCount::new(&self.node, &split, is_kafka, records))
+    }
+
+    /// What to count for a Kafka producer's batch, which is read again only if a split applies. Cancel safe.
+    pub async fn find_unsplit(&self, context: &RequestContext, topic: TopicId, batch: &Bytes) -> Option<UnsplitCount> {
+        let split = split_of(&self.node, context, topic)?;
+        let table = Arc::new(SplitTable::new(&split.policy.split, |_| ()));
+        let records = Box::pin(self.records.selected(batch, table)).await;
+        let is_kafka = true;
+        Some(UnsplitCount::new(&self.node, &split, is_kafka, records))
     }
 
     /// Wraps `respond`, so that it also gets the append time of a duplicate. That result can come after later ones.

@@ -11,6 +11,7 @@ use busbar_proto::{
     Refusal,
     batch::{self, BatchError, BatchHeader, Compression},
     limits,
+    policy::SplitTable,
 };
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -59,12 +60,27 @@ impl RecordCheck {
         self.run(batch, find, OpenError::is_too_large).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
+    /// How many records a split selects, by their keys and headers; 0 if they can't be read. Cancel safe.
+    pub(super) async fn selected(&self, batch: &Bytes, split: Arc<SplitTable<()>>) -> u32 {
+        let count = move |batch, limit| -> Result<u32, BatchError> {
+            let mut selected = 0;
+            for record in batch::records_within(batch, limit)?.packed() {
+                let record = record?;
+                let header = |name: &str| record.header(name).map(|value| &value[..]);
+                selected += u32::from(split.select(record.key.as_deref(), header, rand::random).is_some());
+            }
+            Ok(selected)
+        };
+        let is_too_large = |error: &BatchError| matches!(error, BatchError::UnfoldsTooLarge { .. });
+        self.run(batch, count, is_too_large).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Runs `read` in this task with a small limit on decompressed bytes. While the batch is too large for the limit,
     /// runs `read` again on a blocking thread with the next of [`LIMITS`], which is first taken from the budget.
     async fn run<T: Send + 'static, E: Send + 'static>(
         &self,
         batch: &Bytes,
-        read: fn(Bytes, usize) -> Result<T, E>,
+        read: impl Fn(Bytes, usize) -> Result<T, E> + Clone + Send + 'static,
         is_too_large: fn(&E) -> bool,
     ) -> Result<Result<T, E>, Refusal> {
         let inline_bytes = inline_bytes(batch);
@@ -82,6 +98,7 @@ impl RecordCheck {
             let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
             let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
             let batch = batch.clone();
+            let read = read.clone();
             let attempt = self.tasks.spawn_blocking(move || (read(batch, limit), permit));
             (result, _) = attempt.await.map_err(|_| stopping())?;
         }

@@ -56,6 +56,8 @@ pub struct Metrics {
     pub sendfile_bytes: AtomicU64,
     /// The faults that were injected for Kafka clients and in queues, by policy and kind.
     pub(crate) injected_faults: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, &'static str), u64>>,
+    /// The stored records that a split selects for another topic, by policy and by whether they are Kafka's.
+    pub(crate) unsplit_records: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, bool), Arc<AtomicU64>>>,
 }
 
 /// The counters of one topic on one node.
@@ -167,6 +169,7 @@ impl Metrics {
             retention_aborts: AtomicU64::new(0),
             incomplete_erasures: AtomicU64::new(0),
             injected_faults: Mutex::default(),
+            unsplit_records: Mutex::default(),
             clock,
         })
     }

@@ -41,7 +41,7 @@ impl AtomicPublisher {
 
         let mut stored: Vec<Stored> = Vec::with_capacity(deliveries.len());
         for delivery in deliveries {
-            stored.push(delivery.await.map_err(unknown)?.into());
+            stored.push(Stored::delivered(delivery).await.map_err(unknown)?);
         }
 
         let mut idle = self.idle.lock();

@@ -12,7 +12,7 @@ use axum::{
     http::{HeaderMap, request::Parts},
     response::{IntoResponse as _, Response},
 };
-use busbar_client::{Delivered, Reason, Record, internal};
+use busbar_client::{Delivery, DeliveryError, Reason, Record, internal};
 use busbar_views::record::NewRecord;
 use bytes::Bytes;
 use ring::digest::{self, Digest, SHA256};
@@ -47,21 +47,28 @@ struct Stored {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     duplicate: Option<bool>,
+    /// Only if true: a policy's split selects the record, but can't move it, as in an atomic list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    unsplit: Option<bool>,
     /// Only if true: the timestamp is in 1970, so it is probably in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     time_in_seconds: Option<bool>,
 }
 
-impl From<Delivered> for Stored {
-    fn from(done: Delivered) -> Self {
-        Self {
+impl Stored {
+    async fn delivered(delivery: Delivery) -> Result<Self, DeliveryError> {
+        let unsplit = internal::is_unsplit(&delivery).then_some(true);
+        let done = delivery.await?;
+        Ok(Self {
             topic: done.topic().to_owned(),
             partition: done.partition,
             offset: done.offset,
             duplicate: None,
+            unsplit,
             time_in_seconds: None,
-        }
+        })
     }
 }
 
@@ -101,6 +108,7 @@ pub(crate) struct RecordOutcome {
     partition: Option<u32>,
     offset: Option<u64>,
     duplicate: Option<bool>,
+    unsplit: Option<bool>,
     time_in_seconds: Option<bool>,
 }
 
@@ -328,8 +336,14 @@ mod tests {
 
     #[test]
     fn a_failed_list_says_which_records_may_be_stored() {
-        let stored =
-            Ok(Stored { topic: "t".to_owned(), partition: 0, offset: 4, duplicate: None, time_in_seconds: None });
+        let stored = Ok(Stored {
+            topic: "t".to_owned(),
+            partition: 0,
+            offset: 4,
+            duplicate: None,
+            unsplit: None,
+            time_in_seconds: None,
+        });
         let [full, unknown] = [Reason::DiskFull, Reason::OutcomeUnknown].map(|reason| Err(Problem::new(reason, "")));
         let problem = |outcomes| serde_json::to_value(respond(outcomes, true).err()).unwrap();
         let none = problem(vec![full.clone(), full.clone()]);

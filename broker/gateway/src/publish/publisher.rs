@@ -184,19 +184,22 @@ impl Publisher {
     pub(super) async fn publish_once(&self, key: &[u8], content_key: &[u8], records: &[Record]) -> Outcomes {
         let _in_flight = self.wait_for_once_round(records).await;
         let sent = busbar_client::internal::publish_list_once(&self.producer, key, content_key, records).await;
-        let stored = |StoredOnce { partition, offset, duplicate, differs, .. }: StoredOnce| {
+        let stored = |stored: StoredOnce| {
+            let StoredOnce { partition, offset, duplicate, differs, unsplit, .. } = stored;
+            let topic = stored.topic().to_owned();
             if differs {
                 let detail = format!(
                     "the Idempotency-Key was used for other content, which is stored in partition {partition} at \
-                     offset {offset}: repeat that request unchanged, or give a new one a new key"
+                     offset {offset} of topic {topic:?}: repeat that request unchanged, or give a new one a new key"
                 );
                 return Err(Problem::invalid(detail).with_status(StatusCode::UNPROCESSABLE_ENTITY));
             }
             Ok(Stored {
-                topic: self.producer.topic().to_owned(),
+                topic,
                 partition,
                 offset,
                 duplicate: Some(duplicate),
+                unsplit: unsplit.then_some(true),
                 time_in_seconds: None,
             })
         };
@@ -215,11 +218,11 @@ async fn submit(producer: &Producer, record: &Record, deadline: Instant) -> Resu
 }
 
 async fn wait_until_stored(delivery: Delivery, deadline: Instant) -> Result<Stored, Problem> {
-    let Ok(delivered) = timeout_at(deadline, delivery).await else {
+    let Ok(delivered) = timeout_at(deadline, Stored::delivered(delivery)).await else {
         let detail = format!("not acknowledged within {OUTCOME_TIMEOUT:?}: the record may still be stored");
         return Err(Problem::new(Reason::OutcomeUnknown, detail));
     };
-    Ok(Stored::from(delivered?))
+    Ok(delivered?)
 }
 
 impl Drop for InFlight<'_> {

@@ -175,10 +175,18 @@ impl Keys for KeysService {
 }
 
 fn conditional_write(write: v1::ConditionalWrite) -> ConditionalWrite {
-    let v1::Envelope { digest, keys } = write.envelope.unwrap_or_default();
+    let v1::Envelope { digest, keys, unsplit_records } = write.envelope.unwrap_or_default();
     let condition = |wire: v1::KeyCondition| Condition { key: wire.key, version: wire.version.map(Into::into) };
     let conditions = write.conditions.into_iter().map(condition).collect();
-    ConditionalWrite { batch: write.batch, digest, keys, conditions, once: write.once, doubt_ms: write.doubt_ms }
+    ConditionalWrite {
+        batch: write.batch,
+        digest,
+        keys,
+        unsplit_records,
+        conditions,
+        once: write.once,
+        doubt_ms: write.doubt_ms,
+    }
 }
 
 fn outcome(outcome: WriteOutcome) -> v1::WriteOutcome {

@@ -19,7 +19,7 @@ use busbar_broker::{
         Broker, RequestContext,
         authorization::PublishGuard,
         monitoring::traffic::{BatchCount, PublishMeter},
-        publish_throttle::{Publish, PublishThrottle, Released},
+        publish_throttle::{Publish, PublishThrottle, Receipt, Released},
         validate,
     },
 };
@@ -42,6 +42,9 @@ use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection};
 const PENDING_RESPONSES_MAX: usize = 4096;
 /// The memory that an unsent response is charged with, including an error message.
 const RESPONSE_BYTES: usize = 256;
+/// A lookup of at most this size passes the rate limits. It stores nothing, and if it waited, the limit of one target of
+/// a split would slow the records for all others.
+const FREE_LOOKUP_BYTES_MAX: usize = 1024;
 
 /// Tracks whether a stream publishes to more than one partition.
 #[derive(Default)]
@@ -209,13 +212,15 @@ impl PublishStream {
         let arrived_at = self.sends_notices.then(|| self.broker.clock().now());
         let mut reply = Reply { correlation, permit, count: BatchCount::default(), arrived_at };
 
-        let Envelope { digest, keys } = envelope.unwrap_or_default();
+        let Envelope { digest, keys, unsplit_records } = envelope.unwrap_or_default();
         let topic = match convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic)) {
             Ok(topic) => topic,
             Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
         };
         reply.count = self.meter.count(topic, &batch);
+        reply.count.set_unsplit(self.broker.publish.stated_unsplit(&self.context, topic, unsplit_records));
         self.guard.bind_producer(&mut batch);
+        let is_free = once.as_ref().is_some_and(|once| once.is_lookup) && batch.len() <= FREE_LOOKUP_BYTES_MAX;
 
         let partition = PartitionId::new(partition);
         let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
@@ -237,7 +242,8 @@ impl PublishStream {
         }
 
         let Some(publish) = self.authorize(Publish { topic, partition, batch, reply }).await else { return };
-        if let Some(released) = self.throttle.offer(publish) {
+        let released = if is_free { Some((publish, Ok(Receipt::default()))) } else { self.throttle.offer(publish) };
+        if let Some(released) = released {
             self.store(released).await;
         }
     }

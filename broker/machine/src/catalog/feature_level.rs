@@ -57,7 +57,10 @@ impl FeatureLevel {
     pub const FLOOR: Self = Self::V14;
     /// The rules that need the latest level, as `busbar cluster status` lists them while a cluster is below it. Each
     /// has a branch that keeps the previous release's behaviour until then, and that goes when the floor rises.
-    pub const RULES_OF_LATEST: &[&str] = &["with a bucket, each topic that has not opted out is backed up"];
+    pub const RULES_OF_LATEST: &[&str] = &[
+        "with a bucket, each topic that has not opted out is backed up",
+        "a publish with an idempotency key follows a policy's split",
+    ];
 
     /// The highest level that this build shares with a node that supports the levels up to `number`.
     pub fn shared_with(number: u32) -> Self {

@@ -57,6 +57,7 @@ fn write(key: &'static str, expected: Option<Version>, (producer, sequence): (i6
         batch: builder.build(producer),
         digest: Bytes::new(),
         keys: Bytes::new(),
+        unsplit_records: 0,
         conditions: vec![Condition { key: key.into(), version: expected }],
         once: None,
         doubt_ms: 0,

@@ -15,7 +15,9 @@ use utoipa::ToSchema;
 pub use self::{
     explain::{EffectiveValue, Explanation},
     reach::{ClientFilter, Reach, Unreached, UnreachedClient, connected_clients},
-    status::{InjectedFaults, PolicyClient, PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
+    status::{
+        InjectedFaults, PolicyClient, PolicyId, PolicyStatus, PolicyUse, UnreachableNode, UnsplitRecords, canary_groups,
+    },
 };
 
 #[derive(Debug, Serialize, ToSchema)]

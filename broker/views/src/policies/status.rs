@@ -22,6 +22,9 @@ pub struct PolicyStatus {
     /// What the nodes have injected for Kafka clients since they started.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub injected_faults: Vec<InjectedFaults>,
+    /// The records that a split in force selects, and that stayed in their producer's topic, since the nodes started.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsplit: Vec<UnsplitRecords>,
     #[serde(flatten)]
     pub reach: Reach,
 }
@@ -32,6 +35,14 @@ pub struct InjectedFaults {
     /// `produce_delay`, `produce_abort`, `lost_response`, `fetch_delay` or `fetch_abort`.
     pub fault: String,
     pub count: u64,
+}
+
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct UnsplitRecords {
+    pub policy: String,
+    pub records: u64,
+    /// The part of `records` that came from Kafka's producers.
+    pub kafka_records: u64,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -81,6 +92,7 @@ impl PolicyStatus {
             revision,
             policies: policy_uses(&listed.policies, &nodes),
             injected_faults: injected_faults(&nodes),
+            unsplit: unsplit_records(&nodes),
             reach: Reach::new(&listed.policies, listed.time_ms, &nodes, ClientFilter::default()),
             ..Self::default()
         };
@@ -126,6 +138,19 @@ fn injected_faults(nodes: &[NodePolicyStatus]) -> Vec<InjectedFaults> {
         *sums.entry((policy, injected.fault.clone())).or_default() += injected.count;
     }
     sums.into_iter().map(|((policy, fault), count)| InjectedFaults { policy, fault, count }).collect()
+}
+
+fn unsplit_records(nodes: &[NodePolicyStatus]) -> Vec<UnsplitRecords> {
+    let mut sums: BTreeMap<String, UnsplitRecords> = BTreeMap::new();
+    for counted in nodes.iter().filter_map(|node| node.clients.as_ref().ok()).flat_map(|it| &it.unsplit_records) {
+        let policy = counted.policy.clone().unwrap_or_default().name;
+        let sum = sums.entry(policy.clone()).or_insert(UnsplitRecords { policy, ..UnsplitRecords::default() });
+        sum.records += counted.count;
+        if counted.kafka {
+            sum.kafka_records += counted.count;
+        }
+    }
+    sums.into_values().collect()
 }
 
 fn client(node: u64, listed: ops::PolicyClient, revision: u64) -> PolicyClient {

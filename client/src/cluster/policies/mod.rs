@@ -17,10 +17,13 @@ use tokio::sync::{Notify, watch};
 use crate::{cluster::Cluster, error::ClientError, runtime::task::Kind};
 
 /// The last good policies from the cluster, and the principal that they are matched against.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientPolicies {
     pub(crate) set: Arc<PolicySet>,
     pub(crate) principal: Arc<str>,
+    /// The versions with a split that have ended lately, newest first, each with the time of its end.
+    pub(crate) former_splits: Arc<[(ActivePolicy, i64)]>,
+    pub(crate) splits_idempotency_keys: bool,
 }
 
 impl ClientPolicies {
@@ -58,7 +61,12 @@ pub(crate) struct PolicyStore {
 impl Default for PolicyStore {
     fn default() -> Self {
         Self {
-            current: watch::Sender::new(ClientPolicies { set: Arc::default(), principal: ANONYMOUS.into() }),
+            current: watch::Sender::new(ClientPolicies {
+                set: Arc::default(),
+                principal: ANONYMOUS.into(),
+                former_splits: Arc::default(),
+                splits_idempotency_keys: false,
+            }),
             phase: watch::Sender::new(Phase::Stopped),
             skipped: Mutex::default(),
             last_error: Mutex::default(),
@@ -99,6 +107,14 @@ impl PolicyStore {
         }
     }
 
+    pub(crate) fn current(&self) -> ClientPolicies {
+        self.current.borrow().clone()
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.current.borrow().set.revision()
+    }
+
     /// The current policies, and each change.
     pub(crate) fn watch(&self) -> watch::Receiver<ClientPolicies> {
         self.current.subscribe()
@@ -107,7 +123,7 @@ impl PolicyStore {
     /// Notifies the receivers only if something differs.
     pub(crate) fn replace(&self, policies: ClientPolicies) {
         self.current.send_if_modified(|current| {
-            let differs = current.set != policies.set || current.principal != policies.principal;
+            let differs = *current != policies;
             if differs {
                 *current = policies;
             }
@@ -164,7 +180,12 @@ impl PolicyStore {
 
         *self.skipped.lock() = skipped;
         let set = Arc::new(PolicySet::new(update.revision, policies));
-        self.replace(ClientPolicies { set, principal: update.principal.into() });
+        self.replace(ClientPolicies {
+            set,
+            principal: update.principal.into(),
+            former_splits: update.former_splits.into_iter().filter_map(former_split).collect(),
+            splits_idempotency_keys: update.splits_idempotency_keys,
+        });
         true
     }
 
@@ -185,6 +206,12 @@ impl PolicyStore {
         report.library = concat!(env!("CARGO_PKG_NAME"), " ", env!("CARGO_PKG_VERSION")).to_owned();
         report
     }
+}
+
+fn former_split(former: ops::FormerSplit) -> Option<(ActivePolicy, i64)> {
+    let version = former.version?;
+    let policy = Policy::from_json(&version.document).ok()?;
+    Some((ActivePolicy::new(policy, version.version, version.applied_at_ms), former.ended_at_ms))
 }
 
 /// Waits until the started stream has brought the cluster's policies, or has found that the cluster has none.

@@ -83,6 +83,11 @@ impl Dispatcher {
         Self { cluster, relay, topics: BTreeMap::new(), delivered: None, opened_grown_topic: false }
     }
 
+    /// How many of the rows so far a policy's split has selected.
+    pub(super) fn unsplit(&self) -> u64 {
+        self.topics.values().map(|progress| progress.producer.unsplit()).sum()
+    }
+
     /// Whether a topic that has gained partitions was opened since the last call. The caller must then fetch the rows
     /// again: before being fenced, the previous relay may have finished those rows and switched to another count.
     pub(super) fn take_opened_grown_topic(&mut self) -> bool {

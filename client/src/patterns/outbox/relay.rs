@@ -83,6 +83,7 @@ struct Shared {
     sent: AtomicU64,
     stored_before: AtomicU64,
     done_up_to: AtomicU64,
+    unsplit: AtomicU64,
 }
 
 /// Notifies a relay of new rows, or stops it. Cheap to clone, and usable from any thread.
@@ -117,6 +118,8 @@ pub struct RelayStats {
     pub stored_before: u64,
     /// Every row up to this sequence is marked done.
     pub done_up_to: u64,
+    /// Sent rows that a policy's split selects for another topic. A relay's rows are never split.
+    pub unsplit: u64,
 }
 
 impl RelayHandle {
@@ -132,9 +135,14 @@ impl RelayHandle {
 
     /// Returns the relay's counters.
     pub fn stats(&self) -> RelayStats {
-        let Shared { sent, stored_before, done_up_to, .. } = &*self.shared;
+        let Shared { sent, stored_before, done_up_to, unsplit, .. } = &*self.shared;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        RelayStats { sent: read(sent), stored_before: read(stored_before), done_up_to: read(done_up_to) }
+        RelayStats {
+            sent: read(sent),
+            stored_before: read(stored_before),
+            done_up_to: read(done_up_to),
+            unsplit: read(unsplit),
+        }
     }
 }
 
@@ -243,6 +251,7 @@ impl<S: OutboxStore> Relay<S> {
                 }
 
                 let relayed = dispatcher.deliver(batch).await?;
+                self.shared.unsplit.store(dispatcher.unsplit(), Ordering::Relaxed);
                 self.mark_done(taken, relayed).await?;
                 rest = later;
             }

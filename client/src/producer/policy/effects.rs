@@ -32,6 +32,12 @@ impl BatchEffects {
         policy_effect::add(&mut self.effects, policy, action, 0);
     }
 
+    /// How many of the records a split selects for another topic.
+    pub(crate) fn unsplit_records(&self) -> u32 {
+        let unsplit = self.effects.iter().filter(|effect| effect.action == PolicyAction::Unsplit);
+        unsplit.map(|effect| effect.records as u32).sum()
+    }
+
     /// The delivery deadline has passed.
     pub(crate) fn timed_out(&mut self) {
         if let Some(policy) = self.deadline_by.take() {
@@ -61,6 +67,7 @@ pub(crate) struct EffectTotals {
 struct Totals {
     listed: Vec<PolicyEffect>,
     split: u64,
+    unsplit: u64,
     shadowed: u64,
     shadows_dropped: u64,
 }
@@ -76,6 +83,7 @@ impl EffectTotals {
         let mut totals = self.totals.lock();
         match action {
             PolicyAction::Split => totals.split += records,
+            PolicyAction::Unsplit => totals.unsplit += records,
             PolicyAction::Shadow => totals.shadowed += records,
             PolicyAction::ShadowDropped => totals.shadows_dropped += records,
             _ => {}
@@ -102,7 +110,7 @@ impl EffectTotals {
 
     /// Completes a producer's statistics.
     pub(crate) fn add_to(&self, stats: ProducerStats) -> ProducerStats {
-        let Totals { split, shadowed, shadows_dropped, .. } = *self.totals.lock();
-        ProducerStats { split, shadowed, shadows_dropped, ..stats }
+        let Totals { split, unsplit, shadowed, shadows_dropped, .. } = *self.totals.lock();
+        ProducerStats { split, unsplit, shadowed, shadows_dropped, ..stats }
     }
 }

@@ -36,6 +36,11 @@ impl Role {
         self == Self::Application
     }
 
+    /// Whether the records are the topic's own traffic, so that a split either moves or counts those that it selects.
+    pub(crate) fn is_seen_by_split(self) -> bool {
+        matches!(self, Self::Application | Self::Named | Self::Transactional | Self::Relay)
+    }
+
     /// Whether a policy may copy the records to a shadow topic. A replayed record was copied when it was first
     /// published.
     pub(crate) fn allows_shadow(self) -> bool {

@@ -8,19 +8,21 @@
 //! | module | job |
 //! |---|---|
 //! | `router` | follows the policies; opens and retires targets |
-//! | `split` | selects a record's side (pure) |
 //! | `route` | where one record goes |
 //! | `target` | keeps a core open for another topic |
 //! | `shadow` | queues, marks and sends the copies |
+//! | `once` | routes a list with an idempotency key, so that it is stored once under any change of the policies |
+//! | `split_history` | the splits under which such a list may have been stored |
 //!
 //! Invariant: a producer has at most one core for each split target, so a topic gets a key's records in order even if
 //! the split is removed and applied again.
 
+pub(super) mod once;
 mod route;
 mod router;
 mod shadow;
-mod split;
+mod split_history;
 mod target;
 
 pub(super) use self::router::Router;
-pub(crate) use self::shadow::REPLY_HEADERS;
+pub(crate) use self::{route::selected_by_split, shadow::REPLY_HEADERS};

@@ -16,7 +16,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use busbar_proto::policy::Percent;
+use busbar_proto::policy::{Percent, SplitTable};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -24,14 +24,14 @@ use tokio::sync::watch;
 use super::{
     route::{Route, SplitRule},
     shadow::{ShadowQueue, ShadowRule},
-    split::SplitTable,
+    split_history::SplitHistory,
     target::Target,
 };
 use crate::{
     Reason, Refusal,
     cluster::policies::ClientPolicies,
     producer::{ProducerBuilder, core::Core, outcome::AbortReason, sender::Sender},
-    record::Record,
+    record::{Record, last_header},
     runtime::task::{Kind, RUNTIME_ENDED},
 };
 
@@ -48,11 +48,13 @@ pub(in crate::producer) struct Router {
     has_rules: AtomicBool,
     rules: ArcSwap<Rules>,
     targets: Mutex<Targets>,
+    /// Made for the first publish with an idempotency key after each change. Locked before `targets`.
+    split_history: Mutex<Option<Arc<SplitHistory>>>,
 }
 
 #[derive(Debug, Default)]
 struct Rules {
-    split: SplitTable<Arc<SplitRule>>,
+    split: SplitTable<SplitRule>,
     shadow: Option<Arc<ShadowRule>>,
 }
 
@@ -67,8 +69,8 @@ impl Router {
     /// Applies the current policies and starts to follow them.
     pub(in crate::producer) fn start(own: Arc<Core>, builder: ProducerBuilder) -> Arc<Self> {
         let mut policies = own.cluster.policies.watch();
-        let (has_rules, rules, targets) = Default::default();
-        let router = Arc::new(Self { own, builder, has_rules, rules, targets });
+        let (has_rules, rules, targets, split_history) = Default::default();
+        let router = Arc::new(Self { own, builder, has_rules, rules, targets, split_history });
         let current = policies.borrow_and_update().clone();
         router.apply(&current);
         router.own.tasks.spawn(Kind::ProducerMaintenance, router.clone().follow(policies));
@@ -95,9 +97,39 @@ impl Router {
         }
         let rules = self.rules.load();
         let env = &self.own.cluster.env;
-        let split = rules.split.select(record, || env.random()).cloned();
-        let shadow = rules.shadow.as_ref().filter(|shadow| shadow.percent.includes(env.random())).cloned();
-        Route::new(&self.own, record, sender, split, shadow)
+        let split = rules.split.select(record.key.as_deref(), |name| last_header(record, name), || env.random());
+        Route::new(&self.own, record, sender, split, self.draw_shadow(&rules))
+    }
+
+    /// Offers the shadow a copy of a record that was stored without a [`Route`].
+    pub(super) fn copy(&self, record: &Record) {
+        if let Some(shadow) = self.draw_shadow(&self.rules.load()) {
+            shadow.offer(record.clone(), self.own.cluster.env.unix_ms());
+        }
+    }
+
+    fn draw_shadow(&self, rules: &Rules) -> Option<Arc<ShadowRule>> {
+        rules.shadow.as_ref().filter(|shadow| shadow.percent.includes(self.own.cluster.env.random())).cloned()
+    }
+
+    /// The splits by the client's latest policies, which the rules may not have yet.
+    pub(super) fn split_history(&self) -> Arc<SplitHistory> {
+        let mut cached = self.split_history.lock();
+        let policies = self.own.cluster.policies.current();
+        let now_ms = || self.own.cluster.time_ms_unless_wrong();
+        if let Some(history) = cached.as_ref().filter(|history| history.is_current(&policies, now_ms)) {
+            return history.clone();
+        }
+
+        let mut targets = self.targets.lock();
+        let history = SplitHistory::new(&self.own, policies, now_ms(), |topic| self.split_target(topic, &mut targets));
+        cached.insert(Arc::new(history)).clone()
+    }
+
+    /// The one target for a topic, which is started if it is missing.
+    fn split_target(&self, topic: &str, targets: &mut Targets) -> Arc<Target> {
+        let start = || Arc::new(Target::start(self.builder.for_topic(topic), &self.own));
+        targets.splits.entry(topic.to_owned()).or_insert_with(start).clone()
     }
 
     /// The cores that hold the application's records: the producer's own, then those of split targets.
@@ -139,6 +171,9 @@ impl Router {
     /// Replaces the rules. An existing target is reused, because two cores for one topic could reorder a key's records.
     /// A policy does not apply to a topic that the policy itself routes to.
     fn apply(&self, policies: &ClientPolicies) {
+        // The history would keep its targets from being retired.
+        self.split_history.lock().take();
+
         let mut targets = self.targets.lock();
         let split = self.split_rules(policies, &mut targets);
         let shadow = self.shadow_rule(policies, &mut targets);
@@ -149,25 +184,17 @@ impl Router {
     }
 
     /// The entries of the split that applies to this producer, if any. Starts the targets that are missing.
-    fn split_rules(&self, policies: &ClientPolicies, targets: &mut Targets) -> SplitTable<Arc<SplitRule>> {
-        let mut table: SplitTable<Arc<SplitRule>> = SplitTable::default();
-        if !self.own.options.role.allows_split() {
-            return table;
-        }
+    fn split_rules(&self, policies: &ClientPolicies, targets: &mut Targets) -> SplitTable<SplitRule> {
+        let mut table = SplitTable::default();
+        let role = self.own.options.role;
+        let found = policies.set.split(policies.scope(&self.own.topic.name, None));
+        let Some(active) = found.filter(|_| role.is_seen_by_split()) else { return table };
 
-        let topic = &*self.own.topic.name;
-        let found = policies.set.find(policies.scope(topic, None), |policy| {
-            let applies = !policy.split.is_empty() && !policy.routes_to(topic);
-            applies.then_some(&policy.split)
-        });
-        let Some((entries, active)) = found else { return table };
-
-        for split in entries {
+        for split in &active.policy.split {
             // The rule is made on demand, so that an ignored entry starts no target.
             let make_rule = || {
-                let start = || Arc::new(Target::start(self.builder.for_topic(&split.topic), &self.own));
-                let target = targets.splits.entry(split.topic.clone()).or_insert_with(start).clone();
-                Arc::new(SplitRule { policy: active.id.clone(), target })
+                let target = role.allows_split().then(|| self.split_target(&split.topic, targets));
+                SplitRule { policy: active.id.clone(), target }
             };
             if let Err(error) = table.push(split, make_rule) {
                 tracing::warn!(policy = %active.id, %error, "ignoring a split entry whose filter does not parse");

@@ -70,7 +70,8 @@ impl Drop for Pending {
 
 impl ShadowRule {
     /// Queues a copy if there is space.
-    pub(super) fn offer(self: Arc<Self>, record: Record) {
+    pub(super) fn offer(self: Arc<Self>, mut record: Record, now_ms: i64) {
+        record.timestamp_ms.get_or_insert(now_ms);
         let bytes = size_of::<Message>() + record.bytes_max();
         let queued = self.queue.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         let pending = Pending { rule: self.clone(), bytes, is_accepted: false };
@@ -117,8 +118,14 @@ async fn run(mut messages: mpsc::Receiver<Message>, opener: Arc<Opener>, source:
                 let mut record = marked(record, &source, policy, core.partitions());
                 // A topic with a key index takes a record only in the partition of its key.
                 record.partition = record.partition.filter(|_| !core.options.key_index);
-                let enqueue =
-                    Enqueue { core: &core, record: &record, routed_by: Some(policy), sender: None, is_counted: false };
+                let enqueue = Enqueue {
+                    core: &core,
+                    record: &record,
+                    routed_by: Some(policy),
+                    unsplit_by: None,
+                    sender: None,
+                    is_counted: false,
+                };
                 let is_accepted = matches!(enqueue.run().await, Ok(Some(_)));
                 pending.is_accepted = is_accepted;
             }

@@ -13,6 +13,11 @@ use super::{State, service::Service};
 pub(crate) struct Policies {
     pub(crate) revision: u64,
     pub(crate) in_force: Vec<ops::PolicyVersion>,
+    pub(crate) former_splits: Vec<ops::FormerSplit>,
+    /// As in a cluster below feature level 15.
+    pub(crate) keeps_idempotency_keys_unsplit: bool,
+    /// While set, clients are told this instead of the current policies.
+    pub(crate) delayed_update: Option<ops::PolicyUpdate>,
     /// The last version of each name.
     pub(crate) versions: BTreeMap<String, u64>,
     /// The principal that clients are told; `None` = anonymous.
@@ -28,10 +33,16 @@ pub(crate) struct Policies {
 }
 
 impl Policies {
-    fn update(&self) -> ops::PolicyUpdate {
+    pub(crate) fn update(&self) -> ops::PolicyUpdate {
+        if let Some(delayed) = &self.delayed_update {
+            return delayed.clone();
+        }
+
         let mut update = ops::PolicyUpdate::default();
         update.revision = self.revision;
         update.policies.clone_from(&self.in_force);
+        update.former_splits.clone_from(&self.former_splits);
+        update.splits_idempotency_keys = !self.keeps_idempotency_keys_unsplit;
         update.principal = self.principal.as_deref().unwrap_or(ANONYMOUS).to_owned();
         update
     }

@@ -156,7 +156,12 @@ fn try_store(node: u64, state: &mut State, request: &PublishRequest) -> Result<A
         let once = Once::new(once, &header, derived_id)?;
         let topic = state.topics.values().find(|topic| topic.id == request.topic_id);
         let growths = topic.map_or(0, |topic| topic.earlier_counts.len());
+        let revision = state.policies.revision;
         let log = &mut state.by_id(&request.topic_id, request.partition)?.log;
+        if log.find_once(&once).is_none() {
+            // Here any change of the policies counts as one of a split.
+            once.check_splits(revision, |_| true)?;
+        }
         return log.append_once(&once, growths, &header, &request.batch);
     }
 

@@ -1,6 +1,7 @@
 //! Tests of the policies that act in a producer. The producers run while the policies change.
 
 mod faults;
+mod once;
 mod settings;
 mod shadows;
 mod splits;

@@ -63,8 +63,11 @@ async fn what_stays_in_the_producers_topic() {
     ] {
         assert_eq!(producer.try_send(record).expect("accepted").await.expect("stored").topic(), topic);
     }
+    assert_eq!(producer.stats().unsplit, 2);
     let named = build(client.producer("t").name("ledger")).await;
-    assert_eq!(publish(&named, record(5)).await.expect("stored").topic(), "t");
+    let delivered = publish(&named, record(5)).await.expect("stored");
+    assert_eq!(delivered.topic(), "t");
+    assert_eq!(effects(delivered.report.policy_effects()), ["p/1 unsplit 1"]);
     let of_a_target = build(client.producer("compacted")).await;
     assert_eq!(publish(&of_a_target, keyed(6)).await.expect("stored").topic(), "compacted");
 }
@@ -77,7 +80,7 @@ async fn relays_and_dead_letters_are_neither_split_nor_duplicated() {
     apply(&cluster, json!({"topics": ["*"], "split": split(100)["split"], "fault": fault})).await;
     let store = MemoryOutbox::new();
     store.push("t", record(0)).expect("space");
-    outbox::finish(&client, store.clone(), &store).await;
+    assert_eq!(outbox::finish(&client, store.clone(), &store).await.unsplit, 1);
 
     let group = client.group("g").topics(["t"]).from(StartAt::Earliest);
     let mut member = group.dead_letter(DeadLetterPolicy::Topic("dead".into())).build().await.expect("a member");

@@ -9,6 +9,7 @@ mod limits;
 mod produce;
 mod racks;
 mod sequences;
+mod splits;
 mod timestamps;
 mod transactions;
 

@@ -62,6 +62,8 @@ pub struct ConditionalWrite {
     pub digest: Bytes,
     /// The producer's digest of the record keys, not verified. The leader reads the keys itself.
     pub keys: Bytes,
+    /// How many of the records a split selects, as the producer states it.
+    pub unsplit_records: u32,
     /// Empty for a plain put.
     pub conditions: Vec<Condition>,
     /// The idempotency key of the batch.
@@ -162,7 +164,8 @@ impl PublishHandler {
         let mut throttle = PublishThrottle::new(self.node.clone(), context.clone());
         let mut released = Vec::with_capacity(writes.len());
         for (position, write) in writes.into_iter().enumerate() {
-            let count = meter.count(topic, &write.batch.clone().into());
+            let mut count = meter.count(topic, &write.batch.clone().into());
+            count.set_unsplit(self.stated_unsplit(context, topic, write.unsplit_records));
             let may_repeat = write.doubt_ms > 0 && write.once.is_none();
             let is_first =
                 may_repeat && header_of(&write.batch.clone().into()).is_some_and(|it| it.base_sequence.get() == 0);

@@ -167,6 +167,6 @@ pub(crate) fn injected(node: &LocalNode) -> Vec<((PolicyRef, &'static str), u64)
     counts.into_iter().filter(|((policy, _), _)| is_in_force(node, policy)).collect()
 }
 
-fn is_in_force(node: &LocalNode, policy: &PolicyRef) -> bool {
+pub(super) fn is_in_force(node: &LocalNode, policy: &PolicyRef) -> bool {
     node.catalog.read(|catalog| catalog.policies().active().policies().iter().any(|active| active.id == *policy))
 }

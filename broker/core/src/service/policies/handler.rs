@@ -289,6 +289,7 @@ impl PolicyHandler {
             injected.count = count;
             response.injected_faults.push(injected);
         }
+        response.unsplit_records = super::unsplit::counted(&self.node);
         Ok(response)
     }
 

@@ -11,6 +11,7 @@
 //! | `clients` | the clients that watch on this node, and what they run |
 //! | `kafka_clients` | the Kafka clients of this node, which run no policies |
 //! | `faults` | the faults that this node injects for them |
+//! | `unsplit` | counts the records that a split selects and can't move |
 
 mod clients;
 pub mod document;
@@ -18,6 +19,7 @@ mod fault_starts;
 pub mod faults;
 pub(crate) mod handler;
 pub mod kafka_clients;
+pub mod unsplit;
 mod visibility;
 pub(crate) mod warnings;
 pub mod watch;

@@ -4,8 +4,8 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::PolicyVersion;
-use busbar_proto::{Reason, Refusal, ops};
+use busbar_machine::catalog::{FeatureLevel, PolicyVersion};
+use busbar_proto::{Reason, Refusal, once, ops};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{clients::Registration, visibility};
@@ -48,13 +48,22 @@ pub struct PolicyWatch {
     authorizer: Arc<Authorizer>,
     context: RequestContext,
     registration: Registration,
-    /// The revision of the policies and the version of the ACLs that the last update was checked against.
-    checked: Option<(u64, u64)>,
-    /// The revision and the documents of the last update.
-    sent: Option<(u64, Vec<Visible>)>,
+    /// The revision of the policies, the version of the ACLs and the level that the last update was checked against.
+    checked: Option<(u64, u64, FeatureLevel)>,
+    sent: Option<Update>,
     no_contact: Arc<Notify>,
     /// The time of the second check, after a first one without contact.
     recheck_at: Option<Instant>,
+}
+
+/// What the caller is told.
+#[derive(PartialEq)]
+struct Update {
+    revision: u64,
+    in_force: Vec<Visible>,
+    /// Each with the time of its end.
+    former_splits: Vec<(Visible, i64)>,
+    splits_idempotency_keys: bool,
 }
 
 /// A version as the caller sees it. Most are unedited, and then hold no memory of their own.
@@ -130,31 +139,52 @@ impl PolicyWatch {
 
     /// The next update, if the policies or the ACLs have changed and the result differs from the last update sent.
     fn changed_update(&mut self, rules_version: u64) -> Option<ops::PolicyUpdate> {
-        let (revision, versions) = self.node.catalog.read(|catalog| {
-            let revision = catalog.policies().revision();
-            if self.checked == Some((revision, rules_version)) {
+        let (revision, level, in_force, former_splits) = self.node.catalog.read(|catalog| {
+            let policies = catalog.policies();
+            let level = catalog.feature_level();
+            let checked = Some((policies.revision(), rules_version, level));
+            if self.checked == checked {
                 return None;
             }
-            self.checked = Some((revision, rules_version));
-            Some((revision, catalog.policies().in_force().cloned().collect::<Vec<_>>()))
+            self.checked = checked;
+
+            let former_splits = policies.former_splits(self.node.clock.unix_ms().saturating_sub(once::KEPT_MS));
+            Some((policies.revision(), level, policies.in_force().cloned().collect::<Vec<_>>(), former_splits))
         })?;
 
         let names = VisibleNames::new(&self.authorizer, &self.context);
-        let visible: Vec<Visible> = versions.into_iter().filter_map(|stored| Visible::of(stored, &names)).collect();
+        let visible_former = |(stored, ended_at_ms)| Some((Visible::of(stored, &names)?, ended_at_ms));
+        let update = Update {
+            revision,
+            in_force: in_force.into_iter().filter_map(|stored| Visible::of(stored, &names)).collect(),
+            former_splits: former_splits.into_iter().filter_map(visible_former).collect(),
+            splits_idempotency_keys: level >= FeatureLevel::V15,
+        };
         // A change of the ACLs may not affect this caller.
-        if let Some((sent_revision, sent_visible)) = &self.sent
-            && *sent_revision == revision
-            && *sent_visible == visible
-        {
+        if self.sent.as_ref() == Some(&update) {
             return None;
         }
 
+        let wire = update.to_wire(names.principal());
+        self.sent = Some(update);
+        Some(wire)
+    }
+}
+
+impl Update {
+    fn to_wire(&self, principal: &str) -> ops::PolicyUpdate {
         let mut update = ops::PolicyUpdate::default();
-        update.revision = revision;
-        update.principal = names.principal().to_owned();
-        update.policies = visible.iter().map(Visible::to_wire).collect();
-        self.sent = Some((revision, visible));
-        Some(update)
+        update.revision = self.revision;
+        update.principal = principal.to_owned();
+        update.policies = self.in_force.iter().map(Visible::to_wire).collect();
+        update.splits_idempotency_keys = self.splits_idempotency_keys;
+        for (visible, ended_at_ms) in &self.former_splits {
+            let mut former = ops::FormerSplit::default();
+            former.version = Some(visible.to_wire());
+            former.ended_at_ms = *ended_at_ms;
+            update.former_splits.push(former);
+        }
+        update
     }
 }
 

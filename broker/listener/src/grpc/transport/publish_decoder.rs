@@ -358,7 +358,11 @@ mod tests {
 
     fn request() -> impl Strategy<Value = PublishRequest> {
         let bytes = |most| vec(any::<u8>(), 0..most).prop_map(Bytes::from);
-        let envelope = prop::option::of((bytes(9), bytes(9)).prop_map(|(digest, keys)| Envelope { digest, keys }));
+        let envelope = prop::option::of((bytes(9), bytes(9)).prop_map(|(digest, keys)| Envelope {
+            digest,
+            keys,
+            unsplit_records: 1,
+        }));
         let numbers = (any::<u64>(), any::<u32>(), any::<u64>());
         let batch = (0usize..20_000, any::<u8>()).prop_map(|(length, byte)| Bytes::from(vec![byte; length]));
         (numbers, bytes(17), batch, envelope).prop_map(

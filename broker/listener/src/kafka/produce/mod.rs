@@ -125,11 +125,12 @@ impl Producer {
                     Err(failure) => Err(failure.clone()),
                 };
                 let chunked = ChunkedBatch::from(batch.clone());
-                let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
+                let mut count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
 
                 match checked {
                     Ok((topic, partition, header, scan)) => {
                         self.registration.produces(topic, pending.is_acknowledged());
+                        count.set_unsplit(call.broker.publish.find_unsplit(&call.context, topic, &batch).await);
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
                         let parts = (chunked, scan, count, transaction.clone().unwrap_or_default());
                         self.publish(call, submitted, parts, wait_max, &mut pending).await;

@@ -51,6 +51,15 @@ impl Footprint {
         is_selected && !self.targets.is_empty() && !self.targets.iter().any(|target| target == topic)
     }
 
+    pub(super) fn has_split(&self) -> bool {
+        self.sections.iter().any(|section| section == "split")
+    }
+
+    /// Whether the document's splits and shadows take records of `topic`, or write to it.
+    pub(super) fn involves(&self, topic: &str) -> bool {
+        self.routes(topic) || self.targets.iter().any(|target| target == topic)
+    }
+
     /// Describes a setting that both would make for one scope.
     fn overlap(&self, other: &Self) -> Option<String> {
         if let Some(group) = &self.canary_group

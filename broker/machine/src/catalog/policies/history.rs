@@ -81,6 +81,20 @@ impl History {
         self.by_name.values().flatten().map(|stored| &stored.version)
     }
 
+    /// Each version with a split, and the change that has replaced or deleted it, if any.
+    pub(super) fn splits(&self) -> Vec<(&Arc<PolicyVersion>, Option<&Authorship>)> {
+        let mut splits = Vec::new();
+        for versions in self.by_name.values() {
+            for (at, Stored { version, .. }) in versions.iter().enumerate() {
+                if version.document.footprint.has_split() {
+                    let replaced = versions.get(at + 1).map(|next| &next.version.applied);
+                    splits.push((version, version.deleted.as_ref().or(replaced)));
+                }
+            }
+        }
+        splits
+    }
+
     pub(super) fn current(&self, name: &str) -> Option<&Arc<PolicyVersion>> {
         self.of(name).next_back().filter(|last| last.deleted.is_none())
     }

@@ -67,6 +67,21 @@ impl Policies {
         self.history.of(name)
     }
 
+    /// The kept versions with a split that have ended after `since_ms`, newest first, each with the time of its end.
+    pub fn former_splits(&self, since_ms: i64) -> Vec<(Arc<PolicyVersion>, i64)> {
+        let mut ended: Vec<_> = self.history.splits().into_iter().filter_map(|(it, end)| Some((it, end?))).collect();
+        ended.retain(|(_, end)| end.at_ms > since_ms);
+        ended.sort_by_key(|(_, end)| std::cmp::Reverse(end.revision));
+        ended.into_iter().map(|(version, end)| (version.clone(), end.at_ms)).collect()
+    }
+
+    /// Whether a split from or to `topic` has begun or ended after `revision`.
+    pub fn has_split_changed_since(&self, revision: u64, topic: &str) -> bool {
+        self.history.splits().into_iter().any(|(version, end)| {
+            end.unwrap_or(&version.applied).revision > revision && version.document.footprint.involves(topic)
+        })
+    }
+
     /// The error for a name that is not in force, with a suggestion if another is close.
     pub fn not_found(&self, name: &str) -> Refusal {
         if let Some(last) = self.versions(name).next_back() {

@@ -272,3 +272,32 @@ fn the_stored_form_is_stable() {
         Catalog::decode(snapshot.replace(r#"{"version":2,"applied""#, r#"{"version":1,"applied""#).as_bytes()).is_err()
     );
 }
+
+#[test]
+fn the_history_tells_when_each_split_began_and_ended() {
+    let mut catalog = catalog();
+    let split = |content: usize, target: &str| {
+        let sections = vec!["split".to_owned()];
+        [document("p", content, Footprint { sections, ..route("p", "a", target).footprint })]
+    };
+    let former = |catalog: &Catalog, since_ms| -> Vec<u64> {
+        catalog.policies().former_splits(since_ms).iter().map(|(version, _)| version.version).collect()
+    };
+    let changed = |catalog: &Catalog, revision| {
+        ["a", "b", "c", "d"].map(|topic| catalog.policies().has_split_changed_since(revision, topic))
+    };
+
+    apply(&mut catalog, split(1, "b")).unwrap();
+    assert_eq!(changed(&catalog, 0), [true, true, false, false]);
+    run(&mut catalog, plain("other", 0)).unwrap();
+    assert_eq!(changed(&catalog, 1), [false; 4]);
+    assert!(former(&catalog, 0).is_empty());
+
+    apply(&mut catalog, split(2, "c")).unwrap();
+    assert_eq!(changed(&catalog, 2), [true, true, true, false]);
+    run(&mut catalog, delete("p")).unwrap();
+    assert_eq!(changed(&catalog, 3), [true, false, true, false]);
+    assert_eq!(changed(&catalog, 4), [false; 4]);
+    assert_eq!(former(&catalog, 999), [2, 1]);
+    assert!(former(&catalog, 1000).is_empty());
+}

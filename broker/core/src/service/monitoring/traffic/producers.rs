@@ -26,7 +26,7 @@ use super::{
 use crate::{
     cluster::LocalNode,
     partition::PublishResult,
-    service::{ClientProtocol, diagnostics::ProducerRegistrations},
+    service::{ClientProtocol, diagnostics::ProducerRegistrations, policies::unsplit::UnsplitCount},
 };
 
 const EDGES_MAX: usize = 2_000;
@@ -186,7 +186,7 @@ impl PublishMeter {
 
         let cached = self.cached.get(&topic).filter(|counters| !counters.is_forgotten.load(Relaxed)).cloned();
         let counters = cached.or_else(|| self.look_up(topic));
-        BatchCount { counters, records: declared_records(batch), bytes: batch.len() as u64, was_delayed: false }
+        BatchCount { counters, records: declared_records(batch), bytes: batch.len() as u64, ..BatchCount::default() }
     }
 
     fn look_up(&mut self, topic: TopicId) -> Option<Arc<Counters>> {
@@ -214,12 +214,18 @@ pub struct BatchCount {
     records: u32,
     bytes: u64,
     was_delayed: bool,
+    unsplit: Option<UnsplitCount>,
 }
 
 impl BatchCount {
     /// Notes that the batch has waited for a rate limit.
     pub fn set_delayed(&mut self) {
         self.was_delayed = true;
+    }
+
+    /// Notes the batch's records that a split selects for another topic.
+    pub fn set_unsplit(&mut self, unsplit: Option<UnsplitCount>) {
+        self.unsplit = unsplit;
     }
 
     /// Counts the batch as refused, for this cause.
@@ -233,6 +239,12 @@ impl BatchCount {
 
     /// Counts the batch by its result.
     pub fn finish(self, result: &PublishResult) {
+        if let Some(unsplit) = &self.unsplit
+            && result.as_ref().is_ok_and(|stored| !stored.duplicate)
+        {
+            unsplit.add(self.records);
+        }
+
         let Some(counters) = &self.counters else { return };
         let [stored, bytes, _, throttled, batches] = &counters.totals;
         let records = u64::from(self.records);

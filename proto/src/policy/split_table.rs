@@ -10,16 +10,12 @@
 //! ```
 //! Invariant: when a percentage rises, keys move only towards earlier entries.
 
-use busbar_proto::{
-    filter::{Filter, FilterError},
-    policy::{Percent, Split},
-};
-
-use crate::record::{Record, last_header};
+use super::{Percent, Split};
+use crate::filter::{Filter, FilterError};
 
 /// The entries of a split, each with its destination.
 #[derive(Debug)]
-pub(super) struct SplitTable<T> {
+pub struct SplitTable<T> {
     entries: Vec<Entry<T>>,
     /// The end of the ranges so far.
     buckets_taken: u32,
@@ -40,11 +36,20 @@ impl<T> Default for SplitTable<T> {
 }
 
 impl<T> SplitTable<T> {
+    /// The table of the entries whose filters parse.
+    pub fn new(entries: &[Split], destination: impl Fn(&Split) -> T) -> Self {
+        let mut table = Self::default();
+        for split in entries {
+            let _ignored = table.push(split, || destination(split));
+        }
+        table
+    }
+
     /// Appends an entry.
     ///
     /// # Errors
     /// The entry's filter does not parse, perhaps because it is for a newer client.
-    pub(super) fn push(&mut self, split: &Split, destination: impl FnOnce() -> T) -> Result<(), FilterError> {
+    pub fn push(&mut self, split: &Split, destination: impl FnOnce() -> T) -> Result<(), FilterError> {
         let when = split.when.as_deref().map(str::parse).transpose()?;
         let buckets_end = if when.is_some() {
             split.percent.unwrap_or(Percent::ALL).per_million()
@@ -57,22 +62,27 @@ impl<T> SplitTable<T> {
         Ok(())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether the table selects no record.
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The record's destination; `None` if it stays. A record that names a partition stays, because the number means
-    /// nothing in another topic.
-    pub(super) fn select(&self, record: &Record, random: impl FnOnce() -> u64) -> Option<&T> {
-        if self.entries.is_empty() || record.partition.is_some() {
+    /// The destination of the record with this key; `None` if no entry selects it. `header` returns the value of the
+    /// record's last header with a given name.
+    pub fn select<'a>(
+        &self,
+        key: Option<&[u8]>,
+        header: impl Fn(&str) -> Option<&'a [u8]>,
+        random: impl FnOnce() -> u64,
+    ) -> Option<&T> {
+        if self.entries.is_empty() {
             return None;
         }
 
         let any_bucket = || (random() % u64::from(Percent::ALL.per_million())) as u32;
-        let bucket = record.key.as_deref().map_or_else(any_bucket, Split::bucket_of_key);
+        let bucket = key.map_or_else(any_bucket, Split::bucket_of_key);
         let matches = |entry: &&Entry<T>| {
-            bucket < entry.buckets_end
-                && entry.when.as_ref().is_none_or(|when| when.matches(|name| last_header(record, name)))
+            bucket < entry.buckets_end && entry.when.as_ref().is_none_or(|when| when.matches(&header))
         };
         self.entries.iter().find(matches).map(|entry| &entry.destination)
     }
@@ -95,7 +105,7 @@ mod tests {
     fn raising_a_percentage_moves_keys_only_towards_earlier_entries() {
         let sides = |first: u32, second: u32| {
             let table = table(&format!(r#"[{{"topic":"a","percent":{first}}}, {{"topic":"b","percent":{second}}}]"#));
-            let side = |key: u32| *table.select(&Record::new("").key(key.to_string()), || 0).unwrap_or(&2);
+            let side = |key: u32| *table.select(Some(key.to_string().as_bytes()), |_| None, || 0).unwrap_or(&2);
             (0..10_000).map(side).collect::<Vec<_>>()
         };
         let before = sides(20, 30);
@@ -114,16 +124,15 @@ mod tests {
             r#"[{"topic": "a", "when": "region = 'eu'"}, {"topic": "b", "when": "exists(test)", "percent": 50},
                 {"topic": "c", "percent": 10}]"#,
         );
-        let eu = || Record::new("").header("region", "eu");
-        for (record, bucket, want) in [
-            (eu(), 999_999, Some(0)),
-            (eu().partition(0), 0, None),
-            (eu().header("region", "us"), 100_000, None),
-            (Record::new("").header("test", ""), 499_999, Some(1)),
-            (Record::new("").header("test", ""), 500_000, None),
-            (Record::new("").null_header("test"), 99_999, Some(2)),
+        for (name, value, bucket, want) in [
+            ("region", "eu", 999_999, Some(0)),
+            ("region", "us", 100_000, None),
+            ("test", "", 499_999, Some(1)),
+            ("test", "", 500_000, None),
+            ("other", "", 99_999, Some(2)),
         ] {
-            assert_eq!(table.select(&record, || bucket).copied(), want, "{record:?} in bucket {bucket}");
+            let header = |wanted: &str| (wanted == name).then_some(value.as_bytes());
+            assert_eq!(table.select(None, header, || bucket).copied(), want, "{name}={value} in bucket {bucket}");
         }
     }
 }
