@@ -180,7 +180,7 @@ groups:
         annotations:
           summary: "Publishes to {{ $labels.topic }} keep failing with {{ $labels.reason }}."
       - alert: BusbarGroupLagging
-        # The lag metrics leave out the partitions in which a Kafka group has no offset, such as added ones.
+        # The lag metrics leave out the records that an open transaction holds back.
         expr: >-
           max by (job, group, topic) ((
             busbar_group_lag_seconds > 300

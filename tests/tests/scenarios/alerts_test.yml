@@ -53,12 +53,12 @@ tests:
       - {series: 'busbar_queue_waiting_records{job="b", group="scheduled", topic="t"}', values: 0x20}
       - {series: 'busbar_group_lag_seconds{job="b", group="scheduled", topic="t"}', values: 600x20}
       - {series: 'busbar_group_lag_seconds{job="b", group="no-queue", topic="t"}', values: 600x20}
-      # Records wait in an added partition.
-      - {series: 'busbar_group_lag_seconds{job="b", group="grown", topic="t"}', values: 0x20}
-      - {series: 'busbar_group_lag_records{job="b", group="grown", topic="t"}', values: 0x20}
-      - {series: 'busbar_group_unfinished_records{job="b", group="grown", topic="t"}', values: 5x20}
-      - {series: 'busbar_group_delayed_records{job="b", group="grown", topic="t"}', values: 0x20}
-      - {series: 'busbar_group_behind_seconds{job="b", group="grown", topic="t"}', values: 900x20}
+      # Records wait behind an open transaction.
+      - {series: 'busbar_group_lag_seconds{job="b", group="held", topic="t"}', values: 0x20}
+      - {series: 'busbar_group_lag_records{job="b", group="held", topic="t"}', values: 0x20}
+      - {series: 'busbar_group_unfinished_records{job="b", group="held", topic="t"}', values: 5x20}
+      - {series: 'busbar_group_delayed_records{job="b", group="held", topic="t"}', values: 0x20}
+      - {series: 'busbar_group_behind_seconds{job="b", group="held", topic="t"}', values: 900x20}
       # A group keeps up with records that have old timestamps, and two more are not due.
       - {series: 'busbar_group_lag_seconds{job="b", group="backfill", topic="t"}', values: 0x20}
       - {series: 'busbar_group_lag_records{job="b", group="backfill", topic="t"}', values: 5x20}
@@ -92,8 +92,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: b, group: no-queue, topic: t}
             exp_annotations: {summary: "Group no-queue is 10m 0s behind in t."}
-          - exp_labels: {severity: warning, job: b, group: grown, topic: t}
-            exp_annotations: {summary: "Group grown is 15m 0s behind in t."}
+          - exp_labels: {severity: warning, job: b, group: held, topic: t}
+            exp_annotations: {summary: "Group held is 15m 0s behind in t."}
   - interval: 1m
     input_series:
       - {series: 'busbar_remote_upload_lag_seconds{job="b", instance="n1", topic="stuck"}', values: 0+60x20}

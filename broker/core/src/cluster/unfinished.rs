@@ -6,9 +6,14 @@
 //!
 //! Invariant: each unfinished record is either lag or delayed. In doubt it is lag.
 
+use std::collections::BTreeSet;
+
 use busbar_delivery::{delayed_ranges::DelayedRange, queue_state::SavedQueue, ranges::Ranges, state::State};
-use busbar_machine::group::Committed;
-use busbar_proto::Offset;
+use busbar_machine::{
+    catalog::Catalog,
+    group::{Committed, PartitionKey},
+};
+use busbar_proto::{Offset, PartitionId, TopicId, limits::GROUP_PARTITIONS_MAX};
 
 use super::due_times::DueTimes;
 use crate::partition::readable_end::LagBounds;
@@ -126,6 +131,22 @@ impl Unfinished {
         backlog.due_since_ms = Some(backlog.due_since_ms.map_or(range.due_ms, |since_ms| since_ms.min(range.due_ms)));
         backlog.unread.extend(unread);
     }
+}
+
+/// The partitions that a group has not begun: those not in `known`, of their topics and of `other_topics`. A group
+/// stores only the partitions that it holds or has committed to, but records also wait for it in the others, such as
+/// one that was added, or had no leader while the group ran. They count from their start.
+pub(crate) fn missing_partitions(
+    catalog: &Catalog,
+    known: &BTreeSet<PartitionKey>,
+    other_topics: impl IntoIterator<Item = TopicId>,
+) -> Vec<PartitionKey> {
+    let topics: BTreeSet<TopicId> = known.iter().map(|key| key.topic).chain(other_topics).collect();
+    let all = topics.into_iter().flat_map(|topic| {
+        let count = catalog.topics().by_id(topic).map_or(0, |found| found.partition_count());
+        (0..count).map(move |number| PartitionKey { topic, partition: PartitionId::new(number) })
+    });
+    all.filter(|key| !known.contains(key)).take(GROUP_PARTITIONS_MAX.saturating_sub(known.len())).collect()
 }
 
 /// The parts of `start..end` that are not in `ranges`.

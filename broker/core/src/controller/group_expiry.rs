@@ -10,6 +10,7 @@
 //! as a warning, and counted.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -20,7 +21,12 @@ use futures::future::join_all;
 
 use super::group_coordinator::LOGGED_IDS_MAX;
 use crate::{
-    cluster::{LocalNode, known_bounds::bounds, replay_topics, unfinished::Unfinished},
+    cluster::{
+        LocalNode,
+        known_bounds::bounds,
+        replay_topics,
+        unfinished::{Unfinished, missing_partitions},
+    },
     config::Millis,
     env::clock::Downtime,
     groups::Shard,
@@ -137,17 +143,20 @@ async fn postpone_for_replays(
 
 /// Whether a group has unfinished records, or a partition without a leader keeps this node from telling.
 fn may_have_unfinished(node: &LocalNode, shard: &Shard, name: &GroupName) -> bool {
-    let mut commits: Vec<(PartitionKey, Committed)> = Vec::new();
+    let mut commits: BTreeMap<PartitionKey, Option<Committed>> = BTreeMap::new();
     if let Some(group) = shard.read().group(name) {
-        commits.extend(group.partitions().iter().filter_map(|(key, it)| Some((*key, it.committed.clone()?))));
+        commits.extend(group.partitions().iter().map(|(key, position)| (*key, position.committed.clone())));
     }
+    let known = commits.keys().copied().collect();
+    let missing = node.catalog.read(|catalog| missing_partitions(catalog, &known, []));
+    commits.extend(missing.into_iter().map(|key| (key, None)));
 
     let is_leaderless = |key: &PartitionKey| {
         let group = node.catalog.read(|catalog| Some(catalog.set_of(key.topic, key.partition)?.group));
         group.is_some_and(|group| node.leaders.leader(group).is_none())
     };
     commits.iter().any(|(key, committed)| match bounds(node, *key) {
-        Some(known) => Unfinished::of(Some(committed), known).records > 0,
+        Some(known) => Unfinished::of(committed.as_ref(), known).records > 0,
         None => is_leaderless(key),
     })
 }

@@ -1,6 +1,9 @@
 //! Where a group starts, and how long it keeps its offsets.
 
-use busbar_broker::{service::groups::kafka::offsets, telemetry::exposition::Exposition};
+use busbar_broker::{
+    service::groups::{admin::ResetOffsets, kafka::offsets},
+    telemetry::exposition::Exposition,
+};
 use busbar_machine::{
     catalog::Growth,
     group::{
@@ -105,6 +108,34 @@ async fn by_default_an_idle_group_goes_only_if_it_has_no_offsets() {
     assert_eq!(groups(broker), ["monthly", "new"]);
     let backlog = format!(r#"busbar_group_unfinished_records{{group="monthly",topic="{TOPIC}"}} 1"#);
     until("the backlog is exported", || has_metric(broker, &backlog)).await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lag_includes_the_partitions_that_a_group_has_not_begun() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    let growth = Growth { partitions: 2, ..Growth::default() };
+    broker.topics.grow(&CONTEXT, TOPIC.to_string(), growth, Consent::Given).await.unwrap();
+
+    // Both have a position only in the empty partition, and the record is in the other.
+    let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(1) };
+    let create = Edit::Create { group: "native".parse().unwrap(), now_ms: broker.clock().unix_ms() };
+    let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
+    let entries = vec![group::ResetEntry { key, offset: Offset::ZERO }];
+    let reset = ResetOffsets { group: "native".parse().unwrap(), entries, force: false, goes_back: None };
+    broker.group_admin.reset(&CONTEXT, reset, false).await.unwrap();
+    commit_at(broker, "kafka", broker.clock().unix_ms(), vec![entry(1, 0, None)]).await;
+
+    for group in ["native", "kafka"] {
+        let described = broker.group_admin.describe(&CONTEXT, &group.parse().unwrap(), false).await.unwrap();
+        let first = &described.partitions[0];
+        assert_eq!((first.partition, first.committed.as_ref(), first.high_watermark), (0, None, Some(1)), "{group}");
+        for metric in ["unfinished_records", "lag_records"] {
+            let line = format!(r#"busbar_group_{metric}{{group="{group}",topic="{TOPIC}"}} 1"#);
+            until("the lag is exported", || has_metric(broker, &line)).await;
+        }
+    }
     node.shutdown().await;
 }
 

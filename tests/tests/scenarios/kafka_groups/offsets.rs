@@ -186,7 +186,8 @@ async fn operators_see_reset_and_delete_a_group_with_a_free_text_name() -> anyho
     ensure!((committed.committed_leader_epoch, committed.metadata.as_deref()) == (2, Some("note")), "{committed:?}");
     eventually(LIMIT, "the lag is exported", || async {
         let scrape = Scrape::of(&cluster.http_addresses()).await?;
-        ensure!(scrape.values(r#"busbar_group_lag_records{group="größe \"a\\b\" / *",topic="orders"}"#) == [4.0]);
+        // The three partitions without a commit have ten records each.
+        ensure!(scrape.values(r#"busbar_group_lag_records{group="größe \"a\\b\" / *",topic="orders"}"#) == [34.0]);
         Ok(())
     })
     .await?;

@@ -163,9 +163,7 @@ impl LedGroups {
         let (mut response, owners) = self.describe_applied(&shard, name)?;
         kafka_members::add_owners(&self.node, owners, &mut response);
         let is_kafka_group = shard.read().group(name).is_some_and(|group| group.kafka().is_some());
-        if is_kafka_group {
-            self.node.catalog.read(|catalog| lag::add_missing_partitions(catalog, &mut response.partitions));
-        }
+        self.node.catalog.read(|catalog| lag::add_missing_partitions(catalog, &mut response.partitions));
 
         self.add_log_bounds(&mut response).await;
 

@@ -10,17 +10,14 @@ use busbar_machine::{
     catalog::Catalog,
     group::{Committed, PartitionKey, ResetEntry},
 };
-use busbar_proto::{
-    GroupName, NodeId, Offset, PartitionId, TopicId, limits::GROUP_PARTITIONS_MAX,
-    v1::describe_group_response::Partition,
-};
+use busbar_proto::{GroupName, NodeId, Offset, PartitionId, TopicId, v1::describe_group_response::Partition};
 use bytes::Bytes;
 use futures::future::join_all;
 
 use super::record_times;
 pub(crate) use crate::cluster::{
     known_bounds::bounds,
-    unfinished::{Backlog, Unfinished, finished_offsets},
+    unfinished::{Backlog, Unfinished, finished_offsets, missing_partitions},
 };
 use crate::{
     cluster::{LocalNode, unfinished::unreadable_range},
@@ -41,25 +38,10 @@ pub(crate) fn leader(node: &LocalNode, key: PartitionKey) -> Option<NodeId> {
     node.leaders.leader(group).map(|(leader, _)| leader)
 }
 
-/// The partitions of a Kafka group's `topics` that are not in `known`. Such a group stores only the partitions to which
-/// it has committed, but records also wait for it in the others, such as partitions that were added later.
-pub(crate) fn missing_partitions(
-    catalog: &Catalog,
-    topics: &BTreeSet<TopicId>,
-    known: &BTreeSet<PartitionKey>,
-) -> Vec<PartitionKey> {
-    let all = topics.iter().flat_map(|&topic| {
-        let count = catalog.topics().by_id(topic).map_or(0, |found| found.partition_count());
-        (0..count).map(move |number| PartitionKey { topic, partition: PartitionId::new(number) })
-    });
-    all.filter(|key| !known.contains(key)).take(GROUP_PARTITIONS_MAX.saturating_sub(known.len())).collect()
-}
-
-/// Adds the [`missing_partitions`] to the description of a Kafka group.
+/// Adds the [`missing_partitions`] to the description of a group.
 pub(super) fn add_missing_partitions(catalog: &Catalog, partitions: &mut Vec<Partition>) {
     let known: BTreeSet<PartitionKey> = partitions.iter().filter_map(key_of).collect();
-    let topics: BTreeSet<TopicId> = known.iter().map(|key| key.topic).collect();
-    let missing = missing_partitions(catalog, &topics, &known);
+    let missing = missing_partitions(catalog, &known, []);
     if missing.is_empty() {
         return;
     }

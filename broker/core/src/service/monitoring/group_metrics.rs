@@ -78,9 +78,7 @@ impl Figures {
         {
             self.finished_age_seconds = self.finished_age_seconds.max(now_ms.saturating_sub(time_ms) as f64 / 1e3);
         }
-        if let Some(bounds) = partition.bounds
-            && partition.has_position
-        {
+        if let Some(bounds) = partition.bounds {
             let progress =
                 Progress { committed: committed.map(|committed| committed.offset), record_time_ms, due: backlog.lag };
             self.offset_lag.add(progress, (bounds.log_start, bounds.readable_end), now_ms);

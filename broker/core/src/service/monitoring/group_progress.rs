@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::group::{Committed, Group, GroupShard, PartitionKey};
-use busbar_proto::{GroupName, TopicId, TopicName};
+use busbar_proto::{GroupName, TopicName};
 
 use super::group_metrics::SERIES_MAX;
 use crate::{
@@ -20,8 +20,6 @@ pub(super) const IDLE_TRACKED_MAX: usize = 250;
 pub(super) struct PartitionProgress {
     pub(super) key: PartitionKey,
     pub(super) committed: Option<Committed>,
-    /// Whether the group stores a position in the partition. A Kafka group stores none before it commits there.
-    pub(super) has_position: bool,
     pub(super) has_leader: bool,
     /// `None` if no record of the partition is known.
     pub(super) bounds: Option<LagBounds>,
@@ -48,12 +46,10 @@ impl Positions {
     /// The partitions that count towards the group's lag.
     fn partitions(&self, node: &LocalNode) -> BTreeSet<PartitionKey> {
         let mut keys: BTreeSet<PartitionKey> = self.commits.keys().copied().collect();
-        let Some(names) = &self.kafka_topics else { return keys };
-
-        let mut topics: BTreeSet<TopicId> = keys.iter().map(|key| key.topic).collect();
         let missing = node.catalog.read(|catalog| {
-            topics.extend(names.iter().filter_map(|name| Some(catalog.topics().by_name(name.as_str())?.id)));
-            lag::missing_partitions(catalog, &topics, &keys)
+            let names = self.kafka_topics.iter().flatten();
+            let assigned = names.filter_map(|name| Some(catalog.topics().by_name(name.as_str())?.id));
+            lag::missing_partitions(catalog, &keys, assigned)
         });
         keys.extend(missing);
         keys
@@ -115,7 +111,6 @@ pub(super) fn for_each_group(
                 let look_up = || (lag::bounds(node, key), lag::leader(node, key).is_some());
                 let (bounds, has_leader) = *looked_up.entry(key).or_insert_with(look_up);
 
-                let has_position = positions.commits.contains_key(&key);
                 let committed = positions.commits.remove(&key).flatten();
                 let unfinished = bounds.map(|bounds| Unfinished::of(committed.as_ref(), bounds)).unwrap_or_default();
                 let backlog = if positions.kafka_topics.is_some() {
@@ -124,7 +119,7 @@ pub(super) fn for_each_group(
                 } else {
                     node.due_times.with(key, |times| unfinished.backlog(times, now_ms))
                 };
-                partitions.push(PartitionProgress { key, committed, has_position, has_leader, bounds, backlog });
+                partitions.push(PartitionProgress { key, committed, has_leader, bounds, backlog });
             }
             visit(&name, partitions);
         }

@@ -380,7 +380,8 @@ fn needs_raft_entry(machine: &GroupShard, update: &QueueUpdate, touch_before_ms:
 
 /// Describes a queue whose shard this node leads. Cancel safe.
 pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Description, Refusal> {
-    let (mut description, commits, used_ms) = describe_applied(&*shard_of(node, name)?, name)?;
+    let (mut description, mut commits, used_ms) = describe_applied(&*shard_of(node, name)?, name)?;
+    add_missing_partitions(node, &mut description, &mut commits);
     let mut by_leader: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (index, partition) in description.partitions.iter().enumerate() {
         if let Some(leader) = calls::group_of(node, partition.key).and_then(|group| leader_of(node, group)) {
@@ -389,8 +390,10 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
     }
 
     let now_ms = node.clock.unix_ms();
-    let mut saved: Vec<_> = commits.iter().map(|committed| saved_status(committed, used_ms, now_ms)).collect();
-    let starts: Vec<_> = commits.iter().zip(&saved).map(|(it, (state, _))| start_of_work(it, state, now_ms)).collect();
+    let status_of = |committed| saved_status(committed, used_ms, now_ms);
+    let mut saved: Vec<_> = commits.iter().map(|it| it.as_ref().map(status_of).unwrap_or_default()).collect();
+    let starts = commits.iter().zip(&saved).map(|(it, (state, _))| start_of_work(it.as_ref(), state, now_ms));
+    let starts: Vec<_> = starts.collect();
 
     // Ask each leader about its partitions. A partition whose leader does not respond is described without counts.
     let requests = by_leader.iter().map(|(leader, indexes)| {
@@ -434,8 +437,25 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
     Ok(description)
 }
 
+/// Adds the partitions that the queue has not begun, without a commit.
+fn add_missing_partitions(node: &LocalNode, description: &mut Description, commits: &mut Vec<Option<Committed>>) {
+    let known = description.partitions.iter().map(|partition| partition.key).collect();
+    node.catalog.read(|catalog| {
+        for key in lag::missing_partitions(catalog, &known, []) {
+            let Some(topic) = catalog.topics().by_id(key.topic).map(|topic| topic.name.clone()) else { continue };
+            let totals = description.queue.totals(key);
+            let status = PartitionStatus { key, topic, offset: Offset::ZERO, totals, unfinished: 0, leader: None };
+            let index = description.partitions.partition_point(|partition| partition.key < key);
+            description.partitions.insert(index, status);
+            commits.insert(index, None);
+        }
+    });
+}
+
 /// The offset from which a partition may have work. Delayed ranges are none until one of them is due.
-fn start_of_work(committed: &Committed, state: &State, now_ms: i64) -> Offset {
+fn start_of_work(committed: Option<&Committed>, state: &State, now_ms: i64) -> Offset {
+    // Only a worker can begin a partition, so its leader must not be asked to open it.
+    let Some(committed) = committed else { return Offset::new(u64::MAX) };
     let has_due_range = state.delayed.iter().any(|range| range.due_ms <= now_ms);
     if has_due_range { committed.offset } else { state.done.first_missing(committed.offset) }
 }
@@ -455,7 +475,7 @@ fn add_status(partition: &mut PartitionStatus, mut status: LeaderStatus, saved: 
 }
 
 /// Also returns each partition's commit, and when the queue was last used.
-fn describe_applied(shard: &Shard, name: &GroupName) -> Result<(Description, Vec<Committed>, i64), Refusal> {
+fn describe_applied(shard: &Shard, name: &GroupName) -> Result<(Description, Vec<Option<Committed>>, i64), Refusal> {
     let machine = shard.read();
     let found = machine.group(name).and_then(|group| Some((group, group.queue()?)));
     let (group, queue) =
@@ -465,7 +485,7 @@ fn describe_applied(shard: &Shard, name: &GroupName) -> Result<(Description, Vec
         let topic = machine.topics().get(&key.topic)?.name.clone();
         let offset = committed.offset;
         let totals = queue.totals(key);
-        Some((PartitionStatus { key, topic, offset, totals, unfinished: 0, leader: None }, committed))
+        Some((PartitionStatus { key, topic, offset, totals, unfinished: 0, leader: None }, Some(committed)))
     });
 
     let (partitions, commits) = partitions.unzip();
