@@ -36,9 +36,11 @@ pub(super) fn clear_message(message: &mut DynamicMessage) -> anyhow::Result<()> 
     retype(message, PLACEHOLDER_URL, "", 0).map(drop)
 }
 
-/// Undoes [`fill_message`] in the compact JSON of its result. In a JSON string, the quotes would be escaped.
+/// Undoes [`fill_message`] in the compact JSON of its result, and drops the `value` of a `google.protobuf.Empty`, which
+/// other parsers refuse. In a JSON string, the quotes would be escaped.
 pub(super) fn clear_json(json: &str) -> String {
-    json.replace(&format!(r#"{{"@type":"{PLACEHOLDER_URL}"}}"#), "{}")
+    let json = json.replace(&format!(r#"{{"@type":"{PLACEHOLDER_URL}"}}"#), "{}");
+    json.replace(r#"/google.protobuf.Empty","value":{}}"#, r#"/google.protobuf.Empty"}"#)
 }
 
 /// Gives each `Any` without content that has the type `from` the type `to`. Returns whether there was one.

@@ -148,7 +148,10 @@ fn drop_message_options(message: &mut DescriptorProto) {
 
 fn drop_field_options(field: &mut FieldDescriptorProto) {
     if let Some(options) = &mut field.options {
+        // The library would read this option only after it has decided how to encode the field.
         keep_only("packed", &mut options.uninterpreted_option);
+        let stated = options.uninterpreted_option.pop().map(|option| option.identifier_value() == "true");
+        options.packed = stated.or(options.packed);
     }
 }
 

@@ -234,7 +234,8 @@ fn an_empty_any_is_an_empty_object_wherever_it_is() {
 
     let item = load(source.as_bytes(), Some("Item")).unwrap();
     assert_eq!(item.encode(br#"{"one":{}}"#, None).unwrap(), &b"\x0a\x00"[..]);
-    item.encode(br#"{"one":{"@type":"/google.protobuf.Empty"}}"#, None).unwrap();
+    let empty = r#"{"one":{"@type":"/google.protobuf.Empty"}}"#;
+    assert_eq!(item.decode(&item.encode(empty.as_bytes(), None).unwrap()).unwrap(), empty);
     item.encode(br#"{"one":{"@type":"/google.protobuf.Duration","value":"1s"}}"#, None).unwrap();
     assert!(item.encode(br#"{"one":{"two":2}}"#, None).is_err());
 }
@@ -312,5 +313,15 @@ fn a_double_keeps_its_last_digit() {
     for number in (1..1000).map(|step| f64::from(step).sqrt() * 31.0) {
         let value = point.encode(format!(r#"{{"x":{number}}}"#).as_bytes(), None).unwrap();
         assert_eq!(value[1..], number.to_le_bytes(), "{number}");
+    }
+}
+
+#[test]
+fn the_option_packed_decides_the_bytes() {
+    for (syntax, is_packed, want) in
+        [("proto2", true, &b"\x0a\x02\x01\x02"[..]), ("proto3", false, b"\x08\x01\x08\x02")]
+    {
+        let source = format!("syntax = '{syntax}'; message A {{ repeated int32 n = 1 [packed = {is_packed}]; }}");
+        assert_eq!(load(source.as_bytes(), None).unwrap().encode(br#"{"n":[1,2]}"#, None).unwrap(), want);
     }
 }
