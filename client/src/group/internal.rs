@@ -57,9 +57,10 @@ pub fn has_pending_records(handle: &GroupHandle) -> bool {
     handle.has_pending_records()
 }
 
-/// Whether a group's member knows of records that wait for nothing but a fetch, a commit or their turn.
+/// Whether a group's member may have records that wait for nothing but a fetch, a commit or their turn.
 pub fn has_work(handle: &GroupHandle) -> bool {
-    handle.joined().is_ok_and(|joined| joined.member.partitions().iter().any(|owned| owned.has_work()))
+    let Ok(MemberHandle { member, .. }) = handle.joined() else { return false };
+    member.partitions().iter().any(|owned| owned.has_work() || owned.awaits_fetch())
 }
 
 /// The topic's id, which differs from that of a deleted topic with the same name. For a replay, the replay topic's.

@@ -92,6 +92,31 @@ async fn a_pause_fails_an_idle_run_and_delays_the_others() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rate_limit_is_no_end() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    let client = cluster.client().await?;
+    let limit = |per_hour| format!("name: slow\ntopics: [t]\nrate_limit: {{consume_records_per_hour: {per_hour}}}");
+    for value in ["b", "c", "d"] {
+        run(&busbar, &format!("pub t {value}")).await?;
+    }
+
+    client.admin().policies().apply(&limit(3600)).await?;
+    for flags in ["--group g", "--group q --queue"] {
+        assert_eq!(run(&busbar, &format!("sub t {flags} --idle 0s")).await?.stdout, "a\nb\nc\nd\n", "{flags}");
+    }
+
+    // The limit keeps the copy from reaching its end before the signal.
+    client.admin().policies().apply(&limit(1)).await?;
+    run(&busbar, "topic create copy --replicas 1").await?;
+    let line = "shadow t copy --until end";
+    let mut shadow = busbar.start(&words(line))?;
+    shadow.wait_for_stderr("copying").await?;
+    shadow.signal(Signal::TERM)?;
+    expect_failure(line, &shadow.wait().await?, "before --until was reached")?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_idle_run_fails_if_it_leaves_a_failed_record_unfinished() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let policy = "name: slow\ntopics: [t]\nredelivery: {backoff: 1h, backoff_max: 1h}";

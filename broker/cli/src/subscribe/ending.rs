@@ -9,11 +9,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use busbar_client::{Client, GroupHandle, internal};
+use busbar_client::{Client, GroupHandle, Queue, Reason, Staleness, internal};
 
 use super::idle::has_trouble;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two questions to the brokers, however short `--idle` is.
+const QUEUE_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// A hindrance may concern one record or topic, so a member first does its other work, until this long a gap.
 const WORK_GAP: Duration = Duration::from_secs(1);
 
@@ -39,10 +41,12 @@ pub(crate) async fn member_is_stuck(member: &GroupHandle, idle_since: impl Fn() 
     }
 }
 
-/// Waits until the member has had no record for the time of `--idle`, and fails if a hindrance is the reason.
+/// Waits until the member has had no record for the time of `--idle`, and fails if a hindrance is the reason. A worker
+/// names its `queue` and topics.
 pub(super) async fn member_is_idle(
     client: &Client,
     member: &GroupHandle,
+    queue: Option<(&Queue, &[&str])>,
     idle: Duration,
     idle_since: impl Fn() -> Option<Instant>,
 ) -> anyhow::Result<()> {
@@ -57,8 +61,34 @@ pub(super) async fn member_is_idle(
         was_hindered = hindrance.is_some();
         if expects_records || has_trouble(client, Some(member)) {
             counted_from = Instant::now();
-        } else if idle_since().is_some_and(|since| since.max(counted_from).elapsed() >= idle) {
-            return hindrance.map_or(Ok(()), |hindrance| Err(anyhow!(hindrance.cause)));
+        } else if idle_since().is_some_and(|since| has_passed(idle, since.max(counted_from))) {
+            if let Some(hindrance) = hindrance {
+                anyhow::bail!(hindrance.cause);
+            }
+            let Some((queue, topics)) = queue else { return Ok(()) };
+            if !has_free_jobs(queue, topics).await? {
+                return Ok(());
+            }
+            counted_from = Instant::now() + QUEUE_CHECK_DELAY;
         }
     }
+}
+
+fn has_passed(time: Duration, since: Instant) -> bool {
+    Instant::now().checked_duration_since(since).is_some_and(|passed| passed >= time)
+}
+
+/// Whether jobs may wait for nothing but a worker, as under a rate limit. Only the brokers know a queue's backlog.
+async fn has_free_jobs(queue: &Queue, topics: &[&str]) -> anyhow::Result<bool> {
+    let described = match Staleness::allow(queue.describe()).await {
+        Err(error) if error.is_retryable() => return Ok(true),
+        // A queue whose patterns match nothing may not exist yet.
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(false),
+        described => described?,
+    };
+
+    let read = described.partitions.iter().filter(|partition| topics.contains(&partition.topic.as_str()));
+    // Beside any other unfinished job, the waiting ones may wait for their key.
+    let mut backlogs = read.filter_map(|partition| partition.backlog.as_ref());
+    Ok(backlogs.any(|backlog| backlog.waiting > 0 && backlog.leased + backlog.delayed + backlog.given_up == 0))
 }

@@ -231,7 +231,7 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     // The handler stops by itself at `--count`. This future stops it once the group has reached all limits.
     // Meanwhile the idle checks explain on stderr why no records arrive.
     let stop = async {
-        let mut idling = pin!(wait_until_idle_or_stuck(&client, &member, &handler, &args));
+        let mut idling = pin!(wait_until_idle_or_stuck(&client, &member, &handler, &args, &limits));
         let stopped = loop {
             let reaching = Limit::reached_by_group(&client, &limits, group.as_str());
             tokio::select! {
@@ -270,9 +270,14 @@ async fn wait_until_idle_or_stuck(
     member: &GroupHandle,
     handler: &Handler<'_>,
     args: &Args,
+    limits: &[Limit<'_>],
 ) -> anyhow::Result<()> {
+    let queue = args.group.group.as_ref().filter(|_| args.group.queue).map(|name| client.queue(name.as_str()));
+    let topics = Vec::from_iter(limits.iter().map(|limit| limit.topic));
+    let queue = queue.as_ref().map(|queue| (queue, topics.as_slice()));
+
     let idle_since = || handler.idle_since();
-    let idling = ending::member_is_idle(client, member, args.idle.unwrap_or_default(), idle_since);
+    let idling = ending::member_is_idle(client, member, queue, args.idle.unwrap_or_default(), idle_since);
     tokio::select! {
         biased;
         error = ending::member_is_stuck(member, idle_since), if args.has_end() => Err(error),
