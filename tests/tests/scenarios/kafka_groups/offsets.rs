@@ -71,6 +71,29 @@ async fn only_a_queues_settings_decide_between_kafka_consumers_and_workers() -> 
 }
 
 #[tokio::test]
+async fn a_queue_that_has_only_settings_and_offsets_refuses_consumers() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    let lease = || vec![("share.record.lock.duration.ms".to_owned(), Some("30000".to_owned()))];
+    let join = async |name: &str| client.group(name).topics(["orders"]).build().await;
+    let busbar = Busbar::new(cluster.servers());
+    for name in ["resize", "billing"] {
+        busbar.text(&["group", "reset", name, "--topic", "orders", "--to", "earliest"]).await?;
+    }
+
+    client.queue("resize").configure(lease()).await?;
+    let refused = join("resize").await.err().context("no refusal")?;
+    assert!(refused.to_string().contains("a queue's settings"), "{refused}");
+    assert_eq!(Group::new(&cluster, "resize").commit(NO_MEMBER, 0).await?, ErrorCode::GROUP_ID_NOT_FOUND);
+    client.queue("resize").start(&["orders"], busbar_client::StartAt::Earliest).await?;
+
+    // Settings stop no member of a group that has had one.
+    join("billing").await?.close().await?;
+    client.queue("billing").configure(lease()).await?;
+    join("billing").await?.close().await?;
+    cluster.finish().await
+}
+
+#[tokio::test]
 async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Result<()> {
     let (cluster, client) = start(1).await?;
     fill(&cluster, &client, 0).await?;

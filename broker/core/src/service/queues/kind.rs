@@ -17,8 +17,14 @@ fn has_settings(node: &LocalNode, name: &GroupName) -> bool {
 /// Whether a user has set the group up as a queue, which need not exist yet. Settings that a consumer group has got
 /// don't count until a worker joins, so that they stop no member.
 pub(crate) fn is_configured_queue(node: &LocalNode, shard: &Shard, name: &GroupName) -> bool {
-    let is_consumer_group = shard.read().group(name).is_some_and(|group| group.queue().is_none());
+    let is_consumer_group = shard.read().group(name).is_some_and(is_chosen_consumer_group);
     !is_consumer_group && has_settings(node, name)
+}
+
+/// Whether a member or an operator's filter has made the group a consumer group. A reset creates a group that has only
+/// offsets, and no kind yet. The first member or filter gives it a filter, which may be empty or unknown.
+fn is_chosen_consumer_group(group: &Group) -> bool {
+    group.queue().is_none() && (group.filter().is_some() || group.has_unknown_filter())
 }
 
 /// Refuses a member of a configured queue, which would ignore the settings and keep the workers out.
