@@ -119,6 +119,10 @@ async fn get_group(
     Query(window): Query<PageOrder>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<GroupPage>, Problem> {
+    if window.descending == Some(true) && options.sort.is_none() {
+        return Err(Problem::invalid("descending needs sort: a group's partitions are sorted by member or lag"));
+    }
+
     let admin = caller.client().admin();
     let described = admin.describe_group(&path.group).await?;
     // Errors of these three calls are ignored, because the response is useful without their details.

@@ -107,6 +107,25 @@ async fn a_refusal_names_the_nearest_option_wherever_that_belongs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_option_is_refused_where_the_rest_of_the_request_gives_it_no_effect() {
+    let api = Api::start().await;
+    let record = r#"{"key":"k","value":"a"}"#;
+    for (path, media_type, body) in [
+        ("/v1/topics/t/records", "application/x-ndjson", record.to_owned()),
+        ("/v1/topics/t/batch", "application/json", format!("[{record}]")),
+    ] {
+        let reply = api.send("POST", path, &[("content-type", media_type), ("ce-type", "paid")], &body).await;
+        assert_eq!(reply.status, 400, "{path}: {reply:?}");
+        assert!(reply.detail().contains("Busbar-Header-ce_type"), "{path}: {reply:?}");
+    }
+    assert_eq!(api.get("/v1/topics/t/keys/k").await.status, 404);
+
+    let reply = api.get("/v1/groups/g?descending=true").await;
+    assert_eq!(reply.status, 400, "{reply:?}");
+    assert!(reply.detail().contains("needs sort"), "{reply:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn headers_that_busbar_has_sent_or_that_change_nothing_pass() {
     let api = Api::start().await;
     let key = "/v1/topics/t/keys/k";

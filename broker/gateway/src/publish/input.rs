@@ -96,6 +96,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes, mut reservation: Reservati
     let is_binary_event = headers.contains_key(SPEC_VERSION);
     let mut records = match &*body::media_type(headers) {
         "application/x-ndjson" | "application/ndjson" | "application/jsonl" if !is_binary_event => {
+            refuse_attributes(headers)?;
             let lines = (1..).zip(body.split(|&byte| byte == b'\n').map(without_mark));
             let lines = lines.filter(|(_, line)| !line.trim_ascii().is_empty());
             list("line", lines, &mut reservation, record_of_line)?
@@ -143,6 +144,7 @@ pub(crate) fn parse_batch(headers: &HeaderMap, body: Bytes, mut reservation: Res
         let advice = r#"post CloudEvents to /v1/topics/TOPIC/records, or send {"events":[...]} as application/json"#;
         return Err(Problem::invalid(advice));
     }
+    refuse_attributes(headers)?;
     body::require_json(headers)?;
 
     let is_array = without_mark(&body).trim_ascii_start().starts_with(b"[");
@@ -164,6 +166,15 @@ pub(crate) fn parse_batch(headers: &HeaderMap, body: Bytes, mut reservation: Res
 
     apply_headers(headers, &mut records, &mut reservation)?;
     Ok(Input { records, is_list: true, _reservation: reservation })
+}
+
+/// Refuses a `ce-` header on a list, whose records would be stored without that attribute.
+fn refuse_attributes(headers: &HeaderMap) -> Result<(), Problem> {
+    let Some(attribute) = headers.keys().find_map(|name| name.as_str().strip_prefix("ce-")) else { return Ok(()) };
+    Err(Problem::invalid(format_args!(
+        "the header ce-{attribute:.100} is for one CloudEvent, but the body is a list: to give each record that \
+         attribute, send Busbar-Header-ce_{attribute:.100}"
+    )))
 }
 
 /// Refuses an unknown key, which may be an option such as `atomic`, or a misspelled list.
