@@ -429,6 +429,39 @@ async fn what_is_taken_off_a_queue_or_a_topics_configs_returns_to_its_default() 
     assert_eq!(export(&node).await, before);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_keeps_the_opt_outs_that_its_configs_lack() {
+    let node = single_node().await;
+    let opted_out = "topics: {t: {configs: {busbar.backup.enable: false, busbar.match.patterns: false}}}";
+    apply(&node, opted_out, "").await.unwrap();
+
+    let without = "topics: {t: {configs: {segment.ms: 1000}}}";
+    let unlisted = apply(&node, without, "").await.unwrap().unlisted;
+    assert_eq!(unlisted, ["busbar.backup.enable of topic t", "busbar.match.patterns of topic t"]);
+    let kept = export(&node).await;
+    assert!(kept.contains("busbar.backup.enable"), "{kept}");
+    assert!(kept.contains("busbar.match.patterns"), "{kept}");
+
+    let stated = "topics: {t: {configs: {segment.ms: 1000, busbar.match.patterns: true}}}";
+    assert_eq!(subjects(&node, stated, "").await, ["topic t"]);
+    assert_eq!(subjects(&node, without, "").await, ["topic t"]);
+    assert!(!export(&node).await.contains("busbar.match.patterns"));
+
+    assert_eq!(subjects(&node, without, "prune").await, ["topic t"]);
+    assert!(!export(&node).await.contains("busbar.backup.enable"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_does_not_lose_its_key_order_by_an_omission() {
+    let node = single_node().await;
+    apply(&node, "queues: {q: {key_order: true}}", "").await.unwrap();
+
+    let refused = apply(&node, "queues: {q: {lease: 2m}}", "").await.unwrap_err();
+    assert!(refused.contains("--allow-data-loss"), "{refused}");
+    assert_eq!(subjects(&node, "queues: {q: {lease: 2m}}", "dry loss").await, ["queue q"]);
+    assert_eq!(subjects(&node, "queues: {q: {lease: 2m, key_order: false}}", "").await, ["queue q"]);
+}
+
 /// The path of each list in a schema. `*` stands for a name, and `-` for an item.
 fn lists_of(root: &serde_json::Value, schema: &serde_json::Value, path: &str, found: &mut Vec<String>) {
     if let Some(target) = schema["$ref"].as_str() {

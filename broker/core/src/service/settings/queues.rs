@@ -166,7 +166,12 @@ async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSp
     plan.rehearse(configure(&group, edits.clone())).await?;
 
     let after = stored(&plan.catalog, name);
-    let loss = loss(&before, &after);
+    let mut loss = loss(&before, &after);
+    // A program or a command may have set the key order, of which the file's author need not know.
+    let had_key_order = value_or_default(&before, names::KEY_ORDER) == "true";
+    if loss.is_empty() && had_key_order && !wanted.contains_key(names::KEY_ORDER) && !plan.prunes {
+        loss = "the records of a key lose their order, because the entry lacks `key_order`; state it as true or false";
+    }
     let mut change = describe(subject, Some(&QueueSpec::of(before)), Some(&QueueSpec::of(after)));
     change.loss = loss.to_owned();
     change.notes.extend(note);

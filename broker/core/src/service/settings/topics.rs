@@ -2,7 +2,7 @@
 //! is only rehearsed on `plan.catalog`, a copy of the catalog.
 //!
 //! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default. The
-//! key `configs` is one value, so a config that it lacks is reset.
+//! key `configs` is one value, so a config that it lacks is reset, unless that is one of the [`OPT_OUTS`].
 //!
 //! Moves can give partitions more replicas than their topic's stored `config.replicas`. `replicas_of` returns the
 //! largest of these numbers, and a resolved topic has that number in its config.
@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, Operation, ReplicaChange, Topic,
-    TopicConfig, TopicKind,
+    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, MATCH_PATTERNS, NewTopic, Operation,
+    ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
 
@@ -36,6 +36,10 @@ use crate::{
         validate,
     },
 };
+
+/// The configs whose value `false` only a plan that prunes may drop. Without it, a topic's records would go to the
+/// bucket or to the readers of patterns, which can't be undone. Members and copies also set the second by themselves.
+const OPT_OUTS: [&str; 2] = [keys::BACKUP, MATCH_PATTERNS];
 
 mapping! {
     /// A topic. What is left out has its default in a new topic, and stays as it is in an existing one.
@@ -373,7 +377,14 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     let node = plan.broker.config();
     let mut configs = TopicConfigs::of(node, topic);
     let listing = if spec.configs.is_some() { Listing::Whole } else { Listing::Partial };
-    for (name, edit) in plan.edits(subject, &other_configs(&configs), &spec.to_configs()?, listing) {
+    let wanted = spec.to_configs()?;
+    let (opt_outs, others): (Configs, Configs) = other_configs(&configs)
+        .into_iter()
+        .partition(|(name, value)| OPT_OUTS.contains(&name.as_str()) && value == "false" && !wanted.contains_key(name));
+    let mut edits = plan.edits(subject, &others, &wanted, listing);
+    edits.extend(plan.edits(subject, &opt_outs, &Configs::new(), Listing::Partial));
+
+    for (name, edit) in edits {
         match edit {
             Some(value) => configs.set(&name, &value)?,
             None => configs.reset(&name)?,
