@@ -92,6 +92,23 @@ async fn a_pause_fails_an_idle_run_and_delays_the_others() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_run_of_a_version_that_was_rolled_back_fails() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    let client = cluster.client().await?;
+    run(&busbar, &format!("pub t{}", " more".repeat(20))).await?;
+
+    for (group, flags) in [("g", "--group g"), ("q", "--group q --queue")] {
+        let canary = format!("{{group: {group}, version: v2, percent: 100, rollback_above_failure_percent: 5}}");
+        client.admin().policies().apply(format!("name: try-{group}\ncanary: {canary}")).await?;
+
+        let cause = format!("version v2 of group {group} was rolled back");
+        fails(&busbar, &format!("sub t {flags} --version v2 --exec false --count 1000"), &cause).await?;
+        fails(&busbar, &format!("sub t {flags} --version v2 --idle 0s"), &cause).await?;
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rate_limit_is_no_end() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let client = cluster.client().await?;

@@ -5,6 +5,7 @@
 //! | an outage, an eviction or a rate limit | waits, and its time does not run | waits |
 //! | a pause, or a dead letter that is being retried | fails when its time is up | waits |
 //! | a [lasting hindrance](internal::Hindrance::is_lasting), such as another filter | fails | fails |
+//! | the rollback of the member's version | fails | fails |
 
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,37 @@ pub(crate) async fn member_is_stuck(member: &GroupHandle, idle_since: impl Fn() 
             return anyhow!(hindrance.cause);
         }
     }
+}
+
+/// Returns once the member's `version` is a canary that is rolled back, and the member has no record left.
+pub(super) async fn version_is_stuck(
+    client: &Client,
+    group: &str,
+    version: &str,
+    idle_since: impl Fn() -> Option<Instant>,
+) -> anyhow::Error {
+    loop {
+        tokio::time::sleep(WORK_GAP).await;
+        if idle_since().is_some_and(|since| since.elapsed() >= WORK_GAP)
+            && let Err(error) = require_no_rollback(client, group, version).await
+        {
+            return error;
+        }
+    }
+}
+
+/// Fails if `version` is a canary that is rolled back. Only the coordinator knows that, so its silence passes.
+pub(super) async fn require_no_rollback(client: &Client, group: &str, version: &str) -> anyhow::Result<()> {
+    let admin = client.admin();
+    let described = Staleness::allow(admin.describe_canary(group)).await;
+    let canary = described.ok().and_then(|described| described.canary);
+    let is_rolled_back = canary.is_some_and(|canary| canary.version == version && canary.rollback.is_some());
+    anyhow::ensure!(
+        !is_rolled_back,
+        "version {version} of group {group} was rolled back, so this member gets no records; `busbar group \
+         lift-rollback {group}` ends the rollback"
+    );
+    Ok(())
 }
 
 /// Waits until the member has had no record for the time of `--idle`, and fails if a hindrance is the reason. A worker

@@ -277,10 +277,24 @@ async fn wait_until_idle_or_stuck(
     let queue = queue.as_ref().map(|queue| (queue, topics.as_slice()));
 
     let idle_since = || handler.idle_since();
-    let idling = ending::member_is_idle(client, member, queue, args.idle.unwrap_or_default(), idle_since);
+    let versioned = args.group.group.as_ref().map(TopicName::as_str).zip(args.group.version.as_deref());
+    let rolled_back = async {
+        match versioned {
+            Some((group, version)) => ending::version_is_stuck(client, group, version, idle_since).await,
+            None => pending().await,
+        }
+    };
+    let idling = async {
+        ending::member_is_idle(client, member, queue, args.idle.unwrap_or_default(), idle_since).await?;
+        match versioned {
+            Some((group, version)) => ending::require_no_rollback(client, group, version).await,
+            None => anyhow::Ok(()),
+        }
+    };
     tokio::select! {
         biased;
         error = ending::member_is_stuck(member, idle_since), if args.has_end() => Err(error),
+        error = rolled_back, if args.has_end() => Err(error),
         idled = idling, if args.idle.is_some() => idled,
         else => pending().await,
     }
