@@ -27,9 +27,42 @@ impl ToleratedFailures {
     }
 }
 
-fn of_catalog(cluster: &v1::DescribeClusterResponse, placement: &ops::DescribePlacementResponse) -> Option<usize> {
+/// Why a partition accepts no records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// Too few replicas run and are in sync, whatever space they have.
+    NoQuorum,
+    /// A quorum runs, but it includes a node with a full disk.
+    NoSpace,
+}
+
+impl Outage {
+    /// `None` if the partition accepts records.
+    pub fn of(
+        state: &v1::PartitionState,
+        cluster: &v1::DescribeClusterResponse,
+        placement: &ops::DescribePlacementResponse,
+    ) -> Option<Self> {
+        if of_partition(state, placement).is_some() {
+            return None;
+        }
+
+        let answered = answered_nodes(cluster);
+        // A replica on a full disk falls out of sync, and catches up by itself once it has space.
+        let needs_only_space = |node: &u64| placement.full_nodes.contains(node) && answered.contains(node);
+        let is_in_sync = |node: &u64| state.in_sync.contains(node) && !placement.full_nodes.contains(node);
+        let runs = |node: &u64| (is_in_sync(node) || needs_only_space(node)) && !placement.stalled_nodes.contains(node);
+        Some(if margin(&state.replicas, runs, placement).is_some() { Self::NoSpace } else { Self::NoQuorum })
+    }
+}
+
+fn answered_nodes(cluster: &v1::DescribeClusterResponse) -> Vec<u64> {
     let answered = cluster.nodes.iter().filter(|state| state.answered);
-    let answered: Vec<u64> = answered.filter_map(|state| Some(state.node.as_ref()?.id)).collect();
+    answered.filter_map(|state| Some(state.node.as_ref()?.id)).collect()
+}
+
+fn of_catalog(cluster: &v1::DescribeClusterResponse, placement: &ops::DescribePlacementResponse) -> Option<usize> {
+    let answered = answered_nodes(cluster);
 
     // The catalog writes into a disk's reserve, so a full node is part of the quorum until that reserve is gone.
     let votes = |node: &u64| answered.contains(node) && !placement.stalled_nodes.contains(node);
@@ -39,7 +72,7 @@ fn of_catalog(cluster: &v1::DescribeClusterResponse, placement: &ops::DescribePl
     Some(if placement.catalog_voters_changing { 0 } else { tolerated })
 }
 
-/// How many more nodes may fail before the partition stops accepting records. `None` if it has no quorum now.
+/// How many more nodes may fail before the partition stops accepting records. `None` during an [`Outage`].
 fn of_partition(state: &v1::PartitionState, placement: &ops::DescribePlacementResponse) -> Option<usize> {
     // A replica on a disk that hangs or is nearly full can still be listed as in sync.
     let takes_records = |node: &u64| {
@@ -102,6 +135,30 @@ mod tests {
         assert_eq!(margin(&[4, 5, 6], &[1, 2, 3]), Some(1));
         assert_eq!(margin(&[1, 4, 5], &[1, 4, 5]), Some(0));
         assert_eq!(margin(&[], &[1]), None);
+    }
+
+    #[test]
+    fn full_disks_are_no_lost_quorum() {
+        for (answered, in_sync, full, outage) in [
+            (vec![1, 2, 3], vec![1, 2, 3], vec![3], None),
+            (vec![1, 2, 3], vec![1, 2, 3], vec![1, 2, 3], Some(Outage::NoSpace)),
+            (vec![1, 2, 3], vec![1], vec![2, 3], Some(Outage::NoSpace)),
+            (vec![1, 2], vec![1, 2], vec![2], Some(Outage::NoSpace)),
+            (vec![1], vec![1], vec![1], Some(Outage::NoQuorum)),
+            (vec![1], vec![1], vec![2, 3], Some(Outage::NoQuorum)),
+        ] {
+            let node = |id: u64| v1::NodeState {
+                node: Some(v1::Node { id, ..Default::default() }),
+                answered: answered.contains(&id),
+                ..Default::default()
+            };
+            let cluster = v1::DescribeClusterResponse { nodes: [1, 2, 3].map(node).into(), ..Default::default() };
+            let mut placement = ops::DescribePlacementResponse::default();
+            placement.full_nodes = full;
+
+            let found = Outage::of(&partition(&[], &in_sync), &cluster, &placement);
+            assert_eq!(found, outage, "{answered:?} {in_sync:?} {placement:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use busbar_proto::{ops, v1};
 use busbar_views::{
     cluster::{Cluster, Disk, Memory},
     some_unless_zero,
-    tolerance::ToleratedFailures,
+    tolerance::{Outage, ToleratedFailures},
     topics::Partition,
 };
 use serde::Serialize;
@@ -42,11 +42,17 @@ struct Status {
     /// The partitions, as `TOPIC/PARTITION`, whose `in_sync` is shorter than their `replicas`.
     under_replicated: Vec<String>,
     leaderless: Vec<String>,
+    /// The partitions that have too few replicas running and in sync.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    without_quorum: Vec<String>,
+    /// The partitions that have a quorum running, but refuse publishes because of full disks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    without_space: Vec<String>,
     /// The partitions that have fewer replicas than their topic's setting.
     reduced: Vec<String>,
     catalog_voters: Vec<u64>,
-    /// The keys are null without a quorum or without partitions. A stalled node or one with a full disk counts as
-    /// failed.
+    /// The keys are null without a quorum, without space or without partitions. A stalled node or one with a full disk
+    /// counts as failed.
     tolerated_failures: ToleratedFailures,
     /// Only while a rebalance runs.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -165,6 +171,17 @@ impl TopicPartition {
 impl Status {
     fn new(response: v1::DescribeClusterResponse, placement: ops::DescribePlacementResponse) -> Self {
         let tolerated_failures = ToleratedFailures::new(&response, &placement);
+        let with_outage = |outage: Outage| -> Vec<String> {
+            let names = response.partitions.iter().filter_map(|partition| {
+                let state = partition.state.as_ref()?;
+                let is_affected = Outage::of(state, &response, &placement) == Some(outage);
+                is_affected.then(|| format!("{}/{}", partition.topic, state.partition))
+            });
+            names.collect()
+        };
+        let without_quorum = with_outage(Outage::NoQuorum);
+        let without_space = with_outage(Outage::NoSpace);
+
         let partitions: Vec<_> = response
             .partitions
             .into_iter()
@@ -181,6 +198,8 @@ impl Status {
             reduced: Vec::new(),
             catalog_voters: Vec::new(),
             tolerated_failures,
+            without_quorum,
+            without_space,
             under_replicated: named(Partition::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
@@ -240,8 +259,14 @@ impl Status {
         if !self.catalog_voters.is_empty() {
             text += &format!("\nthe catalog {} (voters {})", failures(catalog), list(&self.catalog_voters));
         }
-        if !self.partitions.is_empty() {
+        // The remedy for a lost quorum loses data, so full disks must never read as one.
+        let lacks_only_space = self.without_quorum.is_empty() && !self.without_space.is_empty();
+        if !self.partitions.is_empty() && !lacks_only_space {
             text += &format!("\nthe weakest partition {}", failures(partitions));
+        }
+        if let Some(first) = self.without_space.first() {
+            let refusing = count(self.without_space.len() as u64, "partition");
+            text += &format!("\nfull disks stop publishes to {refusing}, such as {first}: free some space");
         }
 
         if let Some(first) = self.reduced.first() {
@@ -480,9 +505,16 @@ mod tests {
         assert_eq!(counts, [1, 2, 2], "{text}");
 
         placement.full_nodes = std::mem::take(&mut placement.stalled_nodes);
-        let text = status_text(&Status::new(cluster, placement));
+        let text = status_text(&Status::new(cluster.clone(), placement.clone()));
         let parts = ["node 1 has a nearly full disk", " up ", "survives no further failure"];
         assert_eq!(parts.map(|part| text.matches(part).count()), [1, 2, 2], "{text}");
+
+        placement.full_nodes = vec![1, 2, 3];
+        let status = Status::new(cluster, placement);
+        assert_eq!(status.without_space, ["t/0"]);
+        let text = status_text(&status);
+        assert!(text.contains("full disks stop publishes to 1 partition, such as t/0"), "{text}");
+        assert!(!text.contains("no quorum"), "{text}");
     }
 
     #[test]

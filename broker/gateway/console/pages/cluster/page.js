@@ -21,7 +21,7 @@ const ADVICE = new Map([
   ["stalled", "It counts as down. Check its disk, or replace the node."],
   ["not_reporting", "Its rates and its disk are missing here."],
   ["disk_low", "The node refuses publishes. Enlarge its disk, or move partitions to other nodes."],
-  ["leaderless", "They can't be written or read until most of their replicas are up."],
+  ["leaderless", "They can't be written or read until most of their replicas are up and have disk space."],
   ["under_replicated", "One more failure may stop them. Look for a node that is down, slow or full."],
   ["held_back", "Readers wait until it ends. The Transactions page lists it."],
 ]);
