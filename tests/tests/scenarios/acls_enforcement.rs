@@ -143,6 +143,7 @@ async fn changes_and_denials_are_audited() -> anyhow::Result<()> {
         };
         assert_eq!(records(&[r#"principal="admin""#, r#"action="topic.create" resource="t" result="ok""#]), 1, "{log}");
         assert_eq!(records(&[r#"action="topic.delete" resource="x\nforged" result="failed""#]), 1, "{log}");
+        assert_eq!(records(&[r#"resource="t" result="ok" changes="partitions: "#, "; max_batch_bytes: "]), 1, "{log}");
         // The requests may fall into two periods of the rate limit.
         let denials = records(&[r#"principal="app""#, &format!("result=\"{result}\""), "describe topic 't'"]);
         assert!((3..=6).contains(&denials), "{log}");

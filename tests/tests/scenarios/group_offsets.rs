@@ -47,6 +47,30 @@ async fn next(member: &mut GroupConsumer) -> anyhow::Result<Received> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn audit_records_have_the_old_and_new_values() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    for line in [
+        "group reset g --topic t --to latest",
+        "group reset g --topic t --to earliest",
+        "topic trim t --before end",
+        "topic create u --replicas 1",
+        "topic set u --retention 1d",
+    ] {
+        run(&busbar, line).await?;
+    }
+
+    eventually(LIMIT, "the changes are audited", || async {
+        let log = cluster.node(1)?.log();
+        for change in ["t/0 offset: 4 -> 0", "t/0 first offset: 0 -> 4", "retention_ms: unset -> 86400000"] {
+            ensure!(log.contains(change), "no {change:?} in: {log}");
+        }
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_live_member_loses_only_the_skipped_record() -> anyhow::Result<()> {
     let (cluster, busbar) = start().await?;
     let client = cluster.client().await?;

@@ -239,6 +239,7 @@ async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> an
         eventually(Duration::from_secs(60), "the login is audited", || async {
             let log = cluster.node(1)?.log();
             ensure!(log.contains(result), "no {result:?} in: {log}");
+            ensure!(log.contains(r#"login="<unknown>""#), "a name that no user has is not hidden in: {log}");
             ensure!(!log.contains("pencil"), "unexpected \"pencil\" in: {log}");
             Ok(())
         })

@@ -8,6 +8,7 @@ use busbar_machine::catalog::{Access, Command, PlacedSet, Reassignment};
 use busbar_proto::{NodeId, PartitionId, Refusal};
 
 use super::{
+    audit::Changes,
     authorization::Authorizer,
     context::RequestContext,
     loss::{self, Consent},
@@ -41,9 +42,8 @@ impl ClusterAdminHandler {
             loss::check_move(&self.node, &topic, partition, &to)?;
         }
 
-        let after = to.len();
-        let command = Command::MovePartition { topic: topic.clone(), partition, to };
-        self.start_move(context, &topic, partition, after, command).await
+        let command = Command::MovePartition { topic: topic.clone(), partition, to: to.clone() };
+        self.start_move(context, &topic, partition, &to, command).await
     }
 
     /// Starts to move the Raft group of `partition`, unless that would undo the move of a partition that is not named.
@@ -55,31 +55,37 @@ impl ClusterAdminHandler {
         partition: PartitionId,
         wanted: Reassignment,
     ) -> Result<(), Refusal> {
-        let after = wanted.to.len();
-        self.start_move(context, topic, partition, after, Command::Reassign(wanted)).await
+        let to = wanted.to.clone();
+        self.start_move(context, topic, partition, &to, Command::Reassign(wanted)).await
     }
 
-    /// `after` is the number of replicas that `command` asks for.
+    /// `to` has the replicas that `command` asks for.
     async fn start_move(
         &self,
         context: &RequestContext,
         topic: &str,
         partition: PartitionId,
-        after: usize,
+        to: &[NodeId],
         command: Command,
     ) -> Result<(), Refusal> {
         let resource = format!("{topic}/{partition}");
-        let before = self
+        let from = self
             .node
             .catalog
-            .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(topic)?.id, partition)?.replicas.len()));
+            .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(topic)?.id, partition)?.replicas.clone()));
+        let before = from.as_deref().map(<[NodeId]>::len);
+        let after = to.len();
+        let mut changes = Changes::default();
+        changes.replace("replicas", from.as_deref().map(node_list), Some(node_list(to)));
 
         let start = async {
             let has_partition = |set: &PlacedSet| set.members().any(|member| member == partition);
             storage_quotas::check_replicas(&self.node, topic, after, has_partition).await?;
             self.node.catalog.submit(command).await
         };
-        let _ = self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await?;
+        self.authorizer.require(context, Access::Admin).await?;
+        let audit = self.authorizer.audit();
+        let _ = audit.record_changes(context, ("partition.move", resource.as_str()), changes, start).await?;
         if let Some(before) = before.filter(|before| after < *before) {
             tracing::warn!(partition = resource, before, after, "a move deletes replicas of a partition");
         }
@@ -97,4 +103,8 @@ impl ClusterAdminHandler {
         let remove = node_removal::remove(&self.node, node);
         self.authorizer.change(context, Access::Admin, ("node.remove", &node.to_string()), remove).await
     }
+}
+
+fn node_list(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }

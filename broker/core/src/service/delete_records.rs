@@ -8,6 +8,7 @@ use futures::future::{BoxFuture, join_all};
 
 use super::{
     Broker, RequestContext,
+    audit::Changes,
     loss::{self, Consent},
     topic_lookup::TopicKey,
 };
@@ -58,7 +59,7 @@ pub async fn delete_records(
     }
 
     let before = offset.map_or(Before::End, Before::Offset);
-    broker.audit.record(context, AUDIT_ACTION, topic, trim(&replica, before)).await?;
+    audited_trim(broker, context, topic, &replica, before).await?;
     Ok(replica.bounds().0)
 }
 
@@ -105,7 +106,7 @@ pub fn trim_topic<'a>(
                 if request.dry_run {
                     return plan(&replica, before).await;
                 }
-                broker.audit.record(context, AUDIT_ACTION, name, trim(&replica, before)).await
+                audited_trim(broker, context, name, &replica, before).await
             });
         }
         let results = join_all(trims).await;
@@ -193,8 +194,25 @@ async fn plan(replica: &Replica, before: Before) -> Result<ops::TrimmedPartition
     Ok(planned)
 }
 
-async fn trim(replica: &Replica, before: Before) -> Result<ops::TrimmedPartition, Refusal> {
-    let planned = plan(replica, before).await?;
+async fn audited_trim(
+    broker: &Broker,
+    context: &RequestContext,
+    topic: &str,
+    replica: &Replica,
+    before: Before,
+) -> Result<ops::TrimmedPartition, Refusal> {
+    let planned = plan(replica, before).await;
+    let mut changes = Changes::default();
+    if let Ok(planned) = &planned {
+        let name = format!("{topic}/{} first offset", planned.partition);
+        changes.replace(&name, Some(planned.previous_start), Some(planned.log_start));
+    }
+
+    let deletion = async move { trim(replica, planned?).await };
+    broker.audit.record_changes(context, (AUDIT_ACTION, topic), changes, deletion).await
+}
+
+async fn trim(replica: &Replica, planned: ops::TrimmedPartition) -> Result<ops::TrimmedPartition, Refusal> {
     if planned.log_start > planned.previous_start {
         let unknown = |_| Refusal::new(Reason::OutcomeUnknown, "no quorum has confirmed the deletion in time: retry");
         let log_start = Offset::new(planned.log_start);

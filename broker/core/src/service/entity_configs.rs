@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use busbar_machine::catalog::{Access, Command, Entity, EntityChange, EntityConfigs, Operation};
 use busbar_proto::Refusal;
 
-use super::{RequestContext, authorization::Authorizer};
+use super::{RequestContext, audit::Changes, authorization::Authorizer};
 use crate::cluster::LocalNode;
 
 /// New values by name. `None` removes one.
@@ -59,9 +59,16 @@ impl EntityConfigHandler {
             return Ok(());
         }
 
+        let current = self.all();
+        let mut audited = Changes::default();
+        for (name, value) in &values {
+            audited.replace(name, current.get(&entity, name), *value);
+        }
+
         let command =
             Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values, texts: BTreeMap::new() });
-        self.authorizer.audit().record(context, action, &resource, self.node.catalog.submit(command)).await.map(drop)
+        let submit = self.node.catalog.submit(command);
+        self.authorizer.audit().record_changes(context, (action, resource.as_str()), audited, submit).await.map(drop)
     }
 }
 

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use busbar_machine::catalog::{
-    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, Operation, RelationCommand, Topic,
-    TopicKind,
+    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, MATCH_PATTERNS, Operation,
+    RelationCommand, Topic, TopicKind,
 };
 use busbar_macros::boxed;
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, TopicName, ops};
@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::{
     RequestContext,
+    audit::Changes,
     authorization::{
         Authorizer,
         topics::{is_visible, unknown_topic},
@@ -73,7 +74,9 @@ impl RelationHandler {
         let may_alter = self.authorizer.allows(context, Access::OnTopic(Operation::AlterConfigs, topic));
         let exclusion = exclude_if_empty(&self.node, topic, may_alter).await?;
         if exclusion == Exclusion::Made {
-            self.authorizer.audit().change(context, "topic.alter", topic, &Ok(()));
+            let mut changes = Changes::default();
+            changes.set(MATCH_PATTERNS, false);
+            self.authorizer.audit().write_change(context, ("topic.alter", topic), &changes, None);
         }
         Ok(matches!(exclusion, Exclusion::HasRecords | Exclusion::NotAllowed))
     }

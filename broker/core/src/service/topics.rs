@@ -12,6 +12,7 @@ use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
 
 use super::{
+    audit::Changes,
     authorization::{
         Authorizer, TopicAccess,
         topics::{deleted_topic, filter_hint, is_visible, require_creation},
@@ -371,7 +372,9 @@ impl TopicHandler {
         name: &str,
         command: Command,
     ) -> Result<Outcome, Refusal> {
-        let submitted = self.authorizer.audit().record(context, action, name, self.node.catalog.submit(command)).await;
+        let changes = self.node.catalog.read(|catalog| Changes::of_topic(catalog, name, &command));
+        let submit = self.node.catalog.submit(command);
+        let submitted = self.authorizer.audit().record_changes(context, (action, name), changes, submit).await;
         submitted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 

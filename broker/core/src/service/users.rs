@@ -9,7 +9,7 @@ use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 
 use super::{
     RequestContext,
-    audit::Audit,
+    audit::{Audit, Changes},
     authentication::{SaltedPassword, issue_token},
     authorization::Authorizer,
 };
@@ -158,6 +158,11 @@ impl UserHandler {
     ) -> Result<u32, Refusal> {
         let may_create_user = matches!(change, UserChange::Create(_) | UserChange::SetPassword(..));
         let retries = if may_create_user { CREATE_RETRIES_MAX } else { 0 };
+        let mut changes = Changes::default();
+        if let UserChange::RotateWithOverlap { overlap_ms, .. } = &change {
+            changes.set("overlap_ms", overlap_ms);
+        }
+
         let attempts = async {
             for _ in 0..retries {
                 match self.submit(name, change.clone()).await {
@@ -168,7 +173,7 @@ impl UserHandler {
             self.submit(name, change).await
         };
 
-        let rules_removed = self.audit.record(context, action, name, attempts).await?;
+        let rules_removed = self.audit.record_changes(context, (action, name), changes, attempts).await?;
         // Catch up, so that this node refuses a revoked token at once. The heartbeats of that read barrier also tell
         // the other nodes of the commit.
         self.node.catalog.catch_up_within(CATCH_UP_WAIT).await;

@@ -14,6 +14,7 @@ use super::{
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
     jwt::{JwtError, JwtProviders},
+    login::Login,
     scram::ScramChallenge,
     user_token,
     user_verifier::UserVerifier,
@@ -85,8 +86,8 @@ impl Authenticator {
         };
 
         let token = bearer_token(credentials.authorization.unwrap_or_default()).ok().flatten();
-        let user = token.and_then(user_token::user_of);
-        self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, user, refusal).await
+        let login = Login::of(None, token);
+        self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, login, refusal).await
     }
 
     /// Like [`Self::authenticate`], for a token from SASL. A user's token must belong to `user`, if that is given. With a
@@ -98,7 +99,7 @@ impl Authenticator {
         user: Option<&str>,
     ) -> Result<RequestContext, Refusal> {
         let verified = self.verify_token_of(&context, token, user).await;
-        self.end_login(context, user.or_else(|| user_token::user_of(token)), verified).await
+        self.end_login(context, Login::of(user, Some(token)), verified).await
     }
 
     /// Like [`Self::authenticate_token`], for SASL/PLAIN, whose secret may also be a password that was set for SCRAM.
@@ -118,7 +119,7 @@ impl Authenticator {
         } else {
             self.users.verify_password(user, secret).await
         };
-        self.end_login(context, Some(user), verified).await
+        self.end_login(context, Login::of(Some(user), Some(secret)), verified).await
     }
 
     /// Verifies a secret that has the three parts of a JWT. A password may have two dots too.
@@ -160,14 +161,14 @@ impl Authenticator {
     async fn end_login(
         &self,
         context: RequestContext,
-        user: Option<&str>,
+        login: Option<Login<'_>>,
         verified: Result<Caller, Refusal>,
     ) -> Result<RequestContext, Refusal> {
         match verified.and_then(|caller| self.revalidate(&caller).map(|()| caller)) {
             Ok(caller) => Ok(RequestContext { caller, ..context }),
-            Err(refusal) if self.node.config.kafka.enforce_acls => Err(self.refuse(&context, refusal).await),
+            Err(refusal) if self.node.config.kafka.enforce_acls => Err(self.refuse(&context, login, refusal).await),
             Err(refusal) => {
-                self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, user, refusal).await
+                self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, login, refusal).await
             }
         }
     }
@@ -193,13 +194,13 @@ impl Authenticator {
         };
         match verified {
             Ok((caller, signature)) => Ok((RequestContext { caller, ..context }, signature)),
-            Err(refusal) => Err(self.refuse(&context, refusal).await),
+            Err(refusal) => Err(self.refuse(&context, Login::of(Some(challenge.user.as_str()), None), refusal).await),
         }
     }
 
     /// Audits and delays a login that breaks its protocol's rules, like one with wrong credentials.
     pub async fn refuse_login(&self, context: &RequestContext, message: &str) -> Refusal {
-        self.refuse(context, ErrorCode::BadCredentials.refusal(message)).await
+        self.refuse(context, None, ErrorCode::BadCredentials.refusal(message)).await
     }
 
     /// Whether a failed login is refused. `user` is the user that its credentials name.
@@ -218,26 +219,32 @@ impl Authenticator {
     async fn fail(
         &self,
         context: RequestContext,
-        user: Option<&str>,
+        login: Option<Login<'_>>,
         refusal: Refusal,
     ) -> Result<RequestContext, Refusal> {
-        if self.refuses_failed_login(user) {
-            return Err(self.refuse(&context, refusal).await);
+        if self.refuses_failed_login(login.map(|login| login.name)) {
+            return Err(self.refuse(&context, login, refusal).await);
         }
 
         // A Kafka client logs in once, so it stays anonymous even if the node could not check it for only a moment.
         let is_sasl = context.protocol == ClientProtocol::Kafka;
         if is_sasl || (self.mode() != SecurityMode::Open && refusal.error_code().is_some()) {
-            self.audit.denial(&context, &refusal);
+            let is_refused = false;
+            self.audit_failure(&context, login, &refusal, is_refused);
         }
         Ok(context)
     }
 
+    fn audit_failure(&self, context: &RequestContext, login: Option<Login<'_>>, refusal: &Refusal, is_refused: bool) {
+        let shown = login.map(|login| login.shown(self.users.is_known(login.name)));
+        self.audit.record_failed_login(context, shown, refusal, is_refused);
+    }
+
     /// Audits a refused login, and delays the response to wrong credentials.
-    async fn refuse(&self, context: &RequestContext, refusal: Refusal) -> Refusal {
+    async fn refuse(&self, context: &RequestContext, login: Option<Login<'_>>, refusal: Refusal) -> Refusal {
         if refusal.error_code().is_some() {
             let is_refused = true;
-            self.audit.record_denial(context, &refusal, is_refused);
+            self.audit_failure(context, login, &refusal, is_refused);
         }
 
         if refusal.error_code() == Some(ErrorCode::BadCredentials) {

@@ -20,6 +20,7 @@ mod caller;
 mod failures;
 mod files;
 mod jwt;
+mod login;
 mod scram;
 mod streams;
 mod user_token;

@@ -100,8 +100,12 @@ impl UserVerifier {
     /// Whether the catalog, as this node has it now, has this user. True until it has caught up after the start,
     /// because any user may have been created while the node was down.
     pub(super) fn may_exist(&self, name: &str) -> bool {
-        !self.has_recovered.load(Ordering::Acquire)
-            || self.node.catalog.read(|catalog| catalog.users().get(name).is_some())
+        !self.has_recovered.load(Ordering::Acquire) || self.is_known(name)
+    }
+
+    /// Whether the catalog, as this node has it now, has this user.
+    pub(super) fn is_known(&self, name: &str) -> bool {
+        self.node.catalog.read(|catalog| catalog.users().get(name).is_some())
     }
 
     /// Checks a password in clear text against the user's verifiers for both SCRAM mechanisms. After a mismatch the

@@ -1,7 +1,7 @@
 //! Authorizes and audits consumer group administration on the node that the client called, and removes from its
 //! responses the groups and topics that the caller may not see.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, Operation};
 use busbar_macros::boxed;
@@ -12,20 +12,25 @@ use crate::{
     cluster::LocalNode,
     service::{
         RequestContext,
+        audit::{Changes, topic_name},
         authorization::{Authorizer, topics},
         validate,
     },
 };
 
+/// How long a reset waits for the offsets that it replaces, which only its audit record needs.
+const OLD_OFFSETS_WAIT: Duration = Duration::from_secs(2);
+
 /// A [`GroupAdminHandler`] for clients.
 pub struct AuthorizedGroupAdmin {
+    node: Arc<LocalNode>,
     admin: GroupAdminHandler,
     authorizer: Arc<Authorizer>,
 }
 
 impl AuthorizedGroupAdmin {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { admin: GroupAdminHandler::new(node), authorizer }
+        Self { admin: GroupAdminHandler::new(node.clone()), node, authorizer }
     }
 
     #[boxed]
@@ -78,8 +83,36 @@ impl AuthorizedGroupAdmin {
         )
         .await?;
 
+        let changes = self.changes_of_reset(context, &request, direct).await;
         let reset = self.admin.reset(context, request, direct);
-        self.authorizer.audit().record(context, "group.reset", group.as_str(), reset).await
+        self.authorizer.audit().record_changes(context, ("group.reset", group.as_str()), changes, reset).await
+    }
+
+    /// The offsets of a reset, with those that they replace if the coordinator reports them in time.
+    #[boxed]
+    async fn changes_of_reset(&self, context: &RequestContext, request: &ResetOffsets, direct: bool) -> Changes {
+        let described =
+            tokio::time::timeout(OLD_OFFSETS_WAIT, self.admin.describe(context, &request.group, direct)).await;
+        let described = described.ok().and_then(Result::ok);
+        let mut committed = BTreeMap::new();
+        for partition in described.iter().flat_map(|described| &described.partitions) {
+            if let Some(commit) = &partition.committed {
+                committed.insert((partition.topic.as_str(), partition.partition), commit.offset);
+            }
+        }
+
+        let mut changes = Changes::default();
+        for entry in &request.entries {
+            let topic = self.node.catalog.read(|catalog| topic_name(catalog, entry.key.topic));
+            let partition = entry.key.partition.get();
+            let name = format!("{topic}/{partition} offset");
+            if described.is_some() {
+                changes.replace(&name, committed.get(&(topic.as_str(), partition)).copied(), Some(entry.offset.get()));
+            } else {
+                changes.set(&name, entry.offset.get());
+            }
+        }
+        changes
     }
 
     #[boxed]

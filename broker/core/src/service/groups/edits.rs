@@ -32,6 +32,7 @@ use crate::{
     groups::Shard,
     service::{
         RequestContext,
+        audit::Changes,
         authorization::{Authorizer, topics::require_readable},
     },
 };
@@ -124,10 +125,19 @@ impl GroupEditHandler {
         require_readable(&self.authorizer, context, topics).await?;
 
         shard.reach_level_14().await?;
+        let current = shard.read().group(group).and_then(|found| found.filter().map(str::to_owned));
+        let mut changes = Changes::default();
+        let new = (!text.is_empty()).then_some(text.as_str());
+        changes.replace("filter", current.as_deref().filter(|old| !old.is_empty()), new);
+
         let edit = Edit::SetFilter { group: group.clone(), text, now_ms: self.node.clock.unix_ms() };
         let command = Command::Edit(Box::new(edit));
         let stored = shard.propose(&command);
-        self.authorizer.audit().record(context, "group.set_filter", group.as_str(), stored).await.map(drop)
+        self.authorizer
+            .audit()
+            .record_changes(context, ("group.set_filter", group.as_str()), changes, stored)
+            .await
+            .map(drop)
     }
 
     /// Marks one record as finished. Idempotent.

@@ -26,7 +26,7 @@ use crate::{
         bans::{self, Ban, Subject},
     },
     queue::settings::{KEY_ORDER, Settings},
-    service::{RequestContext, authorization::Authorizer},
+    service::{RequestContext, audit::Changes, authorization::Authorizer},
 };
 
 const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
@@ -106,8 +106,13 @@ impl EvictionHandler {
             }
         };
         let resource = format!("{name} {}", request.member);
-        response.unreleased_partitions =
-            self.authorizer.audit().record(context, "group.evict", &resource, eviction).await?;
+        let mut changes = Changes::default();
+        changes.set("duration_ms", request.duration.as_millis());
+        response.unreleased_partitions = self
+            .authorizer
+            .audit()
+            .record_changes(context, ("group.evict", resource.as_str()), changes, eviction)
+            .await?;
 
         tracing::warn!(group = %name, member = ?request.member, duration = ?request.duration, "evicted a member");
         Ok(response)

@@ -31,6 +31,7 @@ use crate::{
     },
     service::{
         RequestContext,
+        audit::{Changes, topic_name},
         authorization::{Authorizer, topics},
         groups::router::ShardRouter,
     },
@@ -203,8 +204,18 @@ impl QueueAdmin {
         let access = Access::OnGroup(Operation::Delete, group.as_str());
         self.authorizer.require(context, access).await?;
         topics::require_readable(&self.authorizer, context, topics.iter().copied().collect()).await?;
+
+        let mut changes = Changes::default();
+        for id in &topics {
+            changes.set("topic", self.node.catalog.read(|catalog| topic_name(catalog, *id)));
+        }
+
         let delete = self.call_existing(group, Call::Change(Change::DeleteOffsets { group: group.clone(), topics }));
-        self.authorizer.audit().record(context, "group.delete_offsets", group.as_str(), delete).await.map(drop)
+        self.authorizer
+            .audit()
+            .record_changes(context, ("group.delete_offsets", group.as_str()), changes, delete)
+            .await
+            .map(drop)
     }
 
     /// Each setting, with its value unless that is the default.
@@ -324,8 +335,20 @@ impl QueueAdmin {
         if validate_only || texts.is_empty() {
             return Ok(());
         }
+
+        let configs = self.node.catalog.read(|catalog| catalog.entity_configs().clone());
+        let current = configs.queues().get(group.as_str());
+        let mut changes = Changes::default();
+        for (name, text) in &texts {
+            changes.replace(name, current.and_then(|current| current.get(name)), text.as_ref());
+        }
+
         let submit = self.node.catalog.submit(configure(group, texts));
-        self.authorizer.audit().record(context, "group.configure", group.as_str(), submit).await.map(drop)
+        self.authorizer
+            .audit()
+            .record_changes(context, ("group.configure", group.as_str()), changes, submit)
+            .await
+            .map(drop)
     }
 }
 

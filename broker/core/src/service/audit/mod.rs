@@ -3,6 +3,8 @@
 //! Invariants: every change gets a record, even if its caller disconnects. Every denial gets a record or is counted in
 //! one. Users' text is only ever a field's value, which both log formats escape.
 
+mod changes;
+
 use std::{
     collections::BTreeMap,
     sync::{
@@ -15,6 +17,7 @@ use std::{
 use busbar_proto::{NodeId, Reason, Refusal};
 use parking_lot::Mutex;
 
+pub(crate) use self::changes::{Changes, topic_name};
 use super::RequestContext;
 use crate::{cluster::LocalNode, config::SecurityMode, telemetry::exposition::Exposition};
 
@@ -68,7 +71,18 @@ impl Audit {
 
     /// Records an attempted change, such as `action` "user.create" of `resource` "shop", and its result.
     pub fn change<T>(&self, context: &RequestContext, action: &str, resource: &str, result: &Result<T, Refusal>) {
-        let error = result.as_ref().err();
+        self.write_change(context, (action, resource), &Changes::default(), result.as_ref().err());
+    }
+
+    /// Like [`Self::change`], with the values of the change. `error` is `None` if it has succeeded.
+    pub(crate) fn write_change(
+        &self,
+        context: &RequestContext,
+        (action, resource): (&str, &str),
+        changes: &Changes,
+        error: Option<&Refusal>,
+    ) {
+        let changes = changes.text();
         let result = error.map_or("ok", |error| if error.reason.has_no_side_effects() { "failed" } else { "unknown" });
         self.counters.changes.fetch_add(1, Relaxed);
         tracing::info!(
@@ -79,6 +93,7 @@ impl Audit {
             action,
             resource = cut(resource),
             result,
+            changes = changes.as_deref(),
             error = error.map(|error| cut(&error.message)),
             "change"
         );
@@ -95,7 +110,18 @@ impl Audit {
         resource: &str,
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        self.record_each(context, action, &[resource.to_owned()], change).await
+        self.run(context, action, &[resource.to_owned()], Changes::default(), change).await
+    }
+
+    /// Like [`Self::record`], with the values that the change sets if it succeeds.
+    pub(crate) async fn record_changes<T>(
+        &self,
+        context: &RequestContext,
+        (action, resource): (&str, &str),
+        changes: Changes,
+        change: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        self.run(context, action, &[resource.to_owned()], changes, change).await
     }
 
     /// Like [`Self::record`], with one record for each resource.
@@ -106,8 +132,19 @@ impl Audit {
         resources: &[String],
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
+        self.run(context, action, resources, Changes::default(), change).await
+    }
+
+    async fn run<T>(
+        &self,
+        context: &RequestContext,
+        action: &str,
+        resources: &[String],
+        changes: Changes,
+        change: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
         let cancelled = Err(Refusal::new(Reason::OutcomeUnknown, "the request was cancelled"));
-        let mut running = RunningChange { audit: self, context, action, resources, result: cancelled };
+        let mut running = RunningChange { audit: self, context, action, resources, changes, result: cancelled };
         let result = change.await;
         running.result = result.as_ref().map(drop).map_err(Refusal::clone);
         drop(running);
@@ -121,20 +158,33 @@ impl Audit {
 
     /// Like [`Self::denial`], where the mode does not tell whether the request is refused.
     pub(crate) fn record_denial(&self, context: &RequestContext, refusal: &Refusal, is_refused: bool) {
+        self.record_failed_login(context, None, refusal, is_refused);
+    }
+
+    /// Like [`Self::record_denial`], with the name under which the login was tried. That must be no secret.
+    pub(crate) fn record_failed_login(
+        &self,
+        context: &RequestContext,
+        login: Option<&str>,
+        refusal: &Refusal,
+        is_refused: bool,
+    ) {
         let (result, counter) =
             if is_refused { ("denied", &self.counters.denied) } else { ("would_deny", &self.counters.would_deny) };
         counter.fetch_add(1, Relaxed);
 
         let principal = context.caller.principal();
         let error = cut(&refusal.message);
-        if !self.denials.lock().admit(principal, error) {
+        // All failed logins have one principal, so the retries under one name must not hide those under another.
+        let text = format!("{} {error}", login.unwrap_or_default());
+        if !self.denials.lock().admit(principal, &text) {
             self.counters.suppressed.fetch_add(1, Relaxed);
             return;
         }
 
         let node = self.node.get();
         let remote_address = context.remote_address.as_deref();
-        tracing::warn!(target: TARGET, node, principal, remote_address, result, error, "denial");
+        tracing::warn!(target: TARGET, node, principal, remote_address, result, login, error, "denial");
     }
 
     pub(crate) fn export(&self, out: &mut Exposition) {
@@ -164,13 +214,19 @@ struct RunningChange<'a> {
     context: &'a RequestContext,
     action: &'a str,
     resources: &'a [String],
+    changes: Changes,
     result: Result<(), Refusal>,
 }
 
 impl Drop for RunningChange<'_> {
     fn drop(&mut self) {
         for resource in self.resources {
-            self.audit.change(self.context, self.action, resource, &self.result);
+            self.audit.write_change(
+                self.context,
+                (self.action, resource.as_str()),
+                &self.changes,
+                self.result.as_ref().err(),
+            );
         }
     }
 }
