@@ -150,8 +150,8 @@ async fn bad_records_that_fill_the_window_do_not_stop_the_good_ones() {
     let group = group_with(200).await.window_records(5);
     let start = Instant::now();
 
-    let stats = work(group, SECOND / 10, |offset| offset < 5).await;
-    assert!(start.elapsed() < 300 * SECOND, "{:?} is a whole grace period", start.elapsed());
+    // A good record that comes too late fails. A bad one may outlast them all, and then takes the grace period.
+    let stats = work(group, SECOND / 10, move |offset| offset < 5 || start.elapsed() >= 200 * SECOND).await;
     assert_eq!(stats.acked, 195);
     assert_eq!(stats.dead_lettered, 5);
 }
