@@ -3,6 +3,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+pub use busbar_delivery::progress::{self, Progress};
 use busbar_proto::{
     Refusal,
     batch::FlatRecord,

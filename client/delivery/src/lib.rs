@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`window`] | a member's records of one partition that are read and not done |
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
+//! | [`progress`] | which records a commit has finished, and what a reset repeats or skips |
 //! | [`queue_settings`] | the names, ranges and defaults of a queue's settings |
 //! | [`skip`] | marks one record as finished in a commit |
 //! | [`rewind`] | what a commit keeps in a reset that goes back |
@@ -33,6 +34,7 @@ pub mod mark;
 pub mod outage;
 #[doc(hidden)]
 pub mod planted;
+pub mod progress;
 pub mod queue_settings;
 pub mod queue_state;
 pub mod ranges;
