@@ -14,6 +14,7 @@ mod pause;
 pub(crate) mod placement;
 mod policies;
 mod remote_status;
+mod rename;
 mod restores;
 mod settings_file;
 mod topic_configs;

@@ -151,6 +151,7 @@ rpcs! {
         get_remote_status(ops::GetRemoteStatusRequest) -> ops::GetRemoteStatusResponse;
         check_topic_change(ops::CheckTopicChangeRequest) -> ops::CheckTopicChangeResponse;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
+        rename_topic(ops::RenameTopicRequest) -> ops::RenameTopicResponse;
         get_partition_counts(ops::GetPartitionCountsRequest) -> ops::GetPartitionCountsResponse;
         trim_topic(ops::TrimTopicRequest) -> ops::TrimTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;

@@ -11,6 +11,7 @@ use busbar_delivery::{
     state::WAIT_MAX,
     window::{BackoffPolicy, Expired, LEASE_MIN},
 };
+pub(crate) use busbar_machine::catalog::DEAD_LETTER_APPROVAL;
 use busbar_machine::catalog::{EntityConfigs, QueueTexts, Requester};
 use busbar_proto::{
     GroupName,
@@ -20,12 +21,10 @@ use busbar_proto::{
 use super::WorkerKind;
 use crate::partition::reader::Isolation;
 
-/// The principal that last widened what dead letters copy. Brokers store this key and the next two; users can't set them.
+/// The principal that last widened what dead letters copy. Brokers store this key, the next and the approvals; users can't set them.
 pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
 /// The roles that this principal had then, as a JSON list. Absent if it had none, or chose below level 13.
 pub(crate) const DEAD_LETTER_ROLES: &str = "busbar.dead.letter.roles";
-/// With a topic's name after it: the dead-letter topic to which that principal was allowed to copy its records.
-pub(crate) const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";
 /// Present if a user has set the default dead-letter topic. Below feature level 10 workers stored the same value.
 pub(crate) const DEAD_LETTER_CHOSEN: &str = "busbar.dead.letter.chosen";
 

@@ -19,6 +19,7 @@
 //! | `transactions`, `publish_verification` | transactions; a partition's check of their batches |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
 //! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
+//! | `rename` | renames a topic, and finds what treats it differently afterwards |
 //! | [`loss`] | what a change of a topic would lose as a side effect |
 //! | [`monitoring`] | readiness, metrics and versions |
 //! | [`diagnostics`] | this node's clients, configuration and log level |
@@ -71,6 +72,7 @@ pub mod queues;
 mod record_check;
 mod relations;
 mod remote_status;
+mod rename;
 mod replica_states;
 mod restore;
 pub mod safe_stop;

@@ -35,7 +35,7 @@ use crate::cluster::{
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
-const APPLIED_WAIT: Duration = Duration::from_secs(10);
+pub(super) const APPLIED_WAIT: Duration = Duration::from_secs(10);
 
 /// How long the creation or growth of a topic waits for the partitions' leaders before it responds anyway.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);

@@ -17,8 +17,9 @@ use busbar_proto::{
         CreateTopicWithDefaultsRequest, DescribeTopicConfigsRequest, ExcludeFromPatternsRequest,
         ExcludeFromPatternsResponse, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
         GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
-        ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse, TopicConfigList,
-        TrimTopicRequest, TrimTopicResponse, WatchTopicsRequest, WatchTopicsResponse,
+        ListPartitionSetsResponse, ListTopicAncestorsRequest, ListTopicAncestorsResponse, RenameTopicRequest,
+        RenameTopicResponse, TopicConfigList, TrimTopicRequest, TrimTopicResponse, WatchTopicsRequest,
+        WatchTopicsResponse,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -103,6 +104,14 @@ impl Topics for TopicsService {
         let growth = Growth { partitions, raft_groups, ..Growth::default() };
         self.broker.topics.grow(&context, request.name, growth, Consent::of(request.allow_data_loss)).await?;
         Ok(Response::new(GrowTopicResponse::default()))
+    }
+
+    async fn rename_topic(
+        &self,
+        request: Request<RenameTopicRequest>,
+    ) -> Result<Response<RenameTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.renames.rename(&context, &request).await?))
     }
 
     async fn check_topic_change(

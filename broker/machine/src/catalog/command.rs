@@ -122,6 +122,8 @@ pub enum Command {
     },
     /// Replaces a topic's settings and properties.
     ReconfigureTopic(Reconfiguration),
+    /// Renames a topic, and the topics that move with it. Needs feature level 15.
+    RenameTopic(super::Rename),
     /// Adds partitions to a topic. A topic that already has this many is left unchanged.
     GrowTopic {
         /// The topic's name.
@@ -284,6 +286,7 @@ impl Command {
     pub fn required_level(&self) -> FeatureLevel {
         match self {
             Self::DeleteTopicBy { .. } => FeatureLevel::V14,
+            Self::RenameTopic(_) => FeatureLevel::V15,
             // These replace a dead node below the floor, so every release must be able to read them.
             Self::InitCluster { .. }
             | Self::RegisterNode { .. }

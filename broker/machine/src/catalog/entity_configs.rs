@@ -18,6 +18,11 @@ const OVERHEAD_BYTES: usize = 32;
 /// The commands whose retries are recognized.
 const RECENT_COMMANDS_MAX: usize = 256;
 
+/// The setting that names a queue's dead-letter topic.
+const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+/// With a topic's name after it: the dead-letter topic to which a queue's chooser was allowed to copy its records.
+pub const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";
+
 /// What has configs. It need not exist. An empty name stands for the default of its kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -118,6 +123,27 @@ impl EntityConfigs {
     /// Removes a queue's settings if they equal `expected`, and returns whether they did.
     pub(super) fn forget_queue(&mut self, group: &str, expected: &QueueTexts) -> bool {
         self.queues.get(group) == Some(expected) && self.queues.remove(group).is_some()
+    }
+
+    /// Replaces the old names of topics in the queues' settings. Otherwise a queue would create its dead-letter topic
+    /// again, and the next topic of an old name would inherit an approval.
+    pub(super) fn follow_topic_names(&mut self, names: &BTreeMap<&str, &str>) {
+        let after = |name: &str| names.get(name).copied().unwrap_or(name).to_owned();
+        for texts in self.queues.values_mut() {
+            if let Some(target) = texts.get_mut(DEAD_LETTER_TOPIC) {
+                *target = after(target);
+            }
+
+            let approvals = Vec::from_iter(texts.extract_if(.., |key, _| key.starts_with(DEAD_LETTER_APPROVAL)));
+            for (key, target) in approvals {
+                let source = &key[DEAD_LETTER_APPROVAL.len()..];
+                // An approval under a new name is left from a deleted topic.
+                if !names.values().any(|new| *new == source) {
+                    texts.insert(format!("{DEAD_LETTER_APPROVAL}{}", after(source)), after(&target));
+                }
+            }
+        }
+        self.queues.retain(|_, texts| !texts.is_empty());
     }
 
     /// The entity's index in `entities`, or as the error the index at which to insert it.

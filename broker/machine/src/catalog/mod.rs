@@ -78,7 +78,7 @@ pub use acls::{
 pub use bucket::{BucketCommand, BucketState};
 pub use command::Command;
 pub use deleted_topics::{DeletedTopics, RestorableTopic};
-pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
+pub use entity_configs::{DEAD_LETTER_APPROVAL, Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes, REPLICAS_DEFAULT};
 pub use outcome::Outcome;
@@ -102,9 +102,9 @@ pub use restores::{
 pub use room::SweepCommand;
 pub use topics::{
     ALL_REPLICAS, Backup, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Durability, GROUPS_TOPIC,
-    Growth, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration,
-    RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list,
-    shorten_replica_lists,
+    Growth, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES,
+    Reconfiguration, RemoteConfig, Rename, TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN,
+    is_replica_list, shorten_replica_lists,
 };
 pub use users::{EARLIER_TOKENS_MAX, USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
@@ -317,6 +317,7 @@ impl Catalog {
                 topics.alter(&name, id, number, change, self.feature_level)
             }
             Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
+            Command::RenameTopic(wanted) => self.rename_topic(&wanted),
             Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
             Command::Reassign(wanted) => placement.reassign(wanted, nodes, topics, self.feature_level),
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),

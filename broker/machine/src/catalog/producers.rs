@@ -330,6 +330,24 @@ impl Producers {
         Err(capacity::no_room("the cluster's producers", name, "all were used within a week, so reuse names"))
     }
 
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.by_name.contains_key(name)
+    }
+
+    /// Gives a producer another name, with its id, epochs and owner. It replaces a producer of that name, which wrote to
+    /// an earlier topic. Nothing changes if the name is invalid, because no client could claim it.
+    pub(super) fn rename(&mut self, from: &str, to: String) {
+        let Some(producer) = self.by_name.get(from).filter(|_| check(&to).is_ok()).cloned() else { return };
+        self.forget(from);
+        self.forget(&to);
+
+        for id in std::iter::once(producer.id).chain(producer.retired) {
+            self.names.insert(id, to.clone());
+        }
+        self.occupancy.add(&to, producer.tenancy());
+        self.by_name.insert(to.clone(), NamedProducer { name: to, ..producer });
+    }
+
     fn forget(&mut self, name: &str) {
         let Some(gone) = self.by_name.remove(name) else { return };
         self.occupancy.remove(&gone.name, gone.tenancy());

@@ -193,6 +193,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/CreateTopic", "manage u", v1::CreateTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/AlterTopic", "manage u", v1::AlterTopicRequest { name: "u".into(), retention_ms: Some(1) };
         "Topics/CheckTopicChange", "manage u", CheckTopicChangeRequest { name: "u".into() };
+        "Topics/RenameTopic", "admin", RenameTopicRequest { name: "u".into(), new_name: "w".into(), dry_run: true };
         "Topics/GrowTopic", "manage u", GrowTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
         "Topics/CreateTopicWithDefaults", "manage v", CreateTopicWithDefaultsRequest { create: Some(create) };

@@ -73,7 +73,7 @@ pub(super) struct Loss {
 
 impl Loss {
     /// An effect that always has victims.
-    fn certain(text: &str) -> Self {
+    pub(super) fn certain(text: &str) -> Self {
         Self { text: text.to_owned(), has_victims: true }
     }
 

@@ -11,6 +11,7 @@ mod leftovers;
 mod patterns;
 mod properties;
 mod remote;
+mod rename;
 mod times;
 mod topic;
 
@@ -25,6 +26,7 @@ pub use self::{
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
     properties::{ALL_REPLICAS, MATCH_PATTERNS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{Backup, RemoteConfig, UPLOAD_WITHIN_MS_MIN},
+    rename::{NameChange, Rename},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };
@@ -112,6 +114,9 @@ impl Topics {
     /// Like [`Self::unknown`], but suggests only a name for which `is_visible` holds.
     pub fn unknown_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Refusal {
         let shown: String = name.chars().take(busbar_proto::limits::TOPIC_NAME_BYTES_MAX).collect();
+        if let Some(renamed) = self.renamed_from(name).filter(|topic| is_visible(topic.name.as_str())) {
+            return renamed.not_under(name);
+        }
         let advice = match self.closest_name_among(&shown, is_visible) {
             Some(closest) => format!("did you mean '{closest}'?"),
             None => "list the topics, or create it".to_owned(),

@@ -16,6 +16,9 @@ pub struct Topic {
     pub id: TopicId,
     /// The topic's name, unique among existing topics.
     pub name: TopicName,
+    /// The names that the topic had before, newest first. From feature level 15.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_names: Vec<TopicName>,
     /// What the partitions hold.
     #[serde(default, skip_serializing_if = "TopicKind::is_records")]
     pub kind: TopicKind,
@@ -90,6 +93,7 @@ impl Topic {
         Self {
             id,
             name,
+            former_names: Vec::new(),
             kind,
             config,
             properties,
