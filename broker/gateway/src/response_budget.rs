@@ -2,7 +2,8 @@
 //!
 //! A response's size is known only when it exists. So a response may take any amount while the budget is not spent,
 //! and later responses wait or are refused until there is room again. A charge travels with its bytes, and ends when
-//! the connection has sent them.
+//! the connection has sent them. So that the records of many responses are not all in memory before the first is
+//! charged, only a few responses read theirs at a time.
 
 use std::{
     convert::Infallible,
@@ -22,12 +23,17 @@ use busbar_client::{Reason, Refusal, internal::DecompressionBudget};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, Semaphore};
 
 use crate::json::{self, WHOLE_BYTES_MAX};
 
 /// A response or a streamed record up to this size is not counted. The limit on connections bounds their sum.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
+
+/// What a page of records is expected to take while it is read and encoded.
+const PAGE_BYTES: usize = 2 << 20;
+/// How long a page waits for its turn. It stays below the timeouts of most proxies.
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -39,6 +45,8 @@ struct Shared {
     freed: Notify,
     /// Waiters get room in the order of this lock.
     queue: Mutex<()>,
+    /// One permit for each page that is being read.
+    page_turns: Semaphore,
     batches: DecompressionBudget,
 }
 
@@ -56,12 +64,23 @@ struct Charged {
 impl ResponseBudget {
     pub(crate) fn new(limit: usize) -> Self {
         let (used, freed, queue) = Default::default();
-        Self(Arc::new(Shared { limit, used, freed, queue, batches: DecompressionBudget::new(limit) }))
+        let page_turns = Semaphore::new((limit / PAGE_BYTES).max(1));
+        Self(Arc::new(Shared { limit, used, freed, queue, page_turns, batches: DecompressionBudget::new(limit) }))
     }
 
     /// The budget for decompressing the batches from which the responses take their records.
     pub(crate) fn batches(&self) -> &DecompressionBudget {
         &self.0.batches
+    }
+
+    /// Waits for a turn, and runs `read`, which fetches stored records of unknown size. Its batches are decompressed
+    /// within [`Self::batches`].
+    pub(crate) async fn read_page<T>(&self, read: impl Future<Output = T>) -> Result<T, Refusal> {
+        let _turn = tokio::time::timeout(TURN_TIMEOUT, self.0.page_turns.acquire()).await.map_err(|_| {
+            let message = "this node is reading as many pages of records as its memory allows";
+            Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
+        })?;
+        Ok(self.batches().scope(read).await)
     }
 
     /// The response with a document that has records, and so may be too large to hold.
@@ -138,6 +157,21 @@ impl AsRef<[u8]> for Charged {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_pages_that_fit_are_read_at_once() {
+        let budget = ResponseBudget::new(3 * PAGE_BYTES);
+        let started = AtomicUsize::new(0);
+        let read = || async {
+            started.fetch_add(1, SeqCst);
+            tokio::time::sleep(2 * TURN_TIMEOUT).await;
+        };
+        let pages = futures::future::join_all((0..10).map(|_| budget.read_page(read()))).await;
+        let refused = pages.iter().filter_map(|page| page.as_ref().err()).map(|refusal| refusal.reason);
+        assert_eq!(refused.collect::<Vec<_>>(), [Reason::Overloaded; 7]);
+        assert_eq!(started.load(SeqCst), 3);
+        assert!(budget.read_page(read()).await.is_ok());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn bytes_count_until_their_last_part_is_dropped_and_waiters_take_turns() {

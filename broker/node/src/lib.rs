@@ -134,7 +134,7 @@ impl Node {
             due_times: DueTimeTable::default(),
             followers: Default::default(),
             replicas: ReplicaTable::default(),
-            admission: Admission::new(&config, engine.clone(), clock.clone()),
+            admission: Admission::new(&config, engine.clone(), clock.clone(), tasks.clone()),
             metrics: Metrics::new(clock.clone()),
             serving: Serving::default(),
             is_disk_stalled: false.into(),

@@ -1,8 +1,8 @@
 //! Compression of a batch's records section in Kafka's framing. LZ4 and zstd are written; these, gzip and Snappy are
 //! read.
 //!
-//! Invariant: decompression is bounded. The output grows with the decoded data and stops at a limit, and no window of
-//! more than 8 MiB is allocated, whatever a frame declares.
+//! Invariant: decompression is bounded. The output's memory grows with the decoded data and stops at a limit, and no
+//! window of more than 8 MiB is allocated, whatever a frame declares.
 
 use std::{
     fmt,
@@ -17,6 +17,7 @@ use zstd::zstd_safe::{self, zstd_sys::ZSTD_ErrorCode};
 use super::{
     error::BatchError,
     lz4::{self, Lz4Error},
+    output::{self, STEPPED_BYTES_MAX},
     snappy::{self, SnappyError},
 };
 
@@ -144,12 +145,12 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
             read_to_limit(&mut flate2::bufread::MultiGzDecoder::new(section.as_ref()), compression, limit)
         }
         Compression::Snappy => match snappy::decompress(&section, limit) {
-            Ok(decompressed) => Ok(Bytes::from(decompressed)),
+            Ok(decompressed) => Ok(output::finish(decompressed)),
             Err(SnappyError::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
             Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
         },
         Compression::Lz4 => match lz4::decompress_frame(&section, limit) {
-            Ok(decompressed) => Ok(Bytes::from(decompressed)),
+            Ok(decompressed) => Ok(output::finish(decompressed)),
             Err(Lz4Error::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
             Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
         },
@@ -172,9 +173,12 @@ fn decompress_zstd_in_place(frames: &[u8], limit: usize) -> Result<Bytes, BatchE
     let mut capacity = frames.len().max(1);
     loop {
         capacity = capacity.saturating_mul(ZSTD_OUTPUT_GROWTH).min(limit);
-        let mut decompressed = Vec::with_capacity(capacity);
+        let mut decompressed = Vec::new();
+        output::make_room(&mut decompressed, capacity, limit);
+        decompressed.reserve_exact(capacity);
+        capacity = decompressed.capacity();
         match zstd_safe::decompress(&mut decompressed, frames) {
-            Ok(bytes) if bytes <= limit => return Ok(Bytes::from(decompressed)),
+            Ok(bytes) if bytes <= limit => return Ok(output::finish(decompressed)),
             Err(ZSTD_OUTPUT_FULL) if capacity < limit => {}
             Ok(_) | Err(ZSTD_OUTPUT_FULL) => return Err(BatchError::UnfoldsTooLarge { compression, limit }),
             Err(code) => {
@@ -188,12 +192,19 @@ fn decompress_zstd_in_place(frames: &[u8], limit: usize) -> Result<Bytes, BatchE
 fn read_to_limit(decoder: &mut impl Read, compression: Compression, limit: usize) -> Result<Bytes, BatchError> {
     let mut decompressed = Vec::new();
     let over_limit = limit.saturating_add(1) as u64;
-    let read = decoder.take(over_limit).read_to_end(&mut decompressed);
+    let mut decoder = decoder.take(over_limit);
+    let mut read = decoder.by_ref().take(STEPPED_BYTES_MAX as u64).read_to_end(&mut decompressed);
+    if read.is_ok() && decompressed.len() == STEPPED_BYTES_MAX {
+        // The vector may have room for more than it holds, and must not grow by itself when that is used up.
+        let needed = decompressed.capacity() + 1;
+        output::make_room(&mut decompressed, needed, limit);
+        read = decoder.read_to_end(&mut decompressed);
+    }
     if decompressed.len() > limit {
         return Err(BatchError::UnfoldsTooLarge { compression, limit });
     }
     match read {
-        Ok(_) => Ok(Bytes::from(decompressed)),
+        Ok(_) => Ok(output::finish(decompressed)),
         Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
     }
 }

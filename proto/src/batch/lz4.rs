@@ -17,6 +17,8 @@ use std::hash::Hasher;
 use lz4_flex::block::{DecompressError, decompress_into, decompress_into_with_dict};
 use twox_hash::XxHash32;
 
+use super::output;
+
 const MAGIC: u32 = 0x184d_2204;
 /// How far back a linked block may refer.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -96,6 +98,11 @@ pub(super) fn decompress_frame(frame: &[u8], limit: usize) -> Result<Vec<u8>, Lz
         if word & STORED == 0 {
             decompress_block(block, &descriptor, limit, &mut out)?;
         } else {
+            let needed = out.len() + block.len();
+            if needed > limit {
+                return Err(Lz4Error::Limit);
+            }
+            output::make_room(&mut out, needed, limit);
             out.extend_from_slice(block);
         }
         if out.len() > limit {
@@ -163,6 +170,7 @@ fn decompress_block(block: &[u8], descriptor: &Descriptor, limit: usize, out: &m
     let mut capacity = block.len();
     loop {
         capacity = (capacity * BUFFER_GROWTH).max(WINDOW_BYTES).min(capacity_max);
+        output::make_room(out, start + capacity, limit);
         out.resize(start + capacity, 0);
         let (earlier_output, target) = out.split_at_mut(start);
         let decompressed = if descriptor.linked && start > 0 {

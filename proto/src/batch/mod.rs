@@ -24,6 +24,7 @@ mod error;
 mod flat;
 mod header;
 mod lz4;
+mod output;
 mod record;
 mod record_headers;
 mod snappy;

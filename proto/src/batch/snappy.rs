@@ -7,6 +7,8 @@
 //! Invariant: a block's declared size is checked against the limit and against Snappy's best ratio before it sizes the
 //! buffer.
 
+use super::output;
+
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const XERIAL_HEADER_BYTES: usize = 16;
 /// Maximum number of output bytes for one input byte: 3 bytes copy at most 64.
@@ -62,6 +64,7 @@ fn decompress_block(block: &[u8], limit: usize, out: &mut Vec<u8>) -> Result<(),
         return Err(SnappyError::Limit);
     }
 
+    output::make_room(out, start + declared, limit);
     out.resize(start + declared, 0);
     snap::raw::Decoder::new().decompress(block, &mut out[start..])?;
     Ok(())

@@ -40,17 +40,19 @@ pub(crate) mod fairness;
 pub mod inflight;
 pub mod quotas;
 pub mod storage;
+pub mod unpacker;
 
 use std::sync::Arc;
 
 use busbar_storage::LogEngine;
 use tokio::sync::Semaphore;
 
-use crate::{config::Config, env::Clock};
+use crate::{config::Config, env::{Clock, Tasks}};
 use disk_space::DiskSpace;
 use fairness::FairAdmission;
 use inflight::InflightLimiter;
 use quotas::Quotas;
+use unpacker::Unpacker;
 
 /// The node-wide gates. A node has one `Admission`, which all its listeners and partitions share.
 pub struct Admission {
@@ -64,10 +66,12 @@ pub struct Admission {
     pub(crate) inflight: InflightLimiter,
     /// Free space on the log's disk.
     pub(crate) disk: Arc<DiskSpace>,
+    /// The memory for decompressed batches.
+    pub(crate) unpacker: Unpacker,
 }
 
 impl Admission {
-    pub fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>, tasks: Tasks) -> Self {
         let bytes = config.limits.node_in_flight_bytes.as_usize();
         Self {
             quotas: Quotas::new(clock.clone()),
@@ -75,6 +79,7 @@ impl Admission {
             fairness: FairAdmission::new(bytes, clock),
             node_budget: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))),
             inflight: InflightLimiter::default(),
+            unpacker: Unpacker::new(tasks, config.budgets().opened),
         }
     }
 }

@@ -79,9 +79,7 @@ pub struct Budgets {
     pub throttled: usize,
     /// Publishes that wait for a transaction's coordinator.
     pub unverified: usize,
-    /// Batches of Kafka's clients that are decompressed to be checked.
-    pub record_check: usize,
-    /// Batches that are decompressed for their keys or times.
+    /// Batches that are decompressed, for any purpose.
     pub opened: usize,
     /// The gateway's responses, and its decompressed batches; once for reads and once for the rest.
     pub http_responses: usize,
@@ -103,7 +101,6 @@ impl fmt::Display for Budgets {
             ("in flight to a peer", self.peer_window),
             ("waiting for rate limits", self.throttled),
             ("waiting for coordinators", self.unverified),
-            ("checked batches", self.record_check),
             ("opened batches", self.opened),
             ("HTTP responses", self.http_responses),
             ("HTTP batches", self.http_batches),
@@ -159,8 +156,7 @@ impl Config {
             peer_window: memory.map_or(usize::MAX, |memory| ByteSize::mib((memory.get() >> 20) / 48).as_usize()),
             throttled: scaled(256, 32),
             unverified: scaled(64, 8),
-            record_check: scaled(decompressed_mib + 32, decompressed_mib + 4),
-            opened: scaled(4 * decompressed_mib, decompressed_mib),
+            opened: scaled(5 * decompressed_mib, decompressed_mib + 4),
             http_responses: scaled(64, 8),
             http_batches: scaled(256, 32),
             uploads: scaled(96, 16),
@@ -272,7 +268,7 @@ mod tests {
         assert_eq!(
             Config::default().budgets().to_string(),
             "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, \
-             waiting for coordinators 64MiB, checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, \
+             waiting for coordinators 64MiB, opened batches 320MiB, HTTP responses 64MiB, \
              HTTP batches 256MiB, uploads 96MiB, blocking threads 512"
         );
         for (cgroup_mib, flags) in [(512, &[(MEMORY_KEY, "0")][..]), (16 << 10, &[(PAGE_CACHE_KEY, "1GiB")])] {
@@ -348,7 +344,7 @@ mod tests {
             prop_assert_eq!(&Config::load(Some(file.path()), std::iter::empty(), &[]).unwrap(), &config);
             let budgets = config.budgets();
             prop_assert!(budgets.kafka_request >= limits::BATCH_MESSAGE_BYTES_MAX);
-            prop_assert!(budgets.opened.min(budgets.record_check) >= limits::RECORDS_BYTES_MAX);
+            prop_assert!(budgets.opened >= limits::RECORDS_BYTES_MAX);
         }
     }
 }

@@ -19,7 +19,7 @@ mod transactions;
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::partition::{SetMachine, Slot, TombstoneHorizon};
-use busbar_proto::{LogIndex, NodeId, Refusal};
+use busbar_proto::{LogIndex, NodeId, Refusal, limits::RECORDS_BYTES_MAX};
 use busbar_storage::{ReadError, RewriteError, SegmentInfo, SegmentsVersion};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -30,7 +30,7 @@ use self::{
     transactions::{HeldBack, Transactions},
 };
 use super::log::{PartitionLog, SealedRange, first_append_ms};
-use crate::{env::Tasks, raft::Group};
+use crate::{admission::unpacker::Unpacker, raft::Group};
 
 /// Bytes per read in the key scan.
 const READ_BYTES: usize = 1 << 20;
@@ -146,7 +146,7 @@ pub enum CompactionError {
 /// Compacts one replica's log and takes part in the agreement on the tombstone horizon.
 pub struct Compactor {
     group: Arc<Group<SetMachine>>,
-    tasks: Tasks,
+    unpacker: Unpacker,
     state: Mutex<CompactionState>,
     activity: Mutex<CompactionActivity>,
     /// The last summary, so that an idle log's segments are not listed again.
@@ -154,8 +154,8 @@ pub struct Compactor {
 }
 
 impl Compactor {
-    pub(super) fn new(group: Arc<Group<SetMachine>>, tasks: Tasks) -> Self {
-        Self { group, tasks, state: Mutex::default(), activity: Mutex::default(), summary: Mutex::default() }
+    pub(super) fn new(group: Arc<Group<SetMachine>>, unpacker: Unpacker) -> Self {
+        Self { group, unpacker, state: Mutex::default(), activity: Mutex::default(), summary: Mutex::default() }
     }
 
     pub(crate) fn activity(&self) -> CompactionActivity {
@@ -369,7 +369,7 @@ impl Compactor {
             let (entries, bytes) = range.read(&mut at, READ_BYTES).await?;
             let aborted = transactions.aborted_in(&entries).await.map_err(CompactionError::Outcome)?;
             let scan = move || entries.into_iter().try_for_each(|entry| found.add(entry, &aborted)).map(|()| found);
-            found = self.tasks.spawn_blocking(scan).await??;
+            found = self.unpacker.run(RECORDS_BYTES_MAX, scan).await??;
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;
         }

@@ -1,16 +1,13 @@
 //! Opens batches whose keys or timestamps the broker needs, without stalling the async threads.
 //!
-//! Invariant: the large batches that a node decompresses for its clients take at most its budget together. Each
-//! core has a share of the budget. A batch that exceeds a share is opened again, with [`limits::RECORDS_BYTES_MAX`].
-
-use std::sync::Arc;
+//! Each core has a share of the [`Unpacker`]'s budget. A batch that exceeds a share is opened again, with
+//! [`limits::RECORDS_BYTES_MAX`].
 
 use busbar_machine::partition::records::{OpenBatch, OpenError};
 use busbar_proto::{Reason, Refusal, limits};
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
-use crate::{admission::budget::stopping, env::Tasks};
+use crate::admission::unpacker::Unpacker;
 
 /// A batch of up to this size, decompressed, is opened in the calling task: a change of threads would cost more.
 const INLINE_BYTES: usize = 64 << 10;
@@ -20,17 +17,20 @@ const SHARE_BYTES_MIN: usize = 4 << 20;
 /// The node's access to the records of batches. Cheap to clone.
 #[derive(Clone)]
 pub struct BatchOpener {
-    budget: Arc<Semaphore>,
+    unpacker: Unpacker,
     share_bytes: usize,
-    tasks: Tasks,
 }
 
 impl BatchOpener {
-    /// An opener that runs its blocking work in `tasks`. `budget_bytes` is the sum of the limits of all large batches
-    /// that are open, and at least [`limits::RECORDS_BYTES_MAX`].
-    pub fn new(tasks: Tasks, budget_bytes: usize) -> Self {
-        let share_bytes = (budget_bytes / tasks.cores()).clamp(SHARE_BYTES_MIN, limits::RECORDS_BYTES_MAX);
-        Self { budget: Arc::new(Semaphore::new(budget_bytes)), share_bytes, tasks }
+    /// An opener within the budget of `unpacker`.
+    pub fn new(unpacker: Unpacker) -> Self {
+        let share_bytes = unpacker.bytes_per_core().clamp(SHARE_BYTES_MIN, limits::RECORDS_BYTES_MAX);
+        Self { unpacker, share_bytes }
+    }
+
+    /// For work that opens batches by itself.
+    pub(crate) fn unpacker(&self) -> &Unpacker {
+        &self.unpacker
     }
 
     /// Opens `batch` and passes it to `read`. The outer error is of the node, the inner one of the batch. Cancel safe.
@@ -51,11 +51,8 @@ impl BatchOpener {
         // be called only once, so an attempt that needs more memory hands it back as `Err`.
         let mut limit = self.share_bytes;
         loop {
-            let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
-            let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
             let batch = batch.clone();
-            let attempt = self.tasks.spawn_blocking(move || {
-                let _permit = permit;
+            let attempt = self.unpacker.run(limit, move || {
                 match OpenBatch::new(batch, limit) {
                     Err(error) if error.is_too_large() && limit < limits::RECORDS_BYTES_MAX => Err(read),
                     opened => Ok(opened.map(|open| read(&open))),
@@ -79,17 +76,18 @@ mod tests {
     use busbar_proto::batch::{BatchBuilder, BatchOptions, Compression, NO_HEADERS, ProducerState};
 
     use super::*;
+    use crate::env::Tasks;
 
     #[tokio::test]
     async fn a_batch_that_exceeds_a_cores_share_takes_more_of_the_budget() {
-        let opener =
-            BatchOpener { share_bytes: 2 * INLINE_BYTES, ..BatchOpener::new(Tasks::new(), limits::RECORDS_BYTES_MAX) };
+        let unpacker = Unpacker::new(Tasks::new(), limits::RECORDS_BYTES_MAX);
+        let opener = BatchOpener { unpacker, share_bytes: 2 * INLINE_BYTES };
         for (bytes, want) in [(1, 0), (INLINE_BYTES, opener.share_bytes), (3 * INLINE_BYTES, limits::RECORDS_BYTES_MAX)]
         {
             let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Zstd, max_bytes: 1 << 20 });
             builder.push(1, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
-            let budget = opener.budget.clone();
-            let taken = move |_: &OpenBatch| limits::RECORDS_BYTES_MAX - budget.available_permits();
+            let unpacker = opener.unpacker.clone();
+            let taken = move |_: &OpenBatch| unpacker.reserved_bytes();
             assert_eq!(opener.open(builder.build(ProducerState::NONE), taken).await.unwrap().unwrap(), want);
         }
     }

@@ -14,7 +14,7 @@ use busbar_machine::partition::{
     erasure::{ErasureError, erase_in_entry, may_have_deleted},
     sections_of,
 };
-use busbar_proto::{LogIndex, Offset};
+use busbar_proto::{LogIndex, Offset, limits::RECORDS_BYTES_MAX};
 use busbar_storage::{ReadError, RewriteError};
 
 use super::{
@@ -98,7 +98,7 @@ impl PartlyDeleted {
         let (mut entries, _) = set.group().read_records_to(index, index.next(), 0).await?;
         let Some(stored) = entries.pop() else { return Ok(()) };
 
-        let trial = set.tasks().spawn_blocking(move || {
+        let trial = set.opener().unpacker().run(RECORDS_BYTES_MAX, move || {
             let (_, sections) = entry::open(&stored.head, &stored.body)?;
             let section = sections.iter().find(|section| section.slot == slot)?;
             Some(erase_in_entry(&section.head, &section.body, log_start, &mut growth_max(stored.body.len())))

@@ -188,7 +188,7 @@ impl PartitionSet {
             key_index,
             partitions,
             settings: RwLock::new(Settings::new(config, config_changed, clock.now())),
-            compactor: Compactor::new(group.clone(), tasks.clone()),
+            compactor: Compactor::new(group.clone(), opener.unpacker().clone()),
             reclaimer: Reclaimer::new(group.clone(), config.durability == Durability::Fsync),
             remote: RemoteLog::new(options.remote_dir),
             group,

@@ -23,7 +23,7 @@ use busbar_proto::{Offset, PartitionId};
 use futures::future::{BoxFuture, try_join_all};
 
 use super::{Tree, store::Reservation, tree::object_name, without_deleted};
-use crate::env::{BucketError, Tasks};
+use crate::{admission::unpacker::Unpacker, env::BucketError};
 
 /// How many roots are joined.
 const FANOUT: usize = 16;
@@ -41,7 +41,7 @@ pub(crate) struct Draft {
     tree: Tree,
     epoch: u64,
     numbers: AtomicU64,
-    tasks: Tasks,
+    unpacker: Unpacker,
 }
 
 /// The progress of [`Draft::rewrite`].
@@ -55,8 +55,8 @@ struct Rewrite<'a> {
 
 impl Draft {
     /// A draft that continues `base`. No other writer of the group may ever have `epoch`. Number 0 stands for its claim.
-    pub(crate) fn new(base: Tree, epoch: u64, tasks: Tasks) -> Self {
-        Self { tree: base, epoch, numbers: AtomicU64::new(1), tasks }
+    pub(crate) fn new(base: Tree, epoch: u64, unpacker: Unpacker) -> Self {
+        Self { tree: base, epoch, numbers: AtomicU64::new(1), unpacker }
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -166,7 +166,7 @@ impl Draft {
                 writer.seek(partition, start);
                 for batch in logged_batches(&bytes, start..end) {
                     let batch = batch.map_err(|error| self.tree.damaged(&block, error))?;
-                    if let Some(retained) = without_deleted(self.tree.dir.store(), &self.tasks, batch, log_start).await
+                    if let Some(retained) = without_deleted(self.tree.dir.store(), &self.unpacker, batch, log_start).await
                     {
                         writer.push(&retained);
                     }

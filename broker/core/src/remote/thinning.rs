@@ -9,11 +9,11 @@ use busbar_machine::{
     },
     remote::LoggedBatch,
 };
-use busbar_proto::Offset;
+use busbar_proto::{Offset, limits::RECORDS_BYTES_MAX};
 use bytes::Bytes;
 
 use super::RemoteStore;
-use crate::env::Tasks;
+use crate::admission::unpacker::Unpacker;
 
 /// The batch without the records below `log_start`; `None` if no record is left. A batch that can't be thinned is
 /// returned whole, with a warning, because the retained records must still reach the bucket. Cancel safe.
@@ -23,7 +23,7 @@ use crate::env::Tasks;
 /// including the deleted ones, and so are dropped.
 pub(crate) async fn without_deleted(
     store: &RemoteStore,
-    tasks: &Tasks,
+    unpacker: &Unpacker,
     logged: LoggedBatch,
     log_start: Offset,
 ) -> Option<LoggedBatch> {
@@ -33,8 +33,8 @@ pub(crate) async fn without_deleted(
     }
 
     let batch = logged.batch.clone();
-    let thinning = tasks.spawn_blocking(move || erase_in_batch(&summary, &batch, log_start, growth_max(batch.len())));
-    let error = match thinning.await {
+    let thin = move || erase_in_batch(&summary, &batch, log_start, growth_max(batch.len()));
+    let error = match unpacker.run(RECORDS_BYTES_MAX, thin).await {
         // The batch needs no change.
         Ok(Ok(None)) => return Some(logged),
         Ok(Ok(Some(batch))) if batch.is_empty() => return None,

@@ -80,7 +80,7 @@ pub struct PublishHandler {
 impl PublishHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, traffic: Arc<TrafficHandler>) -> Self {
         Self {
-            records: RecordCheck::new(node.tasks.clone(), node.config.budgets().record_check),
+            records: RecordCheck::new(node.admission.unpacker.clone()),
             append_times: AppendTimes::new(node.clone()),
             verifier: Verifier::new(node.clone()),
             invalid_records_log: LogRateLimiter::default(),

@@ -14,9 +14,8 @@ use busbar_proto::{
     policy::SplitTable,
 };
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
-use crate::{admission::budget::stopping, env::Tasks, partition::RecordScan};
+use crate::{admission::{budget::stopping, unpacker::Unpacker}, partition::RecordScan};
 
 /// Records that decompress to at most this are checked in the caller's task.
 const INLINE_BYTES: usize = 256 << 10;
@@ -32,14 +31,12 @@ const KEYLESS_MAX: usize = 1_000;
 
 /// Checks records within a node-wide memory budget.
 pub(super) struct RecordCheck {
-    tasks: Tasks,
-    budget: Arc<Semaphore>,
+    unpacker: Unpacker,
 }
 
 impl RecordCheck {
-    /// `budget_bytes` is the sum of the limits of all attempts on blocking threads.
-    pub(super) fn new(tasks: Tasks, budget_bytes: usize) -> Self {
-        Self { tasks, budget: Arc::new(Semaphore::new(budget_bytes)) }
+    pub(super) fn new(unpacker: Unpacker) -> Self {
+        Self { unpacker }
     }
 
     /// The inner error says what is wrong with the batch. Cancel safe.
@@ -95,12 +92,9 @@ impl RecordCheck {
                 break;
             }
 
-            let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
-            let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
             let batch = batch.clone();
             let read = read.clone();
-            let attempt = self.tasks.spawn_blocking(move || (read(batch, limit), permit));
-            (result, _) = attempt.await.map_err(|_| stopping())?;
+            result = self.unpacker.run(limit, move || read(batch, limit)).await.map_err(|_| stopping())?;
         }
         Ok(result)
     }

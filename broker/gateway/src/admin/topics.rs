@@ -467,6 +467,6 @@ async fn explain_record(
         query = query.dead_letter_topic(topic);
     }
 
-    let report = gateway.documents.batches().scope(query.run()).await?;
+    let report = gateway.documents.read_page(query.run()).await??;
     Ok(Json(RecordState::new(&topic, partition, offset, &report)))
 }

@@ -85,8 +85,8 @@ pub(super) struct HistoryOrder {
         (status = NOT_MODIFIED, description = "The key has a version of `If-None-Match`."),
     )
 )]
-pub(super) async fn get_value(caller: Caller, path: KeyPath, headers: HeaderMap) -> Result<Response, Problem> {
-    get(&caller, &path, &headers, |record| {
+pub(super) async fn get_value(caller: Caller, State(gateway): State<Gateway>, path: KeyPath, headers: HeaderMap) -> Result<Response, Problem> {
+    get(&caller, &gateway, &path, &headers, |record| {
         // A copy, because the value may share its buffer with the records of other requests.
         let value = Bytes::copy_from_slice(record.value());
         let content_type = inert_type(record.header(events::CONTENT_TYPE).map(|stated| &stated[..]), &value);
@@ -115,10 +115,7 @@ pub(super) async fn get_key(
     path: KeyPath,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    get(&caller, &path, &headers, |record| {
-        if internal::payload_bytes(record) > SMALL_BYTES {
-            gateway.documents.require_room()?;
-        }
+    get(&caller, &gateway, &path, &headers, |record| {
         Ok(gateway.documents.respond(VersionedRecord::of(record)))
     })
     .await
@@ -126,12 +123,15 @@ pub(super) async fn get_key(
 
 async fn get(
     caller: &Caller,
+    gateway: &Gateway,
     path: &KeyPath,
     headers: &HeaderMap,
     represent: impl FnOnce(&KeyRecord) -> Result<Response, Problem>,
 ) -> Result<Response, Problem> {
     let preconditions = Preconditions::parse(headers)?;
-    let found = caller.client().keys(&path.topic).get(&path.key).await?;
+    // This read needs no turn: the client joins the reads of a partition into a few requests of limited size.
+    let keys = caller.client().keys(&path.topic);
+    let found = gateway.documents.batches().scope(keys.get(&path.key)).await?;
     // Preconditions apply only to a request that would succeed without them.
     let record = found.ok_or_else(|| Problem::not_found(state_text(&path.key, None)))?;
 
@@ -140,6 +140,9 @@ async fn get(
         return Err(preconditions.mismatch(state_text(&path.key, current), current));
     }
     let is_known = !preconditions.hold_for(current);
+    if !is_known && internal::payload_bytes(&record) > SMALL_BYTES {
+        gateway.documents.require_room()?;
+    }
     let response = if is_known { StatusCode::NOT_MODIFIED.into_response() } else { represent(&record)? };
     Ok((entity_tag(record.version()), UNCHANGED, response).into_response())
 }
@@ -182,7 +185,8 @@ pub(super) async fn get_key_history(
         (false, Some(after)) => history.from_offset(after.offset().saturating_add(1)),
         (false, None) => history,
     };
-    let page = history.next_page().await?.ok_or_else(|| Problem::new(Reason::Internal, "the history has no page"))?;
+    let page = gateway.documents.read_page(history.next_page()).await??;
+    let page = page.ok_or_else(|| Problem::new(Reason::Internal, "the history has no page"))?;
 
     let found = page.records.first().map(KeyRecord::version).or(page.current);
     if after.zip(found).is_some_and(|(after, found)| after.incarnation() != found.incarnation()) {

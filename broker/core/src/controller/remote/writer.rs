@@ -62,7 +62,7 @@ impl<'a> Writer<'a> {
         let claim = history.claim(floor, &is_ahead).await?;
 
         let base = Tree::new(set.remote().dir().clone(), base::choose(node, set).await?);
-        let draft = Draft::new(base, claim.epoch, node.tasks.clone());
+        let draft = Draft::new(base, claim.epoch, node.admission.unpacker.clone());
         Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new(), next_trim_at: node.clock.now() })
     }
 

@@ -106,8 +106,6 @@ pub(crate) struct Reconciler {
     supervisor: Arc<Supervisor>,
     disk_pressure: Arc<DiskPressure>,
     init_permits: InitPermits,
-    /// Shared by all replicas, because its limit is the node's.
-    opener: BatchOpener,
     /// Locked for reading while a replica opens.
     is_stopping: RwLock<bool>,
 }
@@ -120,7 +118,6 @@ impl Reconciler {
         init_permits: InitPermits,
     ) -> Self {
         Self {
-            opener: BatchOpener::new(node.tasks.clone(), node.config.budgets().opened),
             node,
             supervisor,
             disk_pressure,
@@ -343,7 +340,7 @@ impl Reconciler {
                 node_budget: self.node.admission.node_budget.clone(),
                 node_budget_bytes: self.node.config.limits.node_in_flight_bytes.as_usize(),
                 inflight: self.node.admission.inflight.clone(),
-                opener: self.opener.clone(),
+                opener: BatchOpener::new(self.node.admission.unpacker.clone()),
                 metrics: self.node.metrics.partition(spec.topic),
                 budget_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
                 has_quota: self.node.catalog.read(|catalog| storage_quotas::limits_bytes(catalog, spec.topic)),

@@ -64,8 +64,9 @@ impl UploadSource {
 
             let (batches, next) = read?;
             object.seek(self.replica.partition(), from);
+            let unpacker = self.replica.set().opener().unpacker();
             for batch in batches {
-                if let Some(retained) = without_deleted(store, self.replica.set().tasks(), batch, log_start).await {
+                if let Some(retained) = without_deleted(store, unpacker, batch, log_start).await {
                     object.push(&retained);
                 }
             }

@@ -72,6 +72,8 @@ impl<'a> RecordReader<'a> {
         if !wanted.is_empty() {
             memory.available().await;
         }
+        // Count the records before they are read. Otherwise any number of requests would find the same free memory.
+        memory.hold(expected_bytes(wanted, bytes_max));
 
         self.pending = wanted.iter().map(|it| it.record.offset).collect();
         self.read_at_places(wanted, bytes_max).await?;
@@ -87,6 +89,7 @@ impl<'a> RecordReader<'a> {
                 if is_complete && !batches.is_empty() {
                     break;
                 }
+                memory.hold(self.found_bytes + KEY_RESPONSE_BYTES_TARGET);
                 self.read_at(offset).await?;
                 memory.hold(self.found_bytes);
             }
@@ -178,6 +181,19 @@ impl<'a> RecordReader<'a> {
             self.found.insert(offset, found);
         }
     }
+}
+
+/// The size of the first of `wanted`, up to the record that reaches `bytes_max`. A record without a place needs a whole
+/// log entry, and counts as a full response.
+fn expected_bytes(wanted: &[Wanted<'_>], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    for it in wanted {
+        bytes += it.record.place.map_or(KEY_RESPONSE_BYTES_TARGET, |place| place.bytes());
+        if bytes >= bytes_max {
+            break;
+        }
+    }
+    bytes
 }
 
 /// The records at `offsets` that compaction has left in the batch. All but the one at `needed` must fit `spare_bytes`.

@@ -126,6 +126,10 @@ async fn publish_letters(maker: &LetterMaker<'_>, records: &[GivenUp], round: &m
             continue;
         };
 
+        // The letter is made from the decompressed record.
+        let is_plain = batch::BatchHeader::parse(&batch).and_then(|it| it.compression()) == Ok(Compression::None);
+        let unpacked_bytes = if is_plain { 0 } else { limits::RECORDS_BYTES_MAX };
+        let _reservation = leader.shared.node.admission.unpacker.reserve(unpacked_bytes).await;
         match maker.letter(record, batch) {
             Ok((partition, batch)) => {
                 bytes += batch.len();
