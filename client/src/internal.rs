@@ -18,6 +18,7 @@ use crate::{
     Admin, Client, ClientError, Condition, ConsumedRecord, Consumer, ConsumerBuilder, Delivery, GroupProgress,
     KeyError, Keys, Producer, Record, ShadowBuilder, StoredOnce, Version,
     env::{Dialer, Env},
+    resilience::full_disk::FullDisk,
 };
 pub use crate::{
     admin::topic_options::{check_topic_change, grow_topic},
@@ -46,6 +47,11 @@ pub use crate::{
         default_servers, has_all,
     },
 };
+
+/// Makes the publishes of this client fail on a full disk, instead of waiting for space until their timeouts.
+pub fn report_full_disks(client: &Client) {
+    *client.cluster.full_disk.lock() = FullDisk::Report;
+}
 
 /// The refusal that a publish of this producer would get for a lack of rights.
 pub fn publish_denial<'a>(client: &'a Client, producer: &'a Producer) -> BoxFuture<'a, Option<Refusal>> {

@@ -72,7 +72,8 @@ reasons! {
     /// A byte budget of the partition or the node is exhausted. Wait for the error's retry delay, and publish less at
     /// once. In a read, the records are only in the bucket, which is unavailable.
     Overloaded = "OVERLOADED", ResourceExhausted, retry: true, unstored: true;
-    /// The node's disk is nearly full. Reads continue. Free some space, or move partitions to other nodes.
+    /// A disk that the partition needs is nearly full. Reads continue. Free some space, or move partitions to other
+    /// nodes.
     DiskFull = "DISK_FULL", ResourceExhausted, retry: true, unstored: true;
     /// The request's own deadline passed before it was proposed. Send it with a later one.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, retry: false, unstored: true;

@@ -100,6 +100,9 @@ error_codes! {
     /// A side effect of the change would lose what the message names. Avoid that, or repeat the change with
     /// `--allow-data-loss`.
     WouldLoseData = "WOULD_LOSE_DATA", FailedPrecondition, FailedPrecondition;
+    /// The leader has space, but the replicas that it needs for a quorum have nearly full disks. Free some space on the
+    /// nodes that `busbar cluster status` shows as full.
+    QuorumDiskFull = "QUORUM_DISK_FULL", DiskFull, ResourceExhausted;
 }
 
 impl ErrorCode {

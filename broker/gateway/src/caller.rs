@@ -48,7 +48,11 @@ impl FromRequestParts<Gateway> for Caller {
 
     async fn from_request_parts(head: &mut Parts, gateway: &Gateway) -> Result<Self, Problem> {
         let identity = gateway.backend.identify(head).await?;
-        let connect = async || Ok(Session { client: identity.connect().await? });
+        let connect = async || {
+            let client = identity.connect().await?;
+            busbar_client::internal::report_full_disks(&client);
+            Ok(Session { client })
+        };
         let key = identity.key();
         let session = gateway.sessions.get_or_open(&key, connect).await?;
         Ok(Self { identity, key, session })

@@ -38,6 +38,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::call::{Call, Repeat};
 use crate::{
+    resilience::full_disk::FullDisk,
     cluster::{
         address::Address, call::RESPONSE_TIMEOUT, channel::Channel, clock::ClusterClock, policies::PolicyStore,
         pool::Pool, rack::Rack, rpc::Rpc as _, watch_state::WatchRegistry,
@@ -89,6 +90,7 @@ pub(crate) struct Cluster {
     topics: Mutex<WatchRegistry>,
     /// Broker health, shared by all producers with the default policy.
     pub(crate) broker_health: Arc<BrokerHealth>,
+    pub(crate) full_disk: Mutex<FullDisk>,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +131,7 @@ impl Cluster {
             tasks,
             policies: PolicyStore::default(),
             request_timeout,
+            full_disk: Mutex::default(),
             rack,
             server: bootstrap.first().map_or("", Address::host).into(),
             bootstrap,

@@ -85,7 +85,13 @@ impl<'a> Retry<'a> {
         error: ClientError,
         sooner: impl Future<Output = ()>,
     ) -> Result<(), ClientError> {
-        let env = &self.keys.topics.cluster.env;
+        let cluster = &self.keys.topics.cluster;
+        let full_disk = *cluster.full_disk.lock();
+        if matches!(&error, ClientError::Refused(refusal) if full_disk.gives_up(refusal, self.failures + 1)) {
+            return Err(error);
+        }
+
+        let env = &cluster.env;
         let retry_after = if let ClientError::Refused(refusal) = &error { refusal.retry_after } else { None };
         let left = self.send_before.saturating_duration_since(env.now());
         let delay = self.backoff.next_jittered(env.random(), retry_after);

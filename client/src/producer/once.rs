@@ -441,7 +441,8 @@ async fn retry(
         let routed_at = request.once.as_ref().and_then(|once| once.policy_revision);
         let is_outdated =
             has_grown(core, growths) || routed_at.is_some_and(|at| at != core.cluster.policies.revision());
-        let may_retry = (refusal.reason.is_retryable() || is_early) && !is_outdated;
+        let gives_up = core.cluster.full_disk.lock().gives_up(&refusal, attempts);
+        let may_retry = (refusal.reason.is_retryable() || is_early) && !is_outdated && !gives_up;
         if !may_retry || core.cluster.env.now() + wait >= deadline {
             return Err(if may_be_stored {
                 Refusal::new(Reason::OutcomeUnknown, format!("may or may not be stored: {refusal}"))

@@ -35,6 +35,7 @@ use crate::{
     resilience::{
         breaker::{Breaker, Failure},
         broker_health::{BlockReason, HealthSignal, partition_signal},
+        full_disk::FullDisk,
     },
 };
 
@@ -87,6 +88,8 @@ pub(crate) struct PartitionQueue {
     pub(crate) is_fencing: bool,
     /// Where failed batches are noted; `None` if they are reported in another way.
     pub(crate) unseen: Option<Arc<UnseenFailures>>,
+    /// The client's rule for a full disk.
+    pub(crate) full_disk: FullDisk,
     /// Who has sent the newest record.
     pub(crate) last_sender: Option<Sender>,
 }
@@ -151,6 +154,7 @@ impl PartitionQueue {
             next_identity: None,
             is_fencing: false,
             unseen: None,
+            full_disk: FullDisk::default(),
         }
     }
 
@@ -474,6 +478,10 @@ impl PartitionQueue {
     /// What the window is to do about a refusal. Some refusals that are normally final may have come too early, and
     /// are retried.
     fn action_for(&self, attempt: AttemptId, refusal: &Refusal, now: Instant) -> RefusalAction {
+        if self.full_disk.gives_up(refusal, attempt.attempt.into()) {
+            return RefusalAction::Final { maybe_stored: false };
+        }
+
         let may_be_premature = match refusal.reason {
             // The leader may not have heard of a new topic or a raised batch limit yet.
             Reason::UnknownTopic | Reason::UnknownPartition => attempt.attempt <= UNKNOWN_TOPIC_ATTEMPTS,

@@ -125,7 +125,11 @@ impl ResponseHandler<'_> {
             _ => {}
         }
 
-        self.update_health(&queue, &refusal, now);
+        queue.full_disk = *core.cluster.full_disk.lock();
+        // Behind an open breaker, later batches would time out instead of meeting the full disk.
+        if !queue.full_disk.reports(&refusal) {
+            self.update_health(&queue, &refusal, now);
+        }
         if refusal.error_code() == Some(ErrorCode::Throttled) {
             core.pacer.refused();
             if attempt.attempt > 1 {

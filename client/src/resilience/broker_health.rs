@@ -250,7 +250,7 @@ pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
 /// What a refusal says if its error code decides that.
 fn code_signal(refusal: &Refusal) -> Option<HealthSignal> {
     match refusal.error_code()? {
-        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions => Some(HealthSignal::Neutral),
+        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions | ErrorCode::QuorumDiskFull => Some(HealthSignal::Neutral),
         ErrorCode::FaultInjected => Some(HealthSignal::Failed(Failure::Hard)),
         _ => None,
     }
@@ -269,6 +269,12 @@ mod tests {
             retry_budget: Some(RetryBudget::new(retries_per_second, 0)),
             circuit_breaker: Some(CircuitBreaker::after(1)),
         })
+    }
+
+    #[test]
+    fn only_its_own_full_disk_counts_against_a_broker() {
+        assert_eq!(broker_signal(&Refusal::new(Reason::DiskFull, "full")), HealthSignal::Failed(Failure::Hard));
+        assert_eq!(broker_signal(&ErrorCode::QuorumDiskFull.refusal("full")), HealthSignal::Neutral);
     }
 
     fn blocked_by(admitted: Result<(), Blocked>) -> Option<BlockReason> {

@@ -3,6 +3,7 @@
 pub(crate) mod breaker;
 pub(crate) mod broker_health;
 pub(crate) mod budget;
+pub(crate) mod full_disk;
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ use busbar_machine::{
 };
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
-    GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
+    ErrorCode, GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
     batch::{BatchHeader, ChunkedBatch},
     compaction::Keyed,
 };
@@ -610,8 +610,8 @@ impl PartitionSet {
         if self.is_quorum_disk_low.load(Relaxed) {
             let message = "the disk is nearly full on most nodes that have this partition: publishes are refused until \
                            space is freed there; reads continue";
-            // Not `DiskFull`: this node is healthy.
-            return Err(Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1)));
+            // The code tells clients that this node is healthy.
+            return Err(ErrorCode::QuorumDiskFull.refusal(message).retry_after(Duration::from_secs(1)));
         }
         Ok(())
     }

@@ -238,3 +238,23 @@ async fn a_topic_without_the_index_has_no_absent_keys() {
         assert_eq!((reply.status, &reply.json()["reason"]), (409, &json!("NO_KEY_INDEX")), "{method}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_publish_reports_a_full_disk_before_its_timeout() {
+    let api = Api::start().await;
+    api.broker.refuse_publishes("t", busbar_client::Reason::DiskFull);
+    let publish = "/v1/topics/t/records";
+    let plain = [("busbar-key", "k")];
+    let once = [plain[0], ("idempotency-key", "once")];
+    // The repetition shows that earlier refusals have not opened a circuit breaker.
+    let requests = [("POST", publish, &plain[..]), ("POST", publish, &plain), ("POST", publish, &once), ("PUT", KEY, &[])];
+    for (method, path, headers) in requests {
+        let started = tokio::time::Instant::now();
+        let refused = api.send(method, path, headers, "v").await;
+        assert_eq!((refused.status, &refused.json()["reason"]), (507, &json!("DISK_FULL")), "{method} {headers:?}");
+        assert!(started.elapsed().as_secs() < 10, "{method} {headers:?} has waited for a timeout");
+    }
+
+    api.broker.recover();
+    assert_eq!(api.send("POST", publish, &plain, "v").await.status, 200);
+}

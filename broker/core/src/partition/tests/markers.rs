@@ -11,7 +11,9 @@ async fn markers_share_an_entry_and_pass_a_full_disk(partitions: u32) {
     let world = World::among(partitions).await;
     let set = world.replica.set();
     set.set_quorum_disk_low(true);
-    assert!(world.publish(b"x").await.await.unwrap().is_err());
+    let refusal = world.publish(b"x").await.await.unwrap().unwrap_err();
+    assert_eq!(refusal.reason, busbar_proto::Reason::DiskFull);
+    assert_eq!(refusal.error_code(), Some(busbar_proto::ErrorCode::QuorumDiskFull));
     let transaction = TransactionRef { shard: PartitionId::new(0), serial: TransactionSerial::new(1) };
     let marker =
         Marker { transaction, producer: ProducerId::new(7), epoch: ProducerEpoch::new(2), outcome: Outcome::Commit };
