@@ -18,11 +18,11 @@
 //! The log engine stores tombstones with the votes ([`busbar_storage::LogEngine::leave_group`]), and starts the next
 //! log with the tombstone's vote. None of this is in the state store, which may be lost at any time.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use busbar_env::StateStore;
 use busbar_proto::GroupId;
-use busbar_storage::{GroupLog, LogEngine, Position};
+use busbar_storage::{GroupLog, LogEngine, OpenError, Position};
 
 use super::rollback::{Phase, catch_up::CatchUp};
 use crate::{
@@ -30,6 +30,10 @@ use crate::{
     core_handle::CoreHandle,
     types::LogId,
 };
+
+/// How often, and how many times, a returning replica looks whether the files of its earlier log are deleted.
+const REMOVAL_POLL: Duration = Duration::from_millis(100);
+const REMOVAL_POLLS_MAX: u32 = 50;
 
 /// Restricts the votes and campaigns of a replica until its log has reached its tombstone, and while it catches up
 /// after a rollback.
@@ -96,6 +100,25 @@ pub fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> i
         checkpoint::delete_all(store, group).map_err(io::Error::other)?;
     }
     engine.group(id).map_err(io::Error::other)
+}
+
+/// Like [`open_log`], but waits a few seconds while the files of the group's earlier log are being deleted. That is
+/// normal for a partition that returns soon after it has left.
+///
+/// # Errors
+/// As for [`open_log`].
+pub async fn open_log_after_removal(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> io::Result<GroupLog> {
+    let is_being_deleted = |error: &io::Error| {
+        matches!(error.get_ref().and_then(|cause| cause.downcast_ref::<OpenError>()), Some(OpenError::Removed(_)))
+    };
+    for _ in 0..REMOVAL_POLLS_MAX {
+        match open_log(engine, store, group) {
+            Err(error) if is_being_deleted(&error) => {}
+            opened => return opened,
+        }
+        tokio::time::sleep(REMOVAL_POLL).await;
+    }
+    open_log(engine, store, group)
 }
 
 #[cfg(test)]

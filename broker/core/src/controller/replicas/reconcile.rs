@@ -299,7 +299,7 @@ impl Reconciler {
 
     async fn open_replica(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) -> Result<(), GroupError> {
         let failed = |message: String| GroupError { group: spec.group, message };
-        let log = replica_tombstone::open_log(&self.node.engine, &*self.node.store, spec.group);
+        let log = replica_tombstone::open_log_after_removal(&self.node.engine, &*self.node.store, spec.group).await;
         let log = log.map_err(|error| failed(error.to_string()))?;
         let stored = StoredGroup { id: spec.group, log: log.clone(), store: self.node.store.clone() };
         stored.repair().await?;
