@@ -38,12 +38,12 @@ use tokio::time::Instant;
 
 pub(crate) use self::call::{Call, Repeat};
 use crate::{
-    resilience::full_disk::FullDisk,
     cluster::{
         address::Address, call::RESPONSE_TIMEOUT, channel::Channel, clock::ClusterClock, policies::PolicyStore,
         pool::Pool, rack::Rack, rpc::Rpc as _, watch_state::WatchRegistry,
     },
     resilience::broker_health::{BrokerHealth, HealthPolicy},
+    resilience::full_disk::FullDisk,
     runtime::{
         env::Env,
         task::{Kind, Tasks},

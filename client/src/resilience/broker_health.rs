@@ -250,7 +250,9 @@ pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
 /// What a refusal says if its error code decides that.
 fn code_signal(refusal: &Refusal) -> Option<HealthSignal> {
     match refusal.error_code()? {
-        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions | ErrorCode::QuorumDiskFull => Some(HealthSignal::Neutral),
+        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions | ErrorCode::QuorumDiskFull => {
+            Some(HealthSignal::Neutral)
+        }
         ErrorCode::FaultInjected => Some(HealthSignal::Failed(Failure::Hard)),
         _ => None,
     }

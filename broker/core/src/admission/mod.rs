@@ -47,7 +47,10 @@ use std::sync::Arc;
 use busbar_storage::LogEngine;
 use tokio::sync::Semaphore;
 
-use crate::{config::Config, env::{Clock, Tasks}};
+use crate::{
+    config::Config,
+    env::{Clock, Tasks},
+};
 use disk_space::DiskSpace;
 use fairness::FairAdmission;
 use inflight::InflightLimiter;

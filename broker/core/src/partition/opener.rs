@@ -52,11 +52,9 @@ impl BatchOpener {
         let mut limit = self.share_bytes;
         loop {
             let batch = batch.clone();
-            let attempt = self.unpacker.run(limit, move || {
-                match OpenBatch::new(batch, limit) {
-                    Err(error) if error.is_too_large() && limit < limits::RECORDS_BYTES_MAX => Err(read),
-                    opened => Ok(opened.map(|open| read(&open))),
-                }
+            let attempt = self.unpacker.run(limit, move || match OpenBatch::new(batch, limit) {
+                Err(error) if error.is_too_large() && limit < limits::RECORDS_BYTES_MAX => Err(read),
+                opened => Ok(opened.map(|open| read(&open))),
             });
 
             let failed = |error| Refusal::new(Reason::Internal, format!("a batch could not be opened: {error}"));

@@ -177,7 +177,10 @@ impl World {
             node_budget: Arc::new(Semaphore::new(8 << 20)),
             node_budget_bytes: 8 << 20,
             inflight: InflightLimiter::default(),
-            opener: BatchOpener::new(crate::admission::unpacker::Unpacker::new(tasks.child(), crate::config::Config::default().budgets().opened)),
+            opener: BatchOpener::new(crate::admission::unpacker::Unpacker::new(
+                tasks.child(),
+                crate::config::Config::default().budgets().opened,
+            )),
             metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),
             budget_bytes: 1 << 20,
         });

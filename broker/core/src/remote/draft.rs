@@ -166,7 +166,8 @@ impl Draft {
                 writer.seek(partition, start);
                 for batch in logged_batches(&bytes, start..end) {
                     let batch = batch.map_err(|error| self.tree.damaged(&block, error))?;
-                    if let Some(retained) = without_deleted(self.tree.dir.store(), &self.unpacker, batch, log_start).await
+                    if let Some(retained) =
+                        without_deleted(self.tree.dir.store(), &self.unpacker, batch, log_start).await
                     {
                         writer.push(&retained);
                     }

@@ -15,7 +15,10 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use crate::{admission::{budget::stopping, unpacker::Unpacker}, partition::RecordScan};
+use crate::{
+    admission::{budget::stopping, unpacker::Unpacker},
+    partition::RecordScan,
+};
 
 /// Records that decompress to at most this are checked in the caller's task.
 const INLINE_BYTES: usize = 256 << 10;

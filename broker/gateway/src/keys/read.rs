@@ -85,7 +85,12 @@ pub(super) struct HistoryOrder {
         (status = NOT_MODIFIED, description = "The key has a version of `If-None-Match`."),
     )
 )]
-pub(super) async fn get_value(caller: Caller, State(gateway): State<Gateway>, path: KeyPath, headers: HeaderMap) -> Result<Response, Problem> {
+pub(super) async fn get_value(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    path: KeyPath,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
     get(&caller, &gateway, &path, &headers, |record| {
         // A copy, because the value may share its buffer with the records of other requests.
         let value = Bytes::copy_from_slice(record.value());
@@ -115,10 +120,7 @@ pub(super) async fn get_key(
     path: KeyPath,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    get(&caller, &gateway, &path, &headers, |record| {
-        Ok(gateway.documents.respond(VersionedRecord::of(record)))
-    })
-    .await
+    get(&caller, &gateway, &path, &headers, |record| Ok(gateway.documents.respond(VersionedRecord::of(record)))).await
 }
 
 async fn get(

@@ -247,7 +247,8 @@ async fn every_kind_of_publish_reports_a_full_disk_before_its_timeout() {
     let plain = [("busbar-key", "k")];
     let once = [plain[0], ("idempotency-key", "once")];
     // The repetition shows that earlier refusals have not opened a circuit breaker.
-    let requests = [("POST", publish, &plain[..]), ("POST", publish, &plain), ("POST", publish, &once), ("PUT", KEY, &[])];
+    let requests =
+        [("POST", publish, &plain[..]), ("POST", publish, &plain), ("POST", publish, &once), ("PUT", KEY, &[])];
     for (method, path, headers) in requests {
         let started = tokio::time::Instant::now();
         let refused = api.send(method, path, headers, "v").await;

@@ -107,7 +107,11 @@ pub fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> i
 ///
 /// # Errors
 /// As for [`open_log`].
-pub async fn open_log_after_removal(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> io::Result<GroupLog> {
+pub async fn open_log_after_removal(
+    engine: &LogEngine,
+    store: &dyn StateStore,
+    group: GroupId,
+) -> io::Result<GroupLog> {
     let is_being_deleted = |error: &io::Error| {
         matches!(error.get_ref().and_then(|cause| cause.downcast_ref::<OpenError>()), Some(OpenError::Removed(_)))
     };

@@ -117,13 +117,7 @@ impl Reconciler {
         disk_pressure: Arc<DiskPressure>,
         init_permits: InitPermits,
     ) -> Self {
-        Self {
-            node,
-            supervisor,
-            disk_pressure,
-            init_permits,
-            is_stopping: RwLock::new(false),
-        }
+        Self { node, supervisor, disk_pressure, init_permits, is_stopping: RwLock::new(false) }
     }
 
     /// Waits for the replicas that are opening, and opens no more. A late replica would still run when the log is
