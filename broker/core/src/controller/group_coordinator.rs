@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::EntityConfigs;
+use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
     Command, Group, PartitionKey, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
@@ -239,6 +239,9 @@ impl GroupCoordinator {
         stalls: &mut StallMeter,
     ) -> Result<(), Refusal> {
         shard.reach_level_14().await?;
+        if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V15) {
+            shard.reach_level_15().await?;
+        }
 
         let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {

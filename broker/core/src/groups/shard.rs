@@ -155,6 +155,14 @@ impl Shard {
         self.propose(&Command::RaiseToLevel14).await.map(drop)
     }
 
+    /// Like [`Self::reach_level_14`]. The cluster must have reached feature level 15.
+    pub(crate) async fn reach_level_15(&self) -> Result<(), Refusal> {
+        if self.read().limits().has_level_15 {
+            return Ok(());
+        }
+        self.propose(&Command::RaiseToLevel15).await.map(drop)
+    }
+
     /// Returns the current term if this node is the leader and has applied everything committed in earlier terms.
     ///
     /// # Errors

@@ -227,6 +227,10 @@ pub enum Command {
     Subscribe(Box<Subscribe>),
     /// The shard takes [`ShardLimits::LEVEL_14`](super::ShardLimits::LEVEL_14). Needs feature level 14.
     RaiseToLevel14,
+    /// The shard takes [`ShardLimits::LEVEL_15`](super::ShardLimits::LEVEL_15). Needs feature level 15, like the next.
+    RaiseToLevel15,
+    /// Drops the hidden offsets in topics that have left the trash for good.
+    ForgetTopics(Vec<TopicId>),
 }
 
 impl Command {
@@ -305,6 +309,8 @@ impl Command {
                 subscribe.started.put(&mut out);
             }
             Self::RaiseToLevel14 => out.put_u8(24),
+            Self::RaiseToLevel15 => out.put_u8(26),
+            Self::ForgetTopics(purged) => begin(&mut out, 27, purged),
         }
         out.freeze()
     }
@@ -375,6 +381,8 @@ impl Command {
                 started: Field::get(&mut reader, "started topics")?,
             })),
             24 => Self::RaiseToLevel14,
+            26 => Self::RaiseToLevel15,
+            27 => Self::ForgetTopics(Field::get(&mut reader, "purged topics")?),
             other => return Err(reader.invalid("kind", other)),
         };
 

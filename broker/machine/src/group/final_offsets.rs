@@ -63,6 +63,11 @@ impl FinalOffsets {
         }
     }
 
+    /// Forgets a topic that is undeleted, so that its old offsets replace no newer ones in a backup.
+    pub(super) fn remove(&mut self, topic: TopicId) {
+        self.dropped.retain(|dropped| dropped.topic != topic);
+    }
+
     fn is_over_limit(&self) -> bool {
         let groups = self.dropped.iter().flat_map(|dropped| &dropped.groups.0);
         self.dropped.len() > TOPICS_MAX || groups.map(|group| group.offsets.len()).sum::<usize>() > OFFSETS_MAX

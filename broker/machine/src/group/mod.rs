@@ -14,8 +14,9 @@
 //! A shard also holds a [coordinator of transactions](crate::transaction).
 //!
 //! The methods of [`GroupShard`] are in this file and in `idle`. They call `join` for a join's checks, `offsets` for
-//! commits and resets, `pending` for the offsets of transactions, `topic_view` for topic metadata, `snapshot` for
-//! checkpoints, `restore` for backups, `filter` for a group's filter, and `edit` for an operator's edits.
+//! commits and resets, `pending` for the offsets of transactions, `topic_view` for topic metadata, `hidden` for the
+//! offsets in deleted topics, `snapshot` for checkpoints, `restore` for backups, `filter` for a group's filter, and
+//! `edit` for an operator's edits.
 //!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
@@ -32,6 +33,7 @@ mod command;
 mod edit;
 mod filter;
 mod final_offsets;
+mod hidden;
 mod idle;
 mod indexed;
 mod join;
@@ -68,6 +70,7 @@ pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, Subscribe, TopicInfo, TopicView};
 pub use edit::{Edit, ReplaceCommit};
 pub use final_offsets::FinalOffsets;
+pub use hidden::HiddenTopic;
 pub use idle::Sample;
 pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
@@ -173,6 +176,7 @@ pub struct GroupShard {
     /// Upper bound on the encoded size.
     bytes: usize,
     topics: BTreeMap<TopicId, Topic>,
+    hidden: BTreeMap<TopicId, HiddenTopic>,
     groups: BTreeMap<GroupName, Group>,
     index: GroupIndex,
     markers: Markers,
@@ -201,6 +205,7 @@ impl GroupShard {
             limits: ShardLimits::INITIAL,
             bytes: 0,
             topics: BTreeMap::new(),
+            hidden: BTreeMap::new(),
             groups: BTreeMap::new(),
             index: GroupIndex::default(),
             markers: Markers::default(),
@@ -243,7 +248,10 @@ impl GroupShard {
             Command::RaiseLimits | Command::AddReserves if self.limits.has_reserves => Ok(Outcome::LimitsRaised),
             Command::RaiseLimits => Ok(self.raise_limits(ShardLimits::RAISED)),
             Command::AddReserves => Ok(self.raise_limits(ShardLimits::WITH_RESERVES)),
+            Command::RaiseToLevel14 if self.limits.has_level_14 => Ok(Outcome::LimitsRaised),
             Command::RaiseToLevel14 => Ok(self.raise_limits(ShardLimits::LEVEL_14)),
+            Command::RaiseToLevel15 => Ok(self.raise_limits(ShardLimits::LEVEL_15)),
+            Command::ForgetTopics(purged) => Ok(hidden::forget(self, &purged)),
             Command::Assign { group } => {
                 self.rebalance(&group);
                 Ok(Outcome::Assigned)
@@ -343,6 +351,11 @@ impl GroupShard {
     /// The topics that groups read or have committed to, as last seen.
     pub fn topics(&self) -> &BTreeMap<TopicId, Topic> {
         &self.topics
+    }
+
+    /// The deleted topics in which groups keep hidden offsets.
+    pub fn hidden_topics(&self) -> &BTreeMap<TopicId, HiddenTopic> {
+        &self.hidden
     }
 
     /// Changes of any group's membership or assignment so far.
@@ -624,6 +637,12 @@ impl GroupShard {
     /// Upper bound on the encoded size of the shard's groups and topics.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// By how many bytes the hidden offsets take the shard beyond its limit.
+    pub fn hidden_excess(&self) -> u64 {
+        let room = self.limit_without_reserve().bytes.saturating_sub(self.bytes);
+        self.hidden.values().map(|topic| topic.bytes).sum::<u64>().saturating_sub(room as u64)
     }
 
     /// The limits in force.

@@ -177,15 +177,17 @@ pub(super) fn apply(shard: &mut GroupShard, command: PendingCommand) -> Result<O
         }
         PendingCommand::Mark { group, transaction, outcome } => {
             shard.markers.push(transaction);
-            shard.change(&group, |group, _| mark(group, transaction, outcome));
+            shard.change(&group, |group, _| group.with_hidden_of(transaction, |all| mark(all, transaction, outcome)));
         }
         PendingCommand::Commit { group, transaction, now_ms } => {
             shard.markers.push(transaction);
             shard.change(&group, |group, _| {
-                if group.pending().any(|(_, of)| of == transaction) {
-                    group.idle_since_ms = now_ms;
-                }
-                mark(group, transaction, transaction::Outcome::Commit);
+                group.with_hidden_of(transaction, |group| {
+                    if group.pending().any(|(_, of)| of == transaction) {
+                        group.idle_since_ms = now_ms;
+                    }
+                    mark(group, transaction, transaction::Outcome::Commit);
+                });
             });
         }
     }

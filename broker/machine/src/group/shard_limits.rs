@@ -14,6 +14,8 @@ pub struct ShardLimits {
     pub has_reserves: bool,
     /// Whether the shard follows the rules of feature level 14: Kafka's groups start added partitions at offset 0.
     pub has_level_14: bool,
+    /// Whether the shard follows the rules of feature level 15: it hides the offsets in a deleted topic.
+    pub has_level_15: bool,
     /// Members of a group.
     pub members: usize,
     /// Bytes of a group's members, with their assignments if they are Kafka clients.
@@ -31,6 +33,7 @@ impl ShardLimits {
         groups: limits::GROUPS_PER_SHARD_MAX,
         has_reserves: false,
         has_level_14: false,
+        has_level_15: false,
         members: limits::GROUP_MEMBERS_MAX,
         membership_bytes: 6 << 20,
         bytes: limits::SHARD_BYTES_MAX,
@@ -52,6 +55,9 @@ impl ShardLimits {
 
     /// After [`Command::RaiseToLevel14`](super::Command::RaiseToLevel14).
     pub const LEVEL_14: Self = Self { has_level_14: true, ..Self::WITH_RESERVES };
+
+    /// After [`Command::RaiseToLevel15`](super::Command::RaiseToLevel15).
+    pub const LEVEL_15: Self = Self { has_level_15: true, ..Self::LEVEL_14 };
 
     pub(super) fn groups_with_reserve(self) -> usize {
         if self.has_reserves { with_reserve(self.groups) } else { self.groups }

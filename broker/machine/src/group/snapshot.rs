@@ -15,12 +15,13 @@
 //!   lineage
 //!   evicted-ids
 //!   filters: for each group its filter, its patterns, and [ member's filter ]
+//!   hidden: the hidden topics, and for each group its hidden offsets
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
 //! versions 4 and 5 appear only from feature level 3 on, 6 from level 5, 7 from level 6, 8 from level 7, and 9 from 9.
 //! Version 10, from level 11, stands for the limits with reserves and adds `evicted-ids`. Version 11 stands for the
-//! rules of level 14, and adds `filters`.
+//! rules of level 14, and adds `filters`. Version 12 stands for those of level 15, and adds `hidden`.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -31,7 +32,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::{
     Group, GroupShard, IndexEntry, Markers, Member, Membership, Position, ShardLimits, Topic, canary,
     command::{NAME_BYTES_MAX, TOPIC_BYTES_MIN, any_group, committed, key, names, put_committed, put_key, put_names},
-    filter,
+    filter, hidden,
     kafka::{self, KafkaGroup},
     pending::PendingOffsets,
     queue::Queue,
@@ -54,6 +55,7 @@ const VERSION_WITH_QUEUES: u8 = 8;
 const VERSION_WITH_LINEAGE: u8 = 9;
 const VERSION_WITH_RESERVES: u8 = 10;
 const VERSION_OF_LEVEL_14: u8 = 11;
+const VERSION_OF_LEVEL_15: u8 = 12;
 /// The shortest encodings. A declared count is refused if the remaining input is too short for it.
 const GROUP_BYTES_MIN: usize = 7;
 const MEMBER_BYTES_MIN: usize = 6;
@@ -114,6 +116,9 @@ pub(super) fn encode(shard: &GroupShard) -> Bytes {
     if version >= VERSION_OF_LEVEL_14 {
         filter::put_state(shard, &mut out);
     }
+    if version >= VERSION_OF_LEVEL_15 {
+        hidden::put_state(shard, &mut out);
+    }
     out.freeze()
 }
 
@@ -122,6 +127,9 @@ pub(super) fn encode(shard: &GroupShard) -> Bytes {
 /// Replicas run below the lowest level that serves clients, so that a dead node can be drained. They must then write
 /// nothing that the old program can't read. The state that needs a newer version arises only at a level that has it.
 fn lowest_version(shard: &GroupShard) -> u8 {
+    if shard.limits.has_level_15 {
+        return VERSION_OF_LEVEL_15;
+    }
     if shard.limits.has_level_14 {
         return VERSION_OF_LEVEL_14;
     }
@@ -160,9 +168,9 @@ fn lowest_version(shard: &GroupShard) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
     let mut reader = Reader::new(WHAT, bytes);
     let version = reader.byte("version")?;
-    if !(VERSION..=VERSION_OF_LEVEL_14).contains(&version) {
+    if !(VERSION..=VERSION_OF_LEVEL_15).contains(&version) {
         let found = version.into();
-        let known = VERSION_OF_LEVEL_14.into();
+        let known = VERSION_OF_LEVEL_15.into();
         return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
     }
 
@@ -222,6 +230,10 @@ pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
     }
     if version >= VERSION_OF_LEVEL_14 {
         filter::read_state(&mut shard, &mut reader)?;
+    }
+    if version >= VERSION_OF_LEVEL_15 && shard.limits == ShardLimits::LEVEL_14 {
+        shard.limits = ShardLimits::LEVEL_15;
+        hidden::read_state(&mut shard, &mut reader)?;
     }
 
     shard.groups.iter().for_each(|(name, group)| shard.index.add(name, IndexEntry::of(group)));
@@ -312,6 +324,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
         filter: _,
         patterns: _,
         pending: _,
+        hidden: _,
         bytes: _,
     } = group;
 

@@ -19,6 +19,7 @@ use super::{
     FilterState, HeldClaim, Indexed, Member, Membership, PartitionsByMember, ShardLimits, Topic,
     assignment::{self, TopicSubscription},
     canary::{self, Canary},
+    hidden::Hidden,
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
     pending::{Pending, PendingOffsets},
     queue::Queue,
@@ -102,6 +103,8 @@ pub struct Group {
     pub(super) filter: FilterState,
     pub(super) patterns: Vec<String>,
     pub(super) pending: PendingOffsets,
+    /// What the group has stored about topics that are in the trash. `bytes` does not count it.
+    pub(super) hidden: BTreeMap<TopicId, Hidden>,
     pub(super) bytes: usize,
 }
 
@@ -123,6 +126,7 @@ impl Group {
             filter: FilterState::Unknown,
             patterns: Vec::new(),
             pending: PendingOffsets::new(),
+            hidden: BTreeMap::new(),
             bytes: GROUP_BYTES + name_bytes,
         }
     }
@@ -255,7 +259,7 @@ impl Group {
 
     /// Whether the group has no offsets and no chosen filter, so that its deletion changes nothing.
     pub(super) fn is_empty(&self) -> bool {
-        self.partitions.is_empty() && !self.has_chosen_filter()
+        self.partitions.is_empty() && self.hidden.is_empty() && !self.has_chosen_filter()
     }
 
     /// The member's assignment: the partitions that it holds and keeps, once their offsets are stable.

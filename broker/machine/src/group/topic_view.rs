@@ -10,7 +10,9 @@ use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
-use super::{Group, GroupShard, Outcome, PartitionKey, Topic, TopicInfo, TopicView, refusal, state::POSITION_BYTES};
+use super::{
+    Group, GroupShard, Outcome, PartitionKey, Topic, TopicInfo, TopicView, hidden, refusal, state::POSITION_BYTES,
+};
 use crate::capacity;
 
 pub(super) fn update_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<Outcome, Refusal> {
@@ -43,8 +45,9 @@ pub(super) fn apply_view(shard: &mut GroupShard, seen: &TopicView) {
         }
     }
     for topic in &seen.known {
+        let is_undeleted = hidden::show(shard, topic);
         let is_changed = store_topic(shard, topic);
-        if is_changed {
+        if is_undeleted || is_changed {
             touched.push((topic.id, topic.name.clone()));
         }
     }
@@ -73,7 +76,7 @@ fn superseded_topics(shard: &GroupShard, seen: &TopicView) -> Vec<TopicId> {
     superseded
 }
 
-/// Removes a topic, and all that groups have stored about it; `None` if the shard does not have the topic.
+/// Removes a topic, and hides or removes what groups have stored about it; `None` if the shard does not have the topic.
 fn remove_deleted_topic(shard: &mut GroupShard, id: TopicId) -> Option<Topic> {
     let topic = shard.topics.remove(&id)?;
     shard.bytes -= topic.bytes();
@@ -81,8 +84,12 @@ fn remove_deleted_topic(shard: &mut GroupShard, id: TopicId) -> Option<Topic> {
     let readers = names_of_groups(shard, |group| group.queue().is_some() || group.refers_to(id, &topic.name));
     let offsets = super::restore::save(readers.iter().map(|name| (name, &shard.groups[name])), |topic| topic == id);
     shard.final_offsets.add(id, shard.catalog_version, offsets);
-    for name in &readers {
-        shard.change(name, |group, _| group.remove_topic(id));
+    if shard.limits.has_level_15 {
+        hidden::hide(shard, id, &topic, &readers);
+    } else {
+        for name in &readers {
+            shard.change(name, |group, _| group.remove_topic(id));
+        }
     }
     Some(topic)
 }

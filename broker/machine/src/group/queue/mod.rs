@@ -95,6 +95,14 @@ impl Queue {
         QUEUE_BYTES + self.worker_bytes + self.totals.len() * TOTALS_BYTES
     }
 
+    pub(super) fn all_totals(&self) -> impl Iterator<Item = (PartitionKey, Totals)> {
+        self.totals.iter().map(|(key, totals)| (*key, *totals))
+    }
+
+    pub(super) fn extend_totals(&mut self, totals: BTreeMap<PartitionKey, Totals>) {
+        self.totals.extend(totals);
+    }
+
     pub(super) fn retain_totals(&mut self, keep: impl Fn(&PartitionKey) -> bool) {
         self.totals.retain(|key, _| keep(key));
     }
