@@ -296,6 +296,8 @@ impl Command {
             | Self::DrainNode { .. }
             | Self::RemoveNode { .. } => FeatureLevel::V1,
             Self::JoinNode { supports, .. } => *supports,
+            Self::Relation(super::RelationCommand::Link(_)) => FeatureLevel::V15,
+            Self::ChangeReplicas(change) if !change.kept.is_empty() => FeatureLevel::V15,
             Self::Relation(super::RelationCommand::KeepLeftover { .. }) => FeatureLevel::V14,
             // Its gate is the list of nodes: see `Nodes::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

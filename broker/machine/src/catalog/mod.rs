@@ -13,7 +13,7 @@
 //! | [`Producers`] | producer ids and names |
 //! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
 //! | [`Restores`], [`DeletedTopics`] | the topics that come from a bucket, and those that are yet to leave it |
-//! | [`Companions`], [`Ancestor`]s | the topics that a topic is restored with, and was restored from |
+//! | [`Ownership`], [`Ancestor`]s | the topics that a topic owns, and those that it was restored from |
 //! | [`BucketState`] | which history may write to the bucket |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
@@ -102,9 +102,9 @@ pub use restores::{
 pub use room::SweepCommand;
 pub use topics::{
     ALL_REPLICAS, Backup, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Durability, GROUPS_TOPIC,
-    Growth, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic, PARTITIONS_MAX, Properties, RESERVED_NAMES,
-    Reconfiguration, RemoteConfig, Rename, TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN,
-    is_replica_list, shorten_replica_lists,
+    Growth, Link, Linking, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic, OWNERS_PER_COMMAND_MAX,
+    Ownership, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, Rename, Role, Stated, Tie,
+    TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
 };
 pub use users::{EARLIER_TOKENS_MAX, USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
@@ -186,6 +186,7 @@ impl Catalog {
         match self.dispatch(command) {
             Ok(Changed(outcome)) => {
                 self.version += 1;
+                self.topics.forget_inferred_ownership();
                 outcome
             }
             Ok(Unchanged(outcome)) => outcome,
@@ -314,9 +315,11 @@ impl Catalog {
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
             Command::DeleteTopicBy { name, id, principal } => self.delete_topic_by(&name, id, principal),
             Command::AlterTopic { name, id, number, change } => {
-                topics.alter(&name, id, number, change, self.feature_level)
+                self.change_and_hand_down(&name, |topics, level| topics.alter(&name, id, number, change, level))
             }
-            Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
+            Command::ReconfigureTopic(wanted) => {
+                self.change_and_hand_down(&wanted.name.clone(), |topics, level| topics.reconfigure(wanted, level))
+            }
             Command::RenameTopic(wanted) => self.rename_topic(&wanted),
             Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
             Command::Reassign(wanted) => placement.reassign(wanted, nodes, topics, self.feature_level),

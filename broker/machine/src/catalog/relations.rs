@@ -1,5 +1,5 @@
-//! What a topic depends on: its [companions](super::Companions), and its *ancestors*, the topics that it was restored
-//! from.
+//! What a topic depends on: the topics that it [owns](super::Ownership), and its *ancestors*, the topics that it was
+//! restored from.
 //!
 //! ```text
 //!   ancestor   0 ─────────── 80 ── 95      offsets 80 to 94 never reached the bucket
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{Offset, PartitionId, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
-use super::CompanionUpload;
+use super::{CompanionUpload, Linking};
 
 /// The number of successive restores that a topic remembers.
 pub const ANCESTORS_MAX: usize = 16;
@@ -24,7 +24,9 @@ pub const ANCESTORS_MAX: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RelationCommand {
-    /// Records a companion. Changes nothing unless both topics exist.
+    /// Links a chosen topic to its owners. Needs feature level 15.
+    Link(Linking),
+    /// Takes the place of [`Self::Link`] below feature level 15. Changes nothing unless both topics exist.
     AddCompanion {
         /// The topic that needs the companion.
         topic: TopicId,

@@ -50,4 +50,8 @@ pub struct ReplicaChange {
     pub unreachable: Vec<NodeId>,
     /// The proposer's `limits.replicas_max`.
     pub node_replicas_max: u32,
+    /// The owned topics that do not follow this change, because the proposer states their number too. From feature
+    /// level 15.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<TopicId>,
 }

@@ -149,6 +149,9 @@ impl Catalog {
         if self.feature_level < FeatureLevel::V14 && level >= FeatureLevel::V14 {
             self.topics.mark_orphans();
         }
+        if self.feature_level < FeatureLevel::V15 && level >= FeatureLevel::V15 {
+            self.migrate_ownership();
+        }
 
         self.feature_level = level;
         Ok(Changed(Outcome::FeatureLevelRaised { level }))
@@ -173,6 +176,7 @@ impl Catalog {
         let properties = wanted.properties;
         self.set_leftovers_aside(&name, None);
         self.place_topic(Topic { properties, ..topic }, growth, unreachable);
+        self.inherit_at_creation(id, topics::Spare { unreachable, max: node_replicas_max });
         Ok(Changed(Outcome::TopicCreated { id }))
     }
 
@@ -371,12 +375,17 @@ impl Catalog {
 
     /// Places the partitions that `topic` lacks, and stores it.
     pub(super) fn place_topic(&mut self, mut topic: Topic, growth: Growth, unreachable: &[NodeId]) {
-        if self.topics.by_id(topic.id).is_none() {
+        let id = topic.id;
+        let is_new = self.topics.by_id(id).is_none();
+        if is_new {
             self.note_origins(&mut topic);
         }
         let load = Load::for_topic(self, self.nodes.eligible(unreachable), topic.id);
         self.placement.add_sets(&mut topic, growth, load, self.feature_level);
         self.topics.store(topic);
+        if is_new {
+            self.topics.link_new_topic(id);
+        }
     }
 
     /// Starts moves that may change the number of replicas of the shards, which their topic's settings follow from
@@ -424,15 +433,17 @@ impl Catalog {
             return Ok(Unchanged(Outcome::TopicAltered { id, changes }));
         }
 
+        let before = self.replicas_of(topic);
         let targets = self.plan_replicas(topic, change)?;
         self.placement.forget_wanted_replicas(topic);
         self.placement.start_moves(targets);
         self.topics.set_replicas(id, change.to);
         self.topics.record_change(id, change.number);
+        self.hand_down_replicas(change, before);
         Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
     }
 
-    fn plan_replicas(&self, topic: &Topic, change: &ReplicaChange) -> Result<Targets, Refusal> {
+    pub(super) fn plan_replicas(&self, topic: &Topic, change: &ReplicaChange) -> Result<Targets, Refusal> {
         let ReplicaChange { name, from, to, unreachable, .. } = change;
         topic.require_restored()?;
         if !(1..=REPLICAS_MAX).contains(to) {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     Acls, BucketState, Catalog, Companions, DeletedTopics, EntityConfigs, FeatureLevel, Identity, Lineages,
-    NamedProducer, Node, Nodes, Owners, PlacedSet, Placement, Policies, Producers, Rebalance, RestorableTopic,
-    Restores, Topic, Topics, Users,
+    NamedProducer, Node, Nodes, Owners, Ownership, PlacedSet, Placement, Policies, Producers, Rebalance,
+    RestorableTopic, Restores, Topic, Topics, Users,
 };
 use crate::codec::DecodeError;
 
@@ -92,6 +92,8 @@ struct Snapshot {
     restores: Restores,
     #[serde(default, skip_serializing_if = "Companions::is_unused")]
     companions: Companions,
+    #[serde(default, skip_serializing_if = "Ownership::is_unused")]
+    ownership: Ownership,
     #[serde(default, skip_serializing_if = "Lineages::is_empty")]
     lineages: Lineages,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -139,6 +141,7 @@ impl Catalog {
             entity_configs: EntityConfigs::clone(&self.entity_configs),
             restores: self.restores.clone(),
             companions: self.topics.companions.clone(),
+            ownership: self.topics.stored_ownership(),
             lineages: self.lineages.clone(),
             deleted_remote_topics: self.deleted_topics.versions.clone(),
             restorable_topics: self.deleted_topics.restorable.clone(),
@@ -158,6 +161,9 @@ impl Catalog {
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
         let mut topics = Topics::restore(stored.topics, stored.deleted_topics)?;
         topics.companions = stored.companions;
+        if stored.feature_level >= FeatureLevel::V15 {
+            topics.store_ownership(stored.ownership);
+        }
         stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics, stored.feature_level))?;
 
         let placement = Placement::restore(stored.next_group_id, stored.partitions, stored.rebalance)?;

@@ -307,6 +307,7 @@ fn a_new_replica_count_follows_racks_drops_dead_nodes_and_is_not_undone_by_a_ret
             to,
             unreachable: ids(down),
             node_replicas_max: 9,
+            kept: Vec::new(),
         })
     };
     for (number, from, to, racks) in [(1, 1, 4, 3), (2, 4, 3, 3), (3, 3, 1, 1)] {

@@ -431,6 +431,7 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
         to,
         unreachable: [unreachable, full].concat(),
         node_replicas_max: node.config.limits.replicas_max,
+        kept: Vec::new(),
     };
 
     let spec = |replicas| TopicSpec { replicas: Some(replicas), ..TopicSpec::default() };

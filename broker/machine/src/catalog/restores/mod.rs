@@ -332,6 +332,10 @@ impl Catalog {
 
     pub(super) fn apply_relation(&mut self, command: RelationCommand) -> Result<Applied, Refusal> {
         let is_changed = match command {
+            RelationCommand::Link(wanted) => self.link(&wanted)?,
+            RelationCommand::AddCompanion { topic, companion, upload } if self.feature_level >= FeatureLevel::V15 => {
+                self.link_companion(topic, &companion, upload)?
+            }
             RelationCommand::AddCompanion { topic, companion, upload } => {
                 if self.topics.by_id(topic).is_some() && self.topics.by_name(companion.as_str()).is_some() {
                     self.topics.companions.add(topic, companion, upload)?
@@ -403,6 +407,7 @@ impl Catalog {
         }
 
         self.lineages.remove(&id);
+        self.topics.forget_ownership(id);
         self.topics.companions.remove_owner(id);
 
         let has_namesake = self.topics.by_name(name.as_str()).is_some()

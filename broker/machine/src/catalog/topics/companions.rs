@@ -1,18 +1,14 @@
-//! A topic's *companions*: the topics that must be backed up and restored with that topic.
+//! What feature levels 12 to 14 store in place of the [ownership table](super::Ownership): a topic's *companions*, which
+//! are its chosen dead-letter topics and journals, by name. Topics with a derived name have no entry.
 //!
-//! A restored group is past the records that became dead letters, so a dead-letter topic is a companion of its source.
-//! A journal says which records a replay or a shadow follower has already copied, so a journal is a companion too.
-//!
-//! A companion is recorded by name, because clients, settings and rights use the name, and a restore changes the id.
-//! `T.dlq` and `T.dlq.replays` need no entry: clients of every release write to these defaults without telling the
-//! catalog. Nor does a replay topic, whose name says whose it is.
+//! Apply needs this to replay a log. All other code reads the ownership table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, derived::origin_of_replies, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{Backup, RemoteConfig, Topic, TopicKind, Topics};
+use super::{Backup, RemoteConfig, Topic, Topics};
 use crate::catalog::{DerivedTopic, refusal};
 
 /// The recorded companions of one topic.
@@ -60,6 +56,11 @@ impl Companions {
     /// The topics of which a topic is a recorded companion.
     pub fn owners(&self, companion: &TopicName) -> impl Iterator<Item = TopicId> {
         self.owners.get(companion).into_iter().flatten().copied()
+    }
+
+    pub(super) fn upload(&self, owner: TopicId, companion: &TopicName) -> CompanionUpload {
+        let is_automatic = self.has(owner, companion, CompanionUpload::Automatic);
+        if is_automatic { CompanionUpload::Automatic } else { CompanionUpload::Manual }
     }
 
     /// Whether a topic is a recorded companion of any other.
@@ -166,7 +167,7 @@ impl Topics {
         &self.companions
     }
 
-    /// Whether a topic with this name and these settings is meant to have no backup. Dead letters and replies follow
+    /// Whether a new topic with this name and these settings is meant to have no backup. Dead letters and replies follow
     /// their origin, because they carry its data.
     pub fn opts_out(&self, name: &str, remote: &RemoteConfig) -> bool {
         if remote.is_enabled || remote.backup == Backup::Off {
@@ -184,40 +185,6 @@ impl Topics {
         for id in Vec::from_iter(changed.filter(|topic| follows(topic)).map(|topic| topic.id)) {
             self.by_id.entry(id).and_modify(|topic| topic.origin_opted_out = opted_out);
         }
-    }
-
-    /// Whether a topic's records are not uploaded, although it has not opted out.
-    pub fn lacks_backup(&self, topic: &Topic) -> bool {
-        topic.kind == TopicKind::Records
-            && !topic.origin_opted_out
-            && !self.should_be_remote(topic)
-            && !self.opts_out(topic.name.as_str(), &topic.config.remote)
-    }
-
-    /// Whether a topic is uploaded, or is about to be uploaded as a companion. An owner may be a
-    /// companion itself, so this searches the owners, their owners and so on for one with remote storage.
-    ///
-    /// A controller turns remote storage on for such companions. Flushes and backups of offsets count a companion even
-    /// before that, so that a restored group does not skip records whose dead letters were never uploaded.
-    pub fn should_be_remote(&self, topic: &Topic) -> bool {
-        // Two topics may hold each other's dead letters, so the search must survive a cycle.
-        let mut seen = BTreeSet::new();
-        let mut pending = Vec::new();
-        let mut current = topic;
-
-        while !current.config.remote.is_enabled {
-            let by_default = Companions::default_owner(current.name.as_str()).and_then(|name| self.by_name(name));
-            let recorded = self.companions.automatic_owners(&current.name).filter_map(|id| self.by_id(id));
-            for owner in recorded.chain(by_default) {
-                if current.config.remote.backup != Backup::Off && seen.insert(owner.id) {
-                    pending.push(owner);
-                }
-            }
-
-            let Some(next) = pending.pop() else { return false };
-            current = next;
-        }
-        true
     }
 }
 

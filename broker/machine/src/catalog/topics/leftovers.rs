@@ -30,8 +30,8 @@ impl Topics {
     pub fn closed_leftovers(&self) -> BTreeSet<TopicName> {
         let is_in_use = |name: &str| {
             let Some(topic) = self.by_name(name) else { return false };
-            let mut owners = self.companions.owners(&topic.name).filter_map(|id| self.by_id(id));
-            owners.any(|owner| owner.left_over_from.is_none())
+            self.owners_of(topic.id)
+                .any(|(owner, link)| link.tie != super::Tie::Derived && owner.left_over_from.is_none())
         };
         let is_closed = |topic: &&Topic| {
             let name = topic.name.as_str();

@@ -8,6 +8,7 @@ mod companions;
 mod config;
 mod key_index;
 mod leftovers;
+mod ownership;
 mod patterns;
 mod properties;
 mod remote;
@@ -19,17 +20,18 @@ use std::collections::{BTreeMap, VecDeque};
 
 use busbar_proto::{GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
 
-pub(super) use self::properties::bytes as property_bytes;
 pub use self::{
     changes::{Changes, ConfigChange},
     companions::{CompanionUpload, Companions},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
+    ownership::{Link, Linking, OWNERS_PER_COMMAND_MAX, Ownership, Role, Stated, Tie},
     properties::{ALL_REPLICAS, MATCH_PATTERNS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{Backup, RemoteConfig, UPLOAD_WITHIN_MS_MIN},
     rename::{NameChange, Rename},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };
+pub(super) use self::{ownership::Spare, properties::bytes as property_bytes};
 use super::{Applied, Changed, FeatureLevel, Outcome, PlacedSet, Room, Unchanged, ensure, refusal};
 use crate::codec::DecodeError;
 
@@ -54,6 +56,7 @@ pub struct Topics {
     /// Ids of the most recently deleted topics, oldest first.
     deleted: VecDeque<TopicId>,
     pub(super) companions: Companions,
+    ownership: ownership::Source,
     /// Totals over `by_id`, so that a new topic visits no others.
     partition_count: usize,
     property_bytes: usize,

@@ -1,25 +1,61 @@
 //! Which topics are hidden from readers' patterns.
 //!
-//! Invariant: a topic that was hidden by its suffix stays hidden when its origin is deleted, until its config says
-//! otherwise. So no reader of a pattern starts to get old dead letters or replies.
+//! Invariants:
+//! - A hidden topic stays hidden when its owner is deleted, until its config says otherwise. So no reader of a pattern
+//!   starts to get old dead letters or replies.
+//! - No link hides a topic that had records when it was chosen, because its readers would lose those.
 
-use std::ops::Bound;
+use std::{collections::BTreeSet, ops::Bound};
 
 use busbar_proto::derived::{concerns_dead_letters, follows_later_origin, name_before_suffix};
 
-use super::Topic;
+use super::{Link, Role, Tie, Topic};
 use crate::catalog::{Catalog, FeatureLevel};
 
 impl Catalog {
-    /// Whether patterns leave a topic out: by its config, or else because it is derived from another topic.
+    /// Whether patterns leave a topic out: by its config, or else because it was made for another topic.
     pub fn hides_from_patterns(&self, topic: &Topic) -> bool {
-        let is_derived = name_before_suffix(topic.name.as_str()).is_some() && !topic.lacks_origin;
+        let links = self.topics.ownership().links_of(topic.id);
+        let is_owned = links.iter().any(|link| link.tie >= Tie::Dedicated && link.role != Role::Shadow);
         match topic.matches_patterns() {
             Some(false) => true,
             // Below this level, other nodes go by the suffix alone.
             Some(true) if self.feature_level >= FeatureLevel::V14 => false,
-            Some(true) | None => is_derived,
+            Some(true) | None => is_owned,
         }
+    }
+
+    /// Whether a topic holds only copies of other topics' records, and its config does not offer it to patterns.
+    pub fn holds_only_copies(&self, topic: &Topic) -> bool {
+        self.links_of_copies(topic).next().is_some()
+    }
+
+    /// Whether a topic [holds only copies](Self::holds_only_copies), and a reader gets some of the originals too.
+    /// `is_read` says whether the reader selects a topic.
+    pub fn repeats_records(&self, topic: &Topic, is_read: impl Fn(&Topic) -> bool) -> bool {
+        // The original may be several steps away, as for the dead letters of a shadow's target.
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![topic];
+        while let Some(copy) = pending.pop() {
+            for owner in self.links_of_copies(copy).filter_map(|link| self.topics.by_id(link.owner?)) {
+                // Of two topics that copy each other, neither gives way.
+                if owner.id == topic.id {
+                    return false;
+                }
+                if seen.insert(owner.id) {
+                    pending.push(owner);
+                }
+            }
+        }
+        seen.into_iter().filter_map(|id| self.topics.by_id(id)).any(is_read)
+    }
+
+    fn links_of_copies(&self, topic: &Topic) -> impl Iterator<Item = &Link> + use<'_> {
+        let links = self.topics.ownership().links_of(topic.id);
+        let is_dedicated = links.iter().any(|link| link.tie >= Tie::Dedicated);
+        let holds_nothing_else = topic.matches_patterns().map_or(is_dedicated, |matches| !matches);
+        let has_copies = |link: &Link| matches!(link.role, Role::DeadLetters | Role::Replays | Role::Shadow);
+        links.iter().filter(move |link| holds_nothing_else && has_copies(link))
     }
 
     /// Notes whether a topic that is about to be stored has an origin, and of which topics it is the origin.

@@ -117,11 +117,7 @@ impl Topics {
     }
 
     fn movers_of(&self, topic: &Topic) -> Vec<&Topic> {
-        let is_derived = |other: &&Topic| {
-            let mut origins = std::iter::successors(Some(other.name.as_str()), |name| name_before_suffix(name));
-            !other.lacks_origin && origins.any(|origin| origin == topic.name.as_str())
-        };
-        self.named_after(topic.name.as_str()).into_iter().filter(is_derived).collect()
+        self.moving_with(topic.id).into_iter().filter_map(|id| self.by_id(id)).collect()
     }
 }
 
@@ -192,6 +188,8 @@ impl Catalog {
     /// Moves what the catalog stores under the old names of topics that have their new names already. What is stored
     /// under a name that another topic has taken meanwhile stays with that topic.
     pub(in crate::catalog) fn follow_names(&mut self, changes: &[NameChange]) {
+        self.topics.relink(&Vec::from_iter(changes.iter().map(|change| change.id)));
+
         let freed = changes.iter().filter(|change| !self.topics.ids.contains_key(&change.from));
         let names: BTreeMap<&str, &str> = freed.map(|change| (change.from.as_str(), change.to.as_str())).collect();
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, limits::PARTITIONS_PER_SET_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::{Changes, Properties, TopicConfig};
+use super::{Changes, Properties, Stated, TopicConfig};
 use crate::catalog::{FeatureLevel, count, list, refusal};
 
 /// A topic.
@@ -36,8 +36,8 @@ pub struct Topic {
     /// The partition counts that the topic had before it grew, ascending.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_counts: Vec<u32>,
-    /// The name ends like that of a derived topic, but the topic before the suffix has not made it one. From
-    /// feature level 14, so an older topic counts as derived: its origin may have been deleted.
+    /// The name ends like that of a derived topic, but the topic before the suffix has not made it one. Only at
+    /// feature level 14. An older topic counts as derived, because its origin may have been deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_origin: bool,
     /// The deleted topic whose dead letters, journal or replays these are; the topic's own id if that is unknown. From
@@ -50,6 +50,9 @@ pub struct Topic {
     /// Identifies the recoveries that a topic with a key index has been through; 0 without any.
     #[serde(default, skip_serializing_if = "super::times::is_default")]
     pub recoveries: u64,
+    /// The settings in which the topic follows no owner.
+    #[serde(default, skip_serializing_if = "super::times::is_default")]
+    pub stated: Stated,
 }
 
 impl Topic {
@@ -104,6 +107,7 @@ impl Topic {
             left_over_from: None,
             origin_opted_out: false,
             recoveries: 0,
+            stated: Stated::default(),
         }
     }
 
