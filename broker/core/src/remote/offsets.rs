@@ -188,6 +188,7 @@ mod tests {
             name: "g".parse().unwrap(),
             kind: GroupKind::Kafka,
             filter: None,
+            failed_canary: None,
             last_claim: ClaimId::new(1),
             offsets,
         }

@@ -10,7 +10,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, Reason, Refusal, TopicId, l
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES, TopicView,
+    Canary, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES, TopicView,
     kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
     offsets::{check_committed, check_target},
     queue::Queue,
@@ -41,6 +41,8 @@ pub enum GroupKind {
 
 /// A bit beside the kind, which says that the group's filter follows. Needs feature level 14.
 const HAS_FILTER: u8 = 0x10;
+/// A bit beside the kind, which says that a canary follows the filter. Needs feature level 15.
+const HAS_CANARY: u8 = 0x20;
 
 /// A committed offset. It has no leader epoch, which would mean nothing in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +64,8 @@ pub struct SavedGroup {
     pub kind: GroupKind,
     /// The group's stored filter, which is empty for all records.
     pub filter: Option<String>,
+    /// The group's canary if it was rolled back. An active one follows from the policies. Needs feature level 15.
+    pub failed_canary: Option<Canary>,
     /// The group's highest claim.
     pub last_claim: ClaimId,
     /// The group's offsets.
@@ -76,8 +80,11 @@ impl Field for SavedGroup {
             GroupKind::Queue => 2,
         };
         self.name.put(out);
-        out.put_u8(if self.filter.is_some() { kind | HAS_FILTER } else { kind });
+        let filter_bit = if self.filter.is_some() { HAS_FILTER } else { 0 };
+        let canary_bit = if self.failed_canary.is_some() { HAS_CANARY } else { 0 };
+        out.put_u8(kind | filter_bit | canary_bit);
         self.filter.iter().for_each(|filter| filter.put(out));
+        self.failed_canary.iter().for_each(|canary| canary.put(out));
         self.last_claim.put(out);
         self.offsets.put(out);
     }
@@ -85,15 +92,16 @@ impl Field for SavedGroup {
     fn get(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
         let name = Field::get(reader, "name")?;
         let byte = reader.byte("kind")?;
-        let kind = match byte & !HAS_FILTER {
+        let kind = match byte & !(HAS_FILTER | HAS_CANARY) {
             0 => GroupKind::Native,
             1 => GroupKind::Kafka,
             2 => GroupKind::Queue,
             _ => return Err(reader.invalid("kind", byte)),
         };
         let filter = if byte & HAS_FILTER == 0 { None } else { Some(Field::get(reader, "filter")?) };
+        let failed_canary = if byte & HAS_CANARY == 0 { None } else { Some(Field::get(reader, "canary")?) };
         let last_claim = Field::get(reader, "last_claim")?;
-        Ok(Self { name, kind, filter, last_claim, offsets: Field::get(reader, "offsets")? })
+        Ok(Self { name, kind, filter, failed_canary, last_claim, offsets: Field::get(reader, "offsets")? })
     }
 }
 
@@ -102,6 +110,15 @@ impl Field for SavedGroup {
 pub struct SavedGroups(pub Vec<SavedGroup>);
 
 impl SavedGroups {
+    /// Adds the canaries that `shard` has rolled back, so that a restore gives a failed version no records. Needs
+    /// feature level 15.
+    pub fn add_failed_canaries(&mut self, shard: &GroupShard) {
+        for saved in &mut self.0 {
+            let canary = shard.group(&saved.name).and_then(Group::canary);
+            saved.failed_canary = canary.filter(|canary| canary.rollback.is_some()).cloned();
+        }
+    }
+
     /// Encodes the groups. The backup around them has the version.
     pub fn encode(&self) -> Bytes {
         field::encode(&self.0)
@@ -146,14 +163,15 @@ pub(super) fn save<'a>(
         };
         let offsets = group.partitions.iter().filter_map(save_offset).collect();
         let filter = group.filter().map(str::to_owned);
-        SavedGroup { name: name.clone(), kind, filter, last_claim: group.last_claim, offsets }
+        SavedGroup { name: name.clone(), kind, filter, failed_canary: None, last_claim: group.last_claim, offsets }
     };
     SavedGroups(groups.map(save_group).filter(|group| !group.offsets.is_empty()).collect())
 }
 
 /// Gives a group the saved offsets that it lacks, and creates the group if needed.
 pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Outcome, Refusal> {
-    let RestoreGroup { group: SavedGroup { name, kind, filter, last_claim, offsets }, topics, now_ms } = command;
+    let RestoreGroup { group, topics, now_ms } = command;
+    let SavedGroup { name, kind, filter, failed_canary, last_claim, offsets } = group;
     topic_view::check_view(shard, &topics)?;
     let known = shard.groups.get(&name);
     let offsets = lacking_offsets(known, offsets);
@@ -163,7 +181,11 @@ pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Out
 
     // An existing group keeps its protocol, and its filter if it has one.
     let membership = if known.is_some() { None } else { empty_membership(kind) };
-    check_restore(shard, &name, &offsets, &topics, membership.as_ref(), filter.as_ref().map_or(0, String::len))?;
+    // A group with offsets has worked in this cluster, where an operator may have lifted the rollback.
+    let has_offsets = known.is_some_and(|group| group.partitions.values().any(|at| at.committed.is_some()));
+    let failed_canary = failed_canary.filter(|_| !has_offsets);
+    let other_bytes = filter.as_ref().map_or(0, String::len) + failed_canary.as_ref().map_or(0, Canary::bytes);
+    check_restore(shard, &name, &offsets, &topics, membership.as_ref(), other_bytes)?;
 
     topic_view::apply_view(shard, &topics);
     shard.ensure_group(&name);
@@ -184,6 +206,12 @@ pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Out
         // A member that has joined during the restore has found no offsets.
         group.restart_readers(keys.into_iter());
     });
+    if let Some(canary) = failed_canary {
+        // A checkpoint holds canaries only if the shard has seen a revision of the policies.
+        shard.policies_revision = shard.policies_revision.max(1);
+        shard.change(&name, |group, _| group.set_canary(Some(canary)));
+        shard.rebalance(&name);
+    }
     Ok(Outcome::Reset)
 }
 
@@ -215,7 +243,7 @@ fn check_restore(
     offsets: &[(PartitionKey, Position)],
     seen: &TopicView,
     new_membership: Option<&Membership>,
-    filter_bytes: usize,
+    other_bytes: usize,
 ) -> Result<(), Refusal> {
     let membership = new_membership.or(shard.groups.get(name).map(|group| &group.membership));
     let state_bytes_max = match membership {
@@ -242,7 +270,7 @@ fn check_restore(
 
     let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + TOPIC_BYTES).sum();
     let membership_bytes = new_membership.map_or(0, Membership::bytes);
-    shard.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + filter_bytes + bytes + topics)
+    shard.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + other_bytes + bytes + topics)
 }
 
 impl SavedOffset {

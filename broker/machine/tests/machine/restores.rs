@@ -6,12 +6,12 @@ use busbar_machine::{
         RelationCommand, RemoteConfig, RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
-        self, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
+        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
         TopicInfo, TopicView,
     },
     remote::{Announcement, Backup, ObjectId, OffsetRange},
 };
-use busbar_proto::{ClaimId, Offset, PartitionId, ProducerId, Reason, TopicId};
+use busbar_proto::{ClaimId, Offset, PartitionId, ProducerId, Reason, TopicId, policy::Percent};
 use bytes::Bytes;
 
 use crate::{catalog_placement::Cluster, shared_group::hex};
@@ -369,7 +369,7 @@ fn saved(name: &str, kind: GroupKind, offset: u64) -> SavedGroup {
     let committed = Committed { offset: Offset::new(offset), state: Bytes::from_static(b"s"), record_time_ms: 3 };
     let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(0) };
     let offsets = [(key, SavedOffset { committed, text: "m".to_owned() })].into();
-    SavedGroup { name: name.parse().unwrap(), kind, filter: None, last_claim: ClaimId::new(6), offsets }
+    SavedGroup { name: name.parse().unwrap(), kind, filter: None, failed_canary: None, last_claim: ClaimId::new(6), offsets }
 }
 
 fn restore(shard: &mut GroupShard, group: SavedGroup) {
@@ -389,6 +389,34 @@ fn a_group_keeps_its_kind_and_only_lacking_offsets_are_restored() {
     let with_gap = groups.map(|group| SavedGroup { last_claim: ClaimId::new(6 + (1 << 30)), ..group });
     assert_eq!(shard.save(|_| true), SavedGroups(with_gap.to_vec()));
     assert_eq!(shard.save(|_| false), SavedGroups::default());
+}
+
+#[test]
+fn a_canarys_rollback_is_restored_unless_the_group_has_worked_here() {
+    let rule = CanaryRule { policy: "p".to_owned(), policy_version: 3, version: "v2".to_owned(), percent: Percent::ALL };
+    let rollback = CanaryRollback { at_ms: 7, deliveries: 0, failures: 0, limit: Percent::default() };
+    let canary = Canary { rule, rollback: Some(rollback) };
+    let failed = SavedGroup { failed_canary: Some(canary.clone()), ..saved("a", GroupKind::Native, 4) };
+    let mut shard = GroupShard::new();
+    restore(&mut shard, failed.clone());
+    assert_eq!(shard.group(&failed.name).unwrap().canary(), Some(&canary));
+
+    let mut backup = shard.save(|_| true);
+    assert_eq!(backup.0[0].failed_canary, None, "release 0.7.0 reads it");
+    backup.add_failed_canaries(&shard);
+    assert_eq!(SavedGroups::decode(&backup.encode()).unwrap().0[0].failed_canary, Some(canary));
+
+    // An operator lifts the rollback, and then restores another topic of the group.
+    let lift = group::Command::SetCanary { group: failed.name.clone(), revision: 1, rule: None };
+    let _ = shard.apply(lift).into_result().unwrap();
+    let key = PartitionKey { topic: OTHER, partition: PartitionId::new(0) };
+    let offsets = failed.offsets.values().map(|offset| (key, offset.clone())).collect();
+    let mut topics = view();
+    topics.known.push(TopicInfo { id: OTHER, name: "u".parse().unwrap(), partitions: 1 });
+    let command = RestoreGroup { group: SavedGroup { offsets, ..failed.clone() }, topics, now_ms: 6 };
+    let _ = shard.apply(group::Command::Restore(Box::new(command))).into_result().unwrap();
+    let group = shard.group(&failed.name).unwrap();
+    assert_eq!((group.partitions().len(), group.canary()), (2, None));
 }
 
 #[test]

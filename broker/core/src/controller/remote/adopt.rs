@@ -51,7 +51,7 @@ pub(super) async fn restore_set(
     for replica in set.replicas() {
         let offsets = source.manifest().offsets_of(replica.partition());
         if downloads {
-            download(&replica, source, &gaps).await?;
+            download(node, &replica, source, &gaps).await?;
         }
         // Records keep the source's offsets. `skip_to` raises the high watermark with placeholders for the offsets that
         // were not downloaded, and the trim below raises the log start to the source's.
@@ -104,7 +104,7 @@ async fn accepted_losses(tree: &Tree, pin: &Pin) -> Result<Vec<Loss>, BucketErro
     }
 }
 
-async fn download(replica: &Replica, source: &Tree, gaps: &[Loss]) -> Result<(), RemoteError> {
+async fn download(node: &LocalNode, replica: &Replica, source: &Tree, gaps: &[Loss]) -> Result<(), RemoteError> {
     let partition = replica.partition();
     let offsets = source.manifest().offsets_of(partition);
     let mut from = offsets.start.max(replica.bounds().1);
@@ -117,7 +117,7 @@ async fn download(replica: &Replica, source: &Tree, gaps: &[Loss]) -> Result<(),
 
         let block = source.block_at(partition, from).await?;
         source.prefetch(partition, from..offsets.end, PREFETCH_BYTES);
-        import(replica, source.batches(&block, from).await?).await?;
+        import(replica, source.batches(&block, from).await?, node.clock.unix_ms()).await?;
         from = block.extent.end;
     }
     Ok(())

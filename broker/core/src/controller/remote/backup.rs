@@ -15,7 +15,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, Topic},
+    catalog::{Catalog, FeatureLevel, Topic},
     remote::Backup,
 };
 use busbar_proto::{GroupId, Refusal, Term, TopicId};
@@ -305,6 +305,9 @@ impl Keeper<'_> {
             let saved = machine.save(|id| topics.by_id(id).is_none_or(|topic| topics.should_be_remote(topic)));
             let mut saved = dropped.add_to(saved, is_needed);
             saved.0.iter_mut().for_each(drop_leases);
+            if catalog.feature_level() >= FeatureLevel::V15 {
+                saved.add_failed_canaries(&machine);
+            }
 
             let saved_topics = dropped.topics().filter(|id| topics.by_id(*id).is_none()).collect();
             (BackupName { catalog_version, ..name }, saved.encode(), saved_topics)

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, Command, OffsetPin, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
+    catalog::{Catalog, Command, FeatureLevel, OffsetPin, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
     group::{self, PartitionKey, RestoreGroup, SavedGroup},
 };
 use busbar_proto::{GroupId, PartitionId, Refusal, Term, TopicId};
@@ -267,8 +267,12 @@ fn split(mut group: SavedGroup) -> Vec<SavedGroup> {
     offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part).collect()
 }
 
-async fn propose(node: &LocalNode, shard: &Shard, group: SavedGroup) -> Result<(), Refusal> {
+async fn propose(node: &LocalNode, shard: &Shard, mut group: SavedGroup) -> Result<(), Refusal> {
     shard.reach_level_14().await?;
+    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V15 && group.failed_canary.take().is_some() {
+        // A replica of the previous release could not decode the command.
+        tracing::warn!(group = %group.name, "a canary's rollback is not restored below feature level 15");
+    }
     let ids = group.offsets.keys().map(|key| key.topic);
     let topics = node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids)).ok_or_else(no_leader)?;
     let command = RestoreGroup { group, topics, now_ms: node.clock.unix_ms() };
