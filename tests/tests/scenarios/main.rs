@@ -77,6 +77,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod metrics_page;
+mod moves;
 mod named_listeners;
 mod named_producers;
 mod native_transactions;
