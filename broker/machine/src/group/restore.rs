@@ -10,7 +10,8 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, Reason, Refusal, TopicId, l
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Canary, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES, TopicView,
+    Canary, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES,
+    TopicView,
     kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
     offsets::{check_committed, check_target},
     queue::Queue,

@@ -6,8 +6,8 @@ use busbar_machine::{
         RelationCommand, RemoteConfig, RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
-        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
-        TopicInfo, TopicView,
+        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup,
+        SavedGroup, SavedGroups, SavedOffset, TopicInfo, TopicView,
     },
     remote::{Announcement, Backup, ObjectId, OffsetRange},
 };
@@ -369,7 +369,14 @@ fn saved(name: &str, kind: GroupKind, offset: u64) -> SavedGroup {
     let committed = Committed { offset: Offset::new(offset), state: Bytes::from_static(b"s"), record_time_ms: 3 };
     let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(0) };
     let offsets = [(key, SavedOffset { committed, text: "m".to_owned() })].into();
-    SavedGroup { name: name.parse().unwrap(), kind, filter: None, failed_canary: None, last_claim: ClaimId::new(6), offsets }
+    SavedGroup {
+        name: name.parse().unwrap(),
+        kind,
+        filter: None,
+        failed_canary: None,
+        last_claim: ClaimId::new(6),
+        offsets,
+    }
 }
 
 fn restore(shard: &mut GroupShard, group: SavedGroup) {
@@ -393,7 +400,8 @@ fn a_group_keeps_its_kind_and_only_lacking_offsets_are_restored() {
 
 #[test]
 fn a_canarys_rollback_is_restored_unless_the_group_has_worked_here() {
-    let rule = CanaryRule { policy: "p".to_owned(), policy_version: 3, version: "v2".to_owned(), percent: Percent::ALL };
+    let rule =
+        CanaryRule { policy: "p".to_owned(), policy_version: 3, version: "v2".to_owned(), percent: Percent::ALL };
     let rollback = CanaryRollback { at_ms: 7, deliveries: 0, failures: 0, limit: Percent::default() };
     let canary = Canary { rule, rollback: Some(rollback) };
     let failed = SavedGroup { failed_canary: Some(canary.clone()), ..saved("a", GroupKind::Native, 4) };

@@ -194,7 +194,8 @@ mod tests {
         while !batches.is_empty() {
             let is_known = |id| machine.producer(id).is_some();
             let (summaries, count) = fill_entry(&batches, machine.next_offset(), NOW_MS, is_known);
-            let head = EntryHead::Batches { epoch: term, stamped_ms: batches[count - 1].stamped_ms, batches: summaries };
+            let head =
+                EntryHead::Batches { epoch: term, stamped_ms: batches[count - 1].stamped_ms, batches: summaries };
             index += 1;
             let applied = machine.apply(LogPosition { term, index: LogIndex::new(index) }, &head);
             assert!(matches!(applied, Applied::Stored { .. }), "{applied:?}");
