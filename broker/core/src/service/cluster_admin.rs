@@ -105,6 +105,6 @@ impl ClusterAdminHandler {
     }
 }
 
-fn node_list(nodes: &[NodeId]) -> String {
+pub(super) fn node_list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }

@@ -10,7 +10,7 @@ use busbar_macros::boxed;
 use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
 
-use super::{authorization::Authorizer, context::RequestContext};
+use super::{audit::Changes, authorization::Authorizer, cluster_admin::node_list, context::RequestContext};
 use crate::cluster::{
     LocalNode, healing,
     placement::{Excluded, Goal, plan_rebalance, wait_for_racks},
@@ -140,8 +140,16 @@ impl PlacementHandler {
         partition: PartitionId,
     ) -> Result<Vec<NodeId>, Refusal> {
         let resource = format!("{topic}/{partition}");
+        self.authorizer.require(context, Access::Admin).await?;
+
+        let mut changes = Changes::default();
+        self.node.catalog.read(|catalog| {
+            if let Some(set) = catalog.topics().by_name(topic).and_then(|topic| catalog.set_of(topic.id, partition)) {
+                changes.replace("target replicas", Some(node_list(set.target())), Some(node_list(&set.replicas)));
+            }
+        });
         let cancel = self.end_move(topic, partition);
-        self.authorizer.change(context, Access::Admin, ("partition.cancel_move", &resource), cancel).await
+        self.authorizer.audit().record_changes(context, ("partition.cancel_move", resource.as_str()), changes, cancel).await
     }
 
     async fn end_move(&self, topic: &str, partition: PartitionId) -> Result<Vec<NodeId>, Refusal> {

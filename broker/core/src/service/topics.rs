@@ -603,7 +603,8 @@ impl TopicHandler {
     #[boxed]
     async fn delete_uploaded(&self, context: &RequestContext, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
         let deletion = upload_and_delete(&self.node, name, id, Some(context.caller.principal()));
-        let deleted = self.authorizer.audit().record(context, "topic.delete", name, deletion).await;
+        let changes = self.node.catalog.read(|catalog| Changes::of_deleted_topic(catalog, id));
+        let deleted = self.authorizer.audit().record_changes(context, ("topic.delete", name), changes, deletion).await;
         deleted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 }

@@ -299,3 +299,22 @@ async fn a_kafka_group_gets_no_replay_of_its_own_and_sees_no_replay_topic() -> a
     assert!(!listed.iter().any(|name| name.ends_with(".replay")), "{listed:?}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_is_audited_and_a_steady_consumer_only_at_first() -> anyhow::Result<()> {
+    let (cluster, _client) = start(1).await?;
+    let group = Group::new(&cluster, "g");
+    for offset in (1..=12).chain([12, 3]) {
+        assert!(group.commit(NO_MEMBER, offset).await?.is_ok());
+    }
+
+    let log = eventually(LIMIT, "the rewind is audited", || async {
+        let log = cluster.node(1)?.log();
+        ensure!(log.contains("orders/0 offset: 12 -> 3"), "{log}");
+        Ok(log)
+    })
+    .await?;
+    assert_eq!(log.matches(r#"action="group.commit""#).count(), 11, "{log}");
+    assert!(log.contains("orders/0 offset: 9 -> 10; further advances"), "{log}");
+    cluster.finish().await
+}

@@ -8,7 +8,7 @@ use std::{
 };
 
 use busbar_machine::catalog::{Catalog, Command, Properties, TopicConfig};
-use busbar_proto::TopicId;
+use busbar_proto::{TopicId, ops};
 use serde_json::Value;
 
 use super::cut;
@@ -63,6 +63,36 @@ impl Changes {
             (Command::ChangeReplicas(change), _) => changes.replace("replicas", Some(change.from), Some(change.to)),
             _ => {}
         }
+        changes
+    }
+
+    /// What is lost with the topic `id`: its partitions and its settings.
+    pub(crate) fn of_deleted_topic(catalog: &Catalog, id: Option<TopicId>) -> Self {
+        let mut changes = Self::default();
+        if let Some(topic) = id.and_then(|id| catalog.topics().by_id(id)) {
+            changes.set("id", topic.id);
+            changes.replace("partitions", Some(topic.partition_count()), None);
+            changes.compare(&settings(&topic.config, &topic.properties), &BTreeMap::new());
+        }
+        changes
+    }
+
+    /// The versions of a policy before and after a change, and the fields in which they differ.
+    pub(crate) fn of_policy(change: &ops::PolicyChange) -> Self {
+        let versions = [change.before.as_ref(), change.after.as_ref()];
+        let [old_number, new_number] = versions.map(|version| version.map(|version| version.version));
+        let [old, new] = versions.map(|version| {
+            let mut fields = BTreeMap::new();
+            let document = version.and_then(|version| serde_json::from_str::<Value>(&version.document).ok());
+            flatten("", document.unwrap_or_default(), &mut fields);
+            // The name is the record's resource.
+            fields.remove("name");
+            fields
+        });
+
+        let mut changes = Self::default();
+        changes.replace("version", old_number, new_number);
+        changes.compare(&old, &new);
         changes
     }
 

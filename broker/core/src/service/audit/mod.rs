@@ -4,6 +4,7 @@
 //! one. Users' text is only ever a field's value, which both log formats escape.
 
 mod changes;
+mod commits;
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +19,7 @@ use busbar_proto::{NodeId, Reason, Refusal};
 use parking_lot::Mutex;
 
 pub(crate) use self::changes::{Changes, topic_name};
+use self::commits::CommitStreaks;
 use super::RequestContext;
 use crate::{cluster::LocalNode, config::SecurityMode, telemetry::exposition::Exposition};
 
@@ -42,6 +44,7 @@ pub struct Audit {
     node: NodeId,
     mode: SecurityMode,
     denials: Mutex<DenialWindow>,
+    commits: Mutex<CommitStreaks>,
     counters: Counters,
 }
 
@@ -57,7 +60,7 @@ impl Audit {
     /// Starts the task that reports suppressed denials.
     pub(crate) fn start(node: &LocalNode) -> Arc<Self> {
         let mode = node.config.security.mode();
-        let audit = Arc::new(Self { node: node.id(), mode, denials: Mutex::default(), counters: Counters::default() });
+        let audit = Arc::new(Self { node: node.id(), mode, denials: Mutex::default(), commits: Mutex::default(), counters: Counters::default() });
 
         let running = audit.clone();
         node.tasks.spawn("audit", async move {
@@ -110,7 +113,7 @@ impl Audit {
         resource: &str,
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        self.run(context, action, &[resource.to_owned()], Changes::default(), change).await
+        self.record_changes(context, (action, resource), Changes::default(), change).await
     }
 
     /// Like [`Self::record`], with the values that the change sets if it succeeds.
@@ -121,7 +124,7 @@ impl Audit {
         changes: Changes,
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        self.run(context, action, &[resource.to_owned()], changes, change).await
+        self.record_each_with_changes(context, action, vec![(resource.to_owned(), changes)], change).await
     }
 
     /// Like [`Self::record`], with one record for each resource.
@@ -132,23 +135,30 @@ impl Audit {
         resources: &[String],
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        self.run(context, action, resources, Changes::default(), change).await
+        let resources = resources.iter().map(|resource| (resource.clone(), Changes::default())).collect();
+        self.record_each_with_changes(context, action, resources, change).await
     }
 
-    async fn run<T>(
+    /// Like [`Self::record_each`], with the values that the change sets in each resource.
+    pub(crate) async fn record_each_with_changes<T>(
         &self,
         context: &RequestContext,
         action: &str,
-        resources: &[String],
-        changes: Changes,
+        resources: Vec<(String, Changes)>,
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let cancelled = Err(Refusal::new(Reason::OutcomeUnknown, "the request was cancelled"));
-        let mut running = RunningChange { audit: self, context, action, resources, changes, result: cancelled };
+        let mut running = RunningChange { audit: self, context, action, resources, result: cancelled };
         let result = change.await;
         running.result = result.as_ref().map(drop).map_err(Refusal::clone);
         drop(running);
         result
+    }
+
+    /// Counts a commit without a member that only advances the offsets of `group`. Returns how many more such commits
+    /// get a record after this one, or `None` if this one gets none.
+    pub(crate) fn admit_commit(&self, context: &RequestContext, group: &str) -> Option<u32> {
+        self.commits.lock().admit((group, context.caller.principal(), context.client_id.as_deref()))
     }
 
     /// Records a failed login or a denied request, or one that only an enforcing node would deny. Rate-limited.
@@ -201,6 +211,7 @@ impl Audit {
     }
 
     fn end_window(&self) {
+        self.commits.lock().end_window();
         let window = std::mem::take(&mut *self.denials.lock());
         for (principal, suppressed) in window.suppressed() {
             tracing::warn!(target: TARGET, node = self.node.get(), principal, suppressed, "suppressed denials");
@@ -213,18 +224,17 @@ struct RunningChange<'a> {
     audit: &'a Audit,
     context: &'a RequestContext,
     action: &'a str,
-    resources: &'a [String],
-    changes: Changes,
+    resources: Vec<(String, Changes)>,
     result: Result<(), Refusal>,
 }
 
 impl Drop for RunningChange<'_> {
     fn drop(&mut self) {
-        for resource in self.resources {
+        for (resource, changes) in &self.resources {
             self.audit.write_change(
                 self.context,
                 (self.action, resource.as_str()),
-                &self.changes,
+                changes,
                 self.result.as_ref().err(),
             );
         }

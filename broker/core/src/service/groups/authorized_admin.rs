@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// How long a reset waits for the offsets that it replaces, which only its audit record needs.
+/// How long a reset or a deletion waits for the offsets that it replaces, which only its audit record needs.
 const OLD_OFFSETS_WAIT: Duration = Duration::from_secs(2);
 
 /// A [`GroupAdminHandler`] for clients.
@@ -91,9 +91,7 @@ impl AuthorizedGroupAdmin {
     /// The offsets of a reset, with those that they replace if the coordinator reports them in time.
     #[boxed]
     async fn changes_of_reset(&self, context: &RequestContext, request: &ResetOffsets, direct: bool) -> Changes {
-        let described =
-            tokio::time::timeout(OLD_OFFSETS_WAIT, self.admin.describe(context, &request.group, direct)).await;
-        let described = described.ok().and_then(Result::ok);
+        let described = self.describe_for_audit(context, &request.group, direct).await;
         let mut committed = BTreeMap::new();
         for partition in described.iter().flat_map(|described| &described.partitions) {
             if let Some(commit) = &partition.committed {
@@ -118,7 +116,28 @@ impl AuthorizedGroupAdmin {
     #[boxed]
     pub async fn delete(&self, context: &RequestContext, group: &GroupName, direct: bool) -> Result<(), Refusal> {
         let name = group.as_str();
+        self.authorizer.require(context, Access::OnGroup(Operation::Delete, name)).await?;
+
+        let described = self.describe_for_audit(context, group, direct).await;
+        let mut changes = Changes::default();
+        for partition in described.iter().flat_map(|described| &described.partitions) {
+            if let Some(commit) = &partition.committed {
+                changes.replace(&format!("{}/{} offset", partition.topic, partition.partition), Some(commit.offset), None);
+            }
+        }
+
         let delete = self.admin.delete(context, group, direct);
-        self.authorizer.change(context, Access::OnGroup(Operation::Delete, name), ("group.delete", name), delete).await
+        self.authorizer.audit().record_changes(context, ("group.delete", name), changes, delete).await
+    }
+
+    /// The group before a change; `None` unless its coordinator reports it in time.
+    #[boxed]
+    async fn describe_for_audit(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Option<v1::DescribeGroupResponse> {
+        tokio::time::timeout(OLD_OFFSETS_WAIT, self.admin.describe(context, group, direct)).await.ok()?.ok()
     }
 }

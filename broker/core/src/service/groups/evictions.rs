@@ -129,7 +129,12 @@ impl EvictionHandler {
         }
 
         let removal = self.store(group, &current, &[]);
-        self.authorizer.audit().record(context, "group.lift_evictions", group.as_str(), removal).await?;
+        let mut changes = Changes::default();
+        for ban in &current {
+            let (Subject::Name(subject) | Subject::Process(subject)) = &ban.subject;
+            changes.replace(&format!("{subject} banned until_ms"), Some(ban.until_ms), None);
+        }
+        self.authorizer.audit().record_changes(context, ("group.lift_evictions", group.as_str()), changes, removal).await?;
         Ok(true)
     }
 

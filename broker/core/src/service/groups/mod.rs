@@ -14,6 +14,7 @@
 //! | `readers` | tells a requester whether a group has a member for its topic |
 //! | `record_times` | looks up the timestamps and delivery times of unfinished records |
 //! | `authorized_admin` | the rights that those calls need |
+//! | `offset_changes` | the old and new offsets in audit records |
 //! | `edits` | skips one record, creates an empty group, and sets a filter |
 //! | `evictions` | takes one member out of a group or a queue for a time |
 //! | `forgetting` | deletes a group's offsets in one topic |
@@ -37,6 +38,7 @@ pub mod kafka;
 mod kafka_members;
 pub(crate) mod lag;
 pub mod membership;
+mod offset_changes;
 mod queue_workers;
 pub(crate) mod readers;
 pub(crate) mod record_times;

@@ -25,6 +25,7 @@ use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode},
     service::{
         RequestContext,
+        audit::Changes,
         authorization::{Authorizer, visible_names::VisibleNames},
     },
 };
@@ -148,8 +149,14 @@ impl PolicyHandler {
             return self.dry_run(command?);
         }
 
+        let planned = command.clone().and_then(|command| self.dry_run(command)).unwrap_or_default();
+        let changes_of = |name: &String| {
+            let change = planned.changes.iter().find(|change| change.name == *name);
+            (name.clone(), change.map(Changes::of_policy).unwrap_or_default())
+        };
+        let audited: Vec<_> = names.iter().map(changes_of).collect();
         let submit = async { self.submit(command?).await };
-        let outcome = self.authorizer.audit().record_each(context, verb, names, submit).await?;
+        let outcome = self.authorizer.audit().record_each_with_changes(context, verb, audited, submit).await?;
 
         // The response shows the stored documents, which this node has only once it has applied the change.
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.policies().revision() >= outcome.revision).await;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use super::{GroupError, KafkaGroups};
 use crate::{
     cluster::replay_topics,
-    service::{RequestContext, authorization::topics::is_visible, groups::router::unknown_group},
+    service::{RequestContext, authorization::topics::is_visible, groups::{offset_changes::OffsetChanges, router::unknown_group}},
 };
 
 /// The name of the assignor of native groups.
@@ -207,7 +207,8 @@ pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) 
         led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop)?;
         replay_topics::delete_of(&groups.node, names, &waiting).await
     };
-    groups.authorizer.audit().record(context, "group.delete", name, delete).await
+    let changes = OffsetChanges::of_deletion(&led.shard, &led.name, |_| true).audited(&groups.node);
+    groups.authorizer.audit().record_changes(context, ("group.delete", name), changes, delete).await
 }
 
 /// For native clients: one group with its members or, without a name, all groups without them.

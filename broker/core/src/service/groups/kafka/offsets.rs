@@ -29,7 +29,7 @@ use crate::{
     controller::transactions::handover,
     groups::shard::no_leader,
     service::{
-        RequestContext, authorization::topics::is_visible, groups::stored_offsets::require_resettable,
+        RequestContext, audit::Changes, authorization::topics::is_visible, groups::{offset_changes::OffsetChanges, stored_offsets::require_resettable},
         transactions::InTransaction, validate,
     },
 };
@@ -220,8 +220,53 @@ async fn commit_to(
         }
     }
 
-    let outcome = propose_commit(&led, &committer, &valid, &negative).await;
+    // The offsets of a transaction are a consumer's progress, and never a reset.
+    let may_be_reset = committer.generation < 0 && led.staging.is_none();
+    let changes = if may_be_reset { changes_to_audit(&led, &valid) } else { None };
+    let commit = propose_commit(&led, &committer, &valid, &negative);
+    let outcome = match changes {
+        Some(changes) => audited(&led, "group.commit", changes, commit).await,
+        None => commit.await,
+    };
     Ok(with_outcome(entries, outcome))
+}
+
+/// The values for the audit record of a commit without a member; `None` if it gets no record.
+fn changes_to_audit(led: &LedGroup<'_>, entries: &[OffsetEntry]) -> Option<Changes> {
+    let offsets = OffsetChanges::of_commit(&led.shard, &led.name, entries.iter().map(|entry| (entry.key, entry.offset)));
+    if offsets.is_empty() {
+        return None;
+    }
+    if offsets.rewinds() {
+        return Some(offsets.audited(&led.groups.node));
+    }
+
+    let records_left = led.groups.authorizer.audit().admit_commit(led.context, led.name.as_str())?;
+    let mut changes = offsets.audited(&led.groups.node);
+    if records_left == 0 {
+        changes.set("further advances by this client", "not recorded until it pauses");
+    }
+    Some(changes)
+}
+
+/// Runs a change of the group, and audits it.
+async fn audited<T>(
+    led: &LedGroup<'_>,
+    action: &str,
+    changes: Changes,
+    change: impl Future<Output = Result<T, GroupError>>,
+) -> Result<T, GroupError> {
+    // The audit log takes only a `Refusal`, so the original error is kept aside.
+    let mut original = None;
+    let run = async {
+        change.await.map_err(|error| match &*original.insert(error) {
+            GroupError::Group(refusal) => refusal.clone(),
+            other => Refusal::new(Reason::FailedPrecondition, other.to_string()),
+        })
+    };
+    let audit = led.groups.authorizer.audit();
+    let result = audit.record_changes(led.context, (action, led.name.as_str()), changes, run).await;
+    result.map_err(|refusal| original.unwrap_or(GroupError::Group(refusal)))
 }
 
 /// Gives all valid entries the same `outcome`. The others keep their own errors.
@@ -415,20 +460,10 @@ pub async fn delete(
     let keys: BTreeSet<PartitionKey> = accepted(&resolved).copied().collect();
     require_resettable(&led.shard, &led.name, keys.iter().copied())?;
 
-    // The audit log takes only a `Refusal`, so the original result is kept in `reply`.
-    let mut reply = None;
-    let delete = async {
-        let outcome = reply.insert(led.propose(Change::DeleteOffsets(keys.clone())).await);
-        match outcome {
-            Ok(_) => Ok(()),
-            Err(GroupError::Group(refusal)) => Err(refusal.clone()),
-            Err(other) => Err(Refusal::new(Reason::FailedPrecondition, other.to_string())),
-        }
-    };
-    drop(groups.authorizer.audit().record(context, "group.delete_offsets", name, delete).await);
-
-    let results: BTreeMap<_, _> = match reply.transpose()? {
-        Some(Reply::Each(results)) => keys.into_iter().zip(results).collect(),
+    let changes = OffsetChanges::of_deletion(&led.shard, &led.name, |key| keys.contains(key)).audited(&groups.node);
+    let delete = led.propose(Change::DeleteOffsets(keys.clone()));
+    let results: BTreeMap<_, _> = match audited(&led, "group.delete_offsets", changes, delete).await? {
+        Reply::Each(results) => keys.into_iter().zip(results).collect(),
         other => return Err(unexpected(&other)),
     };
     Ok(map(resolved, |_, _, key| Ok(results.get(&key?).copied().unwrap_or(Ok(()))?)))
