@@ -1,5 +1,6 @@
 //! `busbar group list | describe | set | reset | skip | wait | evict | pause | resume | lift-rollback | delete`.
 
+mod delete;
 mod evict;
 mod filter;
 mod forget;
@@ -15,11 +16,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use busbar_client::{Admin, Client, ClientError, GroupProgress, RemovedRecords, internal};
-use busbar_proto::{GroupName, TopicName};
+use busbar_client::{Client, ClientError, GroupProgress, RemovedRecords, internal};
+use busbar_proto::GroupName;
 use busbar_views::{
     group_figures,
-    groups::{DeletedGroup, Group, GroupSummary, KafkaGroup},
+    groups::{Group, GroupSummary, KafkaGroup},
     queues,
 };
 use clap::Subcommand;
@@ -28,11 +29,9 @@ use serde::Serialize;
 use self::select::{FilterArgs, SelectArgs};
 use crate::{
     canary,
-    confirmation::ConfirmArgs,
     output::{OutputArgs, Table, count, diagnose, list, printable},
     selection::{self, Kind},
     server::ServerArgs,
-    stakes::Stakes,
     units::{age_text, duration_text},
 };
 
@@ -96,7 +95,7 @@ enum Command {
     /// End a group's pause
     Resume(NameArgs),
     /// Permanently delete groups and their offsets; a group must have no members
-    Delete(DeleteArgs),
+    Delete(delete::Args),
 }
 
 #[derive(clap::Args)]
@@ -135,23 +134,6 @@ struct DescribeArgs {
     common: CommonArgs,
 }
 
-#[derive(clap::Args)]
-#[command(group = SelectArgs::required())]
-struct DeleteArgs {
-    #[command(flatten)]
-    select: SelectArgs,
-    /// Delete only the offsets in this topic, which no member may be reading
-    #[arg(long, value_name = "TOPIC")]
-    topic: Option<TopicName>,
-    /// With --topic, show the unfinished records, and change nothing
-    #[arg(long, requires = "topic")]
-    dry_run: bool,
-    #[command(flatten)]
-    confirm: ConfirmArgs,
-    #[command(flatten)]
-    common: CommonArgs,
-}
-
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::List(args) => list_groups(args).await?,
@@ -164,7 +146,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::LiftRollback(args) => lift_rollback(args).await?,
         Command::Pause(args) => pause::pause(args).await?,
         Command::Resume(args) => pause::resume(args).await?,
-        Command::Delete(args) => delete(args).await?,
+        Command::Delete(args) => delete::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -377,46 +359,5 @@ async fn lift_rollback(args: NameArgs) -> anyhow::Result<()> {
             format!("group {} has no canary that is rolled back", result.group)
         }
     })?;
-    Ok(())
-}
-
-async fn delete(args: DeleteArgs) -> anyhow::Result<()> {
-    args.common.server.name_cluster();
-    let admin = args.common.server.connect().await?.admin();
-    let selected = args.select.resolve(&admin).await?;
-    if let Some(topic) = &args.topic {
-        let verb = "delete offsets of";
-        let names = if args.dry_run {
-            [selected.named, selected.matched].concat()
-        } else {
-            let find = async |names: &[String]| forget::stakes(&admin, names, topic).await;
-            args.confirm.confirm_deletion(Kind::Group, verb, selected, find).await?
-        };
-        let output = args.common.output;
-        return Kind::Group.for_each(verb, &names, |name| forget::run(&admin, name, topic, args.dry_run, output)).await;
-    }
-
-    let find = async |names: &[String]| Stakes::of_groups(&admin, names).await;
-    let names = args.confirm.confirm_deletion(Kind::Group, "delete", selected, find).await?;
-    Kind::Group.for_each("delete", &names, |name| delete_one(&admin, args.common.output, name)).await
-}
-
-async fn delete_one(admin: &Admin, output: OutputArgs, name: &str) -> anyhow::Result<()> {
-    let deleted = DeletedGroup::delete(admin, name).await?;
-
-    if let Some(records) = deleted.unfinished {
-        let records = count(records, "unfinished record");
-        diagnose(format_args!(
-            "warning: the group had {records}; to process them, start a group from an earlier position"
-        ));
-    }
-    if let Some(replays) = deleted.deleted_replays {
-        let replays = count(replays, "waiting replay");
-        diagnose(format_args!(
-            "warning: deleted {replays} with the group; `busbar dlq replay --all` replays their dead letters again"
-        ));
-    }
-
-    output.print(&deleted, |group| format!("deleted {}", group.deleted))?;
     Ok(())
 }

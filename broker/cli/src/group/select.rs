@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use busbar_client::Admin;
-use busbar_proto::{GroupName, NamePattern};
+use busbar_client::{Admin, Client, internal};
+use busbar_proto::{GroupName, NamePattern, TopicName};
 use busbar_views::groups::GroupSummary;
 
 use crate::{
@@ -43,6 +43,36 @@ impl SelectArgs {
         let unanswered = &listed.unanswered_shards;
         ensure!(unanswered.is_empty(), "can't tell which groups match: shards {} did not respond", list(unanswered));
         Ok(selection.resolve(listed.groups.iter().map(|group| group.group.as_str())))
+    }
+}
+
+/// The groups that `group list --idle` shows.
+pub(super) struct IdleGroups {
+    pub(super) names: Vec<String>,
+    /// The number of groups that are left out because their idle time is not known.
+    pub(super) unknown: usize,
+}
+
+impl IdleGroups {
+    /// Finds those that are in `selection` and read `topic`.
+    pub(super) async fn find(
+        client: &Client,
+        selection: &Selection,
+        topic: Option<&TopicName>,
+        idle: Duration,
+    ) -> anyhow::Result<Self> {
+        let mut listed = client.admin().list_groups().await?;
+        let unanswered = &listed.unanswered_shards;
+        ensure!(unanswered.is_empty(), "can't tell which groups are idle: shards {} did not respond", list(unanswered));
+        selection.narrow(&mut listed.groups, |group| group.group.as_str());
+
+        let mut groups = GroupSummary::list(listed.groups, internal::list_group_types(client).await?);
+        groups.retain(|group| topic.is_none_or(|topic| group.topics.iter().any(|read| read == topic.as_str())));
+        let unknown = FilterArgs { topic: Vec::new(), state: None, idle: Some(idle) }.narrow(&mut groups);
+
+        let mut names: Vec<String> = groups.into_iter().map(|group| group.group).collect();
+        names.sort();
+        Ok(Self { names, unknown })
     }
 }
 

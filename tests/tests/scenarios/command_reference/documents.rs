@@ -60,7 +60,7 @@ const DOCUMENTS: &[(&str, &str, &str)] = &[
     ("dlq list", "dlq.rs", "Topics"),
     ("dlq replay", "dlq.rs", "Replay"),
     ("dlq show", "dlq.rs", "DeadLetterView"),
-    ("group delete", "group/mod.rs", "DeletedGroup"),
+    ("group delete", "group/delete.rs", "DeletedGroup"),
     ("group delete --topic", "group/forget.rs", "ForgottenTopic"),
     ("group describe", "group/mod.rs", "Group"),
     ("group evict", "group/evict.rs", "Eviction"),
