@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use busbar_client::ops::ListClientsRequest;
+use busbar_proto::time::time_text;
 use busbar_views::diagnostics::ConnectedClients;
 
 use crate::{
@@ -54,8 +55,10 @@ fn text(listed: &ConnectedClients) -> String {
     }
 
     let cell = |text: Option<&str>| printable(text.unwrap_or("-"));
+    let has_old_tokens = listed.clients.iter().any(|client| client.old_token_expires_at_ms.is_some());
+    let token_head = if has_old_tokens { "old token until" } else { "" };
     let mut table =
-        Table::new(["role", "client", "host", "protocol", "principal", "group", "member", "version", "topics", "seen"]);
+        Table::new(["role", "client", "host", "protocol", "principal", "group", "member", "version", "topics", "seen", token_head]);
     for client in &listed.clients {
         let seen = match client.idle_seconds {
             0 => "now".to_owned(),
@@ -72,6 +75,7 @@ fn text(listed: &ConnectedClients) -> String {
             cell(client.version.as_deref()),
             list(&client.topics),
             seen,
+            client.old_token_expires_at_ms.map(time_text).unwrap_or_default(),
         ]);
     }
     table.to_string()

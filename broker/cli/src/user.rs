@@ -2,16 +2,16 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use busbar_client::{IssuedToken, Users};
+use busbar_client::IssuedToken;
 use busbar_proto::time::time_text;
-use busbar_views::access::{DeletedUser, User, UserToken};
+use busbar_views::access::{DeletedUser, OldToken, User, UserToken};
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
     access_warnings,
     confirmation::ConfirmArgs,
-    output::{self, Format, OutputArgs, Table, count},
+    output::{self, Format, OutputArgs, Table, count, printable},
     server::ServerArgs,
     stakes::Stakes,
     units,
@@ -27,7 +27,7 @@ pub(crate) struct Args {
 enum Command {
     /// Create a user and print its token, which is shown only once
     Create(NameArgs),
-    /// List the users
+    /// List the users, and who still uses a token that was replaced
     List(CommonArgs),
     /// Print a new token for a user; without --overlap, all earlier tokens stop working at once
     Rotate(RotateArgs),
@@ -153,12 +153,6 @@ pub(crate) async fn whoami(args: CommonArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-impl CommonArgs {
-    async fn users(&self) -> anyhow::Result<Users> {
-        Ok(self.server.connect().await?.admin().users())
-    }
-}
-
 /// As text, stdout gets only the token, so that a script can capture it.
 fn print_token(issued: IssuedToken, done: &str, output: OutputArgs) -> std::io::Result<()> {
     if output.format == Format::Text {
@@ -168,7 +162,7 @@ fn print_token(issued: IssuedToken, done: &str, output: OutputArgs) -> std::io::
 }
 
 async fn list(common: &CommonArgs) -> anyhow::Result<()> {
-    let users = common.users().await?.list().await?.into_iter().map(User::from).collect();
+    let users = User::list(&common.server.connect().await?).await?;
     Ok(common.output.print(&UsersView { users }, |UsersView { users: views }| {
         if views.is_empty() {
             return "no users; create one with `busbar user create NAME`".to_owned();
@@ -179,6 +173,25 @@ async fn list(common: &CommonArgs) -> anyhow::Result<()> {
             let issued = if view.token_issued_at_ms == 0 { "-".to_owned() } else { time_text(view.token_issued_at_ms) };
             table.row([view.name.clone(), time_text(view.created_at_ms), issued]);
         }
-        table.to_string()
+
+        let rotations = views.iter().filter_map(|view| Some(old_token_text(&view.name, view.old_token.as_ref()?)));
+        std::iter::once(table.to_string()).chain(rotations).collect::<Vec<_>>().join("\n\n")
     })?)
+}
+
+fn old_token_text(user: &str, token: &OldToken) -> String {
+    let mut text = format!("an old token of {user} is valid until {}", time_text(token.expires_at_ms));
+    if token.clients.is_empty() {
+        text += "; no use is known";
+    }
+    if !token.complete {
+        text += "; a node has not reported its clients";
+    }
+
+    for client in &token.clients {
+        let name = printable(client.client.as_deref().unwrap_or("an unnamed client"));
+        let age = units::duration_text(Duration::from_secs(client.idle_seconds));
+        text += &format!("\n  used {age} ago by {name} at {} ({})", client.host, client.protocol);
+    }
+    text
 }

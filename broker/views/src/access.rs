@@ -1,7 +1,10 @@
 //! Users and ACL rules.
 
+use std::collections::BTreeSet;
+
 use busbar_client::{
-    IssuedToken,
+    Client, ClientError, IssuedToken,
+    admin::ClusterClients,
     ops::{self, AclEffect, AclRight},
 };
 use busbar_proto::NamePattern;
@@ -15,11 +18,77 @@ pub struct User {
     pub name: String,
     pub created_at_ms: i64,
     pub token_issued_at_ms: i64,
+    /// Null unless a token that was replaced with an overlap is still valid.
+    #[schema(required)]
+    pub old_token: Option<OldToken>,
 }
 
-impl From<ops::User> for User {
-    fn from(ops::User { name, created_at_ms, token_issued_at_ms, .. }: ops::User) -> Self {
-        Self { name, created_at_ms, token_issued_at_ms }
+/// The replaced tokens of a user that are still valid.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct OldToken {
+    /// When the last of them stops working.
+    pub expires_at_ms: i64,
+    /// Who has used one since it was replaced, the latest first. A node forgets its clients when it restarts.
+    pub clients: Vec<OldTokenClient>,
+    /// Whether all nodes have reported their clients.
+    pub complete: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct OldTokenClient {
+    /// `grpc`, `http` or `kafka`.
+    pub protocol: String,
+    /// The IP address that the nodes see.
+    pub host: String,
+    /// The name that the client gives itself.
+    #[schema(required)]
+    pub client: Option<String>,
+    /// The time since the last use. An open stream counts as use.
+    pub idle_seconds: u64,
+}
+
+impl User {
+    /// The users. During a rotation, all nodes are asked who uses the old tokens.
+    ///
+    /// # Errors
+    /// The users can't be listed.
+    pub async fn list(client: &Client) -> Result<Vec<Self>, ClientError> {
+        let users = client.admin().users().list().await?;
+        let mut found = None;
+        if users.iter().any(|user| user.old_token_expires_at_ms.is_some()) {
+            // A failure shows as `complete: false`, because the list is useful without the clients.
+            found = client.monitoring().diagnostics().clients(ops::ListClientsRequest::default()).await.ok();
+        }
+
+        let view = |ops::User { name, created_at_ms, token_issued_at_ms, old_token_expires_at_ms, .. }| {
+            let old_token = old_token_expires_at_ms.map(|end_ms| OldToken::new(&name, end_ms, found.as_ref()));
+            Self { name, created_at_ms, token_issued_at_ms, old_token }
+        };
+        Ok(users.into_iter().map(view).collect())
+    }
+}
+
+impl OldToken {
+    fn new(user: &str, expires_at_ms: i64, found: Option<&ClusterClients>) -> Self {
+        let responses = found.iter().flat_map(|found| &found.nodes);
+        let mut uses: Vec<&ops::OldTokenUse> =
+            responses.flat_map(|response| &response.old_token_uses).filter(|used| used.principal == user).collect();
+        uses.sort_by_key(|used| used.idle_seconds);
+
+        // Of a client that uses several nodes, only the latest use is kept.
+        let mut seen = BTreeSet::new();
+        let mut clients = Vec::new();
+        for ops::OldTokenUse { protocol, host, client, idle_seconds, .. } in uses {
+            if seen.insert([protocol, host, client]) {
+                clients.push(OldTokenClient {
+                    protocol: protocol.clone(),
+                    host: host.clone(),
+                    client: some_unless_empty(client.clone()),
+                    idle_seconds: *idle_seconds,
+                });
+            }
+        }
+        Self { expires_at_ms, clients, complete: found.is_some_and(|found| found.missing.is_empty()) }
     }
 }
 

@@ -9,6 +9,9 @@ use utoipa::ToSchema;
 
 use crate::some_unless_empty;
 
+/// How long a client counts as a user of an old token. The nodes list an idle client for the same time.
+const OLD_TOKEN_IDLE_SECONDS_MAX: u64 = 60;
+
 /// The producers, members and workers that use the cluster, or did in the last minute.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ConnectedClients {
@@ -44,11 +47,21 @@ pub struct ConnectedClient {
     pub nodes: Vec<u64>,
     /// The time since the client's last stream or request ended; 0 while one is open.
     pub idle_seconds: u32,
+    /// If the client has used a replaced token in the last minute: when that token stops working.
+    #[schema(required)]
+    pub old_token_expires_at_ms: Option<i64>,
 }
 
 impl ConnectedClients {
     /// Merges the entries that the nodes have for each client and topic.
     pub fn new(found: &ClusterClients) -> Self {
+        let mut old_tokens = BTreeMap::new();
+        for used in found.nodes.iter().flat_map(|response| &response.old_token_uses) {
+            if used.idle_seconds <= OLD_TOKEN_IDLE_SECONDS_MAX {
+                old_tokens.insert([&used.principal, &used.protocol, &used.host, &used.client], used.expires_at_ms);
+            }
+        }
+
         let mut merged = BTreeMap::new();
         for response in &found.nodes {
             for activity in &response.clients {
@@ -59,6 +72,7 @@ impl ConnectedClients {
                 let entry = merged.entry(key).or_insert_with(|| ConnectedClient::new(activity.clone()));
                 entry.topics.extend(some_unless_empty(activity.topic.clone()));
                 entry.nodes.push(response.node);
+                entry.old_token_expires_at_ms = old_tokens.get(&[principal, protocol, host, client]).copied();
                 entry.idle_seconds = entry.idle_seconds.min(activity.idle_seconds);
             }
         }
@@ -91,6 +105,7 @@ impl ConnectedClient {
             topics: Vec::new(),
             nodes: Vec::new(),
             idle_seconds: activity.idle_seconds,
+            old_token_expires_at_ms: None,
         }
     }
 }

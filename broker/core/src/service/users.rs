@@ -124,6 +124,7 @@ impl UserHandler {
                 entry.name = name.to_owned();
                 entry.created_at_ms = user.created_at_ms;
                 entry.token_issued_at_ms = user.token_issued_at_ms;
+                entry.old_token_expires_at_ms = user.last_overlap_end_ms(self.node.clock.credentials_unix_ms());
                 entry
             });
             users.collect()
@@ -159,8 +160,12 @@ impl UserHandler {
         let may_create_user = matches!(change, UserChange::Create(_) | UserChange::SetPassword(..));
         let retries = if may_create_user { CREATE_RETRIES_MAX } else { 0 };
         let mut changes = Changes::default();
-        if let UserChange::RotateWithOverlap { overlap_ms, .. } = &change {
-            changes.set("overlap_ms", overlap_ms);
+        match &change {
+            UserChange::RotateWithOverlap { overlap_ms, .. } => changes.set("overlap_ms", overlap_ms),
+            UserChange::SetPassword(hash, _) | UserChange::RemovePassword(hash) => {
+                changes.set("hash", format_args!("{hash:?}"));
+            }
+            _ => {}
         }
 
         let attempts = async {

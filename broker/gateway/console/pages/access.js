@@ -4,7 +4,7 @@ import * as api from "../api/calls.js";
 import { visible } from "../lib/bytes.js";
 import { matches } from "../lib/collections.js";
 import { h } from "../lib/dom.js";
-import { dateTime, plural } from "../lib/format.js";
+import { dateTime, duration, plural } from "../lib/format.js";
 import { Poll } from "../lib/poll.js";
 import { searchBox } from "../ui/form.js";
 import { badge, card, link, muted, pageHeader } from "../ui/parts.js";
@@ -21,7 +21,20 @@ const USER_COLUMNS = [
   { title: "User", kind: "fill", cell: ({ name }) => rowLink(link("access", name)), sortBy: ({ name }) => name },
   { title: "Created", cell: (row) => dateTime(row.created_at_ms), sortBy: (row) => row.created_at_ms },
   { title: "Token issued", cell: (row) => dateTime(row.token_issued_at_ms), sortBy: (row) => row.token_issued_at_ms },
+  { title: "Old token", cell: oldTokenView },
 ];
+
+/** Until when a replaced token is valid, and who has used it last. @param {User} user */
+function oldTokenView({ old_token: token }) {
+  if (!token) return muted("none");
+  const [latest] = token.clients;
+  const use = latest
+    ? `used ${duration(latest.idle_seconds * 1000)} ago by ${visible(latest.client ?? "a client")} at ${latest.host}`
+    : "no use is known";
+  const others = token.clients.length > 1 ? ` and ${plural(token.clients.length - 1, "other client")}` : "";
+  const gap = token.complete ? "" : "; a node has not reported";
+  return [badge("warning", `until ${dateTime(token.expires_at_ms)}`), " ", muted(use + others + gap)];
+}
 
 /** @type {Column<Rule>[]} */
 const RULE_COLUMNS = [

@@ -44,8 +44,8 @@ struct UserList {
 #[utoipa::path(get, path = "/v1/users", tag = "users", params(Paging),
     responses((status = OK, description = "Users, by name.", body = UserList)))]
 async fn list_users(caller: Caller, Query(paging): Query<Paging>) -> Result<Json<UserList>, Problem> {
-    let (users, page) = page(&paging, caller.client().admin().users().list().await?, |user| user.name.clone())?;
-    Ok(Json(UserList { users: users.into_iter().map(User::from).collect(), page }))
+    let (users, page) = page(&paging, User::list(caller.client()).await?, |user| user.name.clone())?;
+    Ok(Json(UserList { users, page }))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -98,6 +98,11 @@ impl User {
         self.earlier_tokens.iter().find(|earlier| earlier.token.id() == *id).map(|earlier| earlier.expires_at_ms)
     }
 
+    /// When the last of the replaced tokens expires; `None` if none is valid at `now_ms`.
+    pub fn last_overlap_end_ms(&self, now_ms: i64) -> Option<i64> {
+        self.earlier_tokens.iter().map(|earlier| earlier.expires_at_ms).max().filter(|end_ms| now_ms < *end_ms)
+    }
+
     /// What the user logs in with by a SCRAM mechanism: the password, or else any valid token.
     pub fn scram_passwords(&self, hash: ScramHash, now_ms: i64) -> Vec<Password> {
         match self.passwords.get(&hash) {

@@ -265,6 +265,20 @@ impl Authenticator {
     /// # Errors
     /// `EXPIRED_CREDENTIALS` or `BAD_CREDENTIALS`.
     pub fn revalidate(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.check_validity(caller, None)
+    }
+
+    /// Like [`Self::revalidate`] for a client's request or open stream, which counts as a use of its token.
+    pub(crate) fn revalidate_use(&self, context: &RequestContext) -> Result<(), Refusal> {
+        self.check_validity(&context.caller, Some(context))
+    }
+
+    /// The clients that have used a replaced token which is still valid.
+    pub(crate) fn old_token_uses(&self) -> Vec<busbar_proto::ops::OldTokenUse> {
+        self.users.old_token_uses()
+    }
+
+    fn check_validity(&self, caller: &Caller, client: Option<&RequestContext>) -> Result<(), Refusal> {
         let expired = |what: &str, at_ms: i64| match self.node.clock.credentials_unix_ms().saturating_sub(at_ms) {
             ..0 => Ok(()),
             age_ms => Err(ErrorCode::ExpiredCredentials.refusal(format_args!(
@@ -274,7 +288,7 @@ impl Authenticator {
         };
 
         match caller.proof() {
-            Some(Proof::UserToken { id }) if !self.users.is_current(caller.principal(), id) => {
+            Some(Proof::UserToken { id }) if !self.users.is_current(caller.principal(), id, client) => {
                 Err(ErrorCode::BadCredentials.refusal("the token was rotated, or its user was deleted"))
             }
             Some(Proof::Jwt { key, .. }) if key.is_removed() => {
@@ -300,7 +314,7 @@ impl Authenticator {
             }
             (None, None) => return Ok(None),
         };
-        self.revalidate(&caller).map(|()| Some(caller))
+        self.check_validity(&caller, Some(context)).map(|()| Some(caller))
     }
 
     /// Verifies a user's token or a JWT. Expiry is left to [`Self::revalidate`].

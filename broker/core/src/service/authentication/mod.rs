@@ -5,6 +5,7 @@
 //! | `authenticator` | [`Authenticator`], which listeners call for each request, and what each security mode refuses |
 //! | `caller` | [`Caller`]: the principal, and how it was proven |
 //! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
+//! | `old_tokens` | who still uses a token that is being rotated |
 //! | `scram` | the proof that a client has a user's password or token, without sending it |
 //! | `jwt` | tokens from an identity provider |
 //! | `streams` | how the end of credentials reaches the client of a stream |
@@ -21,6 +22,7 @@ mod failures;
 mod files;
 mod jwt;
 mod login;
+mod old_tokens;
 mod scram;
 mod streams;
 mod user_token;

@@ -11,15 +11,16 @@ use std::{
 };
 
 use busbar_machine::catalog::{Catalog, Octets, ScramHash, User};
-use busbar_proto::{ErrorCode, Reason, Refusal};
+use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 use tokio::sync::Semaphore;
 
 use super::{
     caller::{Caller, Proof},
+    old_tokens::OldTokenUses,
     scram::ScramChallenge,
     user_token,
 };
-use crate::cluster::{LocalNode, refresh::Refresh};
+use crate::{cluster::{LocalNode, refresh::Refresh}, service::RequestContext};
 
 /// Anyone can send wrong tokens. They make a node catch up at most once in this time.
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
@@ -35,6 +36,7 @@ pub(super) struct UserVerifier {
     has_recovered: AtomicBool,
     catch_up: Refresh,
     hashing: Arc<Semaphore>,
+    old_tokens: OldTokenUses,
 }
 
 impl UserVerifier {
@@ -44,6 +46,7 @@ impl UserVerifier {
             has_recovered: AtomicBool::new(false),
             catch_up: Refresh::default(),
             hashing: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
+            old_tokens: OldTokenUses::default(),
         });
         verifier.node.tasks.spawn("catch up for tokens", verifier.clone().run());
         verifier
@@ -155,12 +158,24 @@ impl UserVerifier {
         }
     }
 
-    /// Whether the user still has the token or password with this id.
-    pub(super) fn is_current(&self, name: &str, id: &Octets<16>) -> bool {
+    /// Whether the user still has the token or password with this id. If it is a replaced token, notes that `client`
+    /// uses it.
+    pub(super) fn is_current(&self, name: &str, id: &Octets<16>, client: Option<&RequestContext>) -> bool {
         let now_ms = self.node.clock.credentials_unix_ms();
-        self.node.catalog.read(|catalog| {
-            catalog.users().get(name).is_some_and(|user| user.credential_ids(now_ms).any(|it| it == *id))
-        })
+        let is_replaced = self.node.catalog.read(|catalog| {
+            let user = catalog.users().get(name).filter(|user| user.credential_ids(now_ms).any(|it| it == *id))?;
+            Some(user.overlap_end_ms(id).is_some())
+        });
+        if let (Some(true), Some(client)) = (is_replaced, client) {
+            self.old_tokens.note(client, name, *id, now_ms);
+        }
+        is_replaced.is_some()
+    }
+
+    /// The clients that have used a replaced token which is still valid.
+    pub(super) fn old_token_uses(&self) -> Vec<ops::OldTokenUse> {
+        let now_ms = self.node.clock.credentials_unix_ms();
+        self.node.catalog.read(|catalog| self.old_tokens.list(catalog, now_ms))
     }
 
     fn matching_token_id(&self, catalog: &Catalog, name: &str, token: &str) -> Option<Octets<16>> {

@@ -65,6 +65,8 @@ impl Authorizer {
         }
 
         if !self.needs_valid_login(context) {
+            // The result does not matter here, but the use of a replaced token is noted.
+            let _ = self.authenticator.revalidate_use(context);
             return Ok(());
         }
         if context.caller.principal() == ANONYMOUS {
@@ -73,7 +75,7 @@ impl Authorizer {
         }
 
         // The caller may have authenticated before the node caught up.
-        self.authenticator.revalidate(&context.caller).or_else(|refusal| self.refuse_login(context, refusal))
+        self.authenticator.revalidate_use(context).or_else(|refusal| self.refuse_login(context, refusal))
     }
 
     /// Kafka's ACLs go by the principal, so under them a login ends with its credentials, in any mode.
@@ -185,6 +187,10 @@ impl Authorizer {
     ) -> Result<T, Refusal> {
         self.require(context, access).await?;
         self.audit.record(context, action, resource, change).await
+    }
+
+    pub(crate) fn authenticator(&self) -> &Authenticator {
+        &self.authenticator
     }
 
     /// Whether the caller has `access`, for filtering a listing. Nothing is audited.
@@ -316,7 +322,7 @@ impl Authorizer {
     async fn credentials_revoked(&self, context: &RequestContext) -> Refusal {
         let is_checked = self.mode() != SecurityMode::Open || self.needs_valid_login(context);
         while is_checked && context.caller.principal() != ANONYMOUS {
-            if let Err(refusal) = self.authenticator.revalidate(&context.caller) {
+            if let Err(refusal) = self.authenticator.revalidate_use(context) {
                 match self.refuse_login(context, refusal) {
                     Ok(()) => break,
                     Err(refusal) => return refusal,

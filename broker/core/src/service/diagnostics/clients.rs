@@ -236,23 +236,26 @@ fn describe(
     principal: &str,
     activity: Activity<'_>,
 ) -> ops::ClientActivity {
-    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, "_");
-
     let mut client = ops::ClientActivity::default();
     client.role = activity.role.name().to_owned();
     client.protocol = protocol.name().to_owned();
     client.host = host.to_owned();
-    client.client = cut(name);
+    client.client = listed_text(name);
     client.principal = principal.to_owned();
     client.group = activity.group.to_owned();
-    client.member = cut(activity.member);
-    client.version = cut(activity.version);
+    client.member = listed_text(activity.member);
+    client.version = listed_text(activity.version);
     client.topic = activity.topic.to_owned();
     client
 }
 
+/// A text that a client has chosen, as lists show it.
+pub(crate) fn listed_text(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, "_")
+}
+
 /// An address without its port, so that all connections of a client share an entry.
-fn host_of(address: &str) -> &str {
+pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _port)| host).trim_matches(['[', ']'])
 }
 

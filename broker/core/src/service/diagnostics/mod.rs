@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use busbar_machine::catalog::Access;
 use busbar_proto::{Reason, Refusal, ops};
 
-pub(crate) use self::clients::ProducerRegistrations;
+pub(crate) use self::clients::{ProducerRegistrations, host_of, listed_text};
 use self::log_level::LogLevel;
 pub use self::{
     clients::{Activity, ClientDirectory, Registration, Role},
@@ -82,6 +82,7 @@ impl DiagnosticsHandler {
         let mut response = ops::ListClientsResponse::default();
         response.node = self.node.id().get();
         response.clients = selected.by_ref().take(LISTED_MAX).collect();
+        response.old_token_uses = self.authorizer.authenticator().old_token_uses();
         response.incomplete = selected.next().is_some() || !has_all_kafka_clients || self.clients.is_incomplete();
         Ok(response)
     }
