@@ -2,6 +2,7 @@
 //! of partitions.
 
 use busbar_client::{Client, ClientError, ClusterTraffic, ops};
+use busbar_proto::time::time_text;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -9,6 +10,8 @@ use super::{some_unless_empty, some_unless_zero};
 
 /// The most partitions that a problem names.
 const PARTITIONS_NAMED_MAX: usize = 20;
+/// How long before its expiry a certificate is named. The alert `BusbarCertificateExpiring` has the same time.
+const CERTIFICATE_NOTICE_MS: i64 = 14 * 86_400_000;
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Cluster {
@@ -35,6 +38,19 @@ pub struct Cluster {
     pub rebalance: Option<Rebalance>,
     /// The critical ones first.
     pub problems: Vec<ClusterProblem>,
+    /// Those that expire within 14 days, or have expired.
+    pub expiring_certificates: Vec<ExpiringCertificate>,
+}
+
+/// The first certificate to expire in a file that a node uses.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ExpiringCertificate {
+    pub node: u64,
+    /// The configuration key that names the file, such as `tls.cert_file`.
+    pub file: String,
+    pub expires_at_ms: i64,
+    /// By the node's clock.
+    pub expired: bool,
 }
 
 /// What only the node itself knows is null if it has not responded.
@@ -130,7 +146,7 @@ pub struct ClusterProblem {
     /// `critical` or `warning`.
     pub severity: &'static str,
     /// `node_down`, `stalled`, `not_reporting`, `not_ready`, `disk_low`, `leaderless`, `under_replicated`,
-    /// `held_back` or `quota_full`.
+    /// `held_back`, `quota_full` or `certificate_expiring`.
     pub kind: &'static str,
     #[schema(required)]
     pub node: Option<u64>,
@@ -171,6 +187,8 @@ impl Cluster {
             let partitions = Vec::new();
             problems.push(ClusterProblem { severity: "warning", kind: "quota_full", node: None, message, partitions });
         }
+        let expiring_certificates: Vec<_> = traffic.nodes.iter().flat_map(ExpiringCertificate::of_node).collect();
+        problems.extend(expiring_certificates.iter().map(ExpiringCertificate::problem));
         // Critical problems come first.
         problems.sort_by_key(|problem| problem.severity != "critical");
 
@@ -199,6 +217,7 @@ impl Cluster {
             moves: summary.moves.into_iter().map(moved).collect(),
             rebalance: summary.rebalance.map(rebalance),
             problems,
+            expiring_certificates,
         })
     }
 }
@@ -286,6 +305,36 @@ impl Node {
     }
 }
 
+impl ExpiringCertificate {
+    fn of_node(response: &ops::GetTrafficResponse) -> Vec<Self> {
+        let all = response.status.iter().flat_map(|status| &status.certificates);
+        let expiring = all.filter(|it| it.expires_at_ms.saturating_sub(response.time_ms) < CERTIFICATE_NOTICE_MS);
+        let view = |certificate: &ops::CertificateExpiry| Self {
+            node: response.node,
+            file: certificate.file.clone(),
+            expires_at_ms: certificate.expires_at_ms,
+            expired: certificate.expires_at_ms < response.time_ms,
+        };
+        expiring.map(view).collect()
+    }
+
+    /// For people.
+    pub fn message(&self) -> String {
+        let verb = if self.expired { "has expired" } else { "expires" };
+        format!("a certificate in {} of node {} {verb} at {}", self.file, self.node, time_text(self.expires_at_ms))
+    }
+
+    fn problem(&self) -> ClusterProblem {
+        ClusterProblem {
+            severity: "warning",
+            kind: "certificate_expiring",
+            node: Some(self.node),
+            message: self.message(),
+            partitions: Vec::new(),
+        }
+    }
+}
+
 impl ClusterProblem {
     fn of_partitions(severity: &'static str, kind: &'static str, what: &str, list: ops::PartitionList) -> Option<Self> {
         let message = match list.count {
@@ -335,6 +384,25 @@ mod tests {
         response.cluster = Some(summary);
         response.status = Some(Default::default());
         response
+    }
+
+    #[test]
+    fn only_a_certificate_that_expires_soon_is_a_problem() {
+        let mut node = response(1, &[1], 0);
+        node.time_ms = 1_000;
+        for (file, expires_at_ms) in [("past", 999), ("soon", 2_000), ("late", 1_000 + CERTIFICATE_NOTICE_MS)] {
+            let mut certificate = ops::CertificateExpiry::default();
+            certificate.file = file.to_owned();
+            certificate.expires_at_ms = expires_at_ms;
+            node.status.as_mut().unwrap().certificates.push(certificate);
+        }
+        let mut traffic = ClusterTraffic::default();
+        traffic.nodes.push(node);
+
+        let cluster = Cluster::new(&traffic).unwrap();
+        let found: Vec<_> = cluster.expiring_certificates.iter().map(|it| (it.file.as_str(), it.expired)).collect();
+        assert_eq!(found, [("past", true), ("soon", false)]);
+        assert_eq!(cluster.problems.iter().filter(|problem| problem.kind == "certificate_expiring").count(), 2);
     }
 
     #[test]

@@ -15,7 +15,9 @@ pub struct Flow {
     pub topics: Vec<TopicFlow>,
     pub producers: Vec<ProducerFlow>,
     pub groups: Vec<GroupFlow>,
-    /// The topics, producers and groups beyond the limit.
+    /// Without the right to monitor, only the caller's own principal.
+    pub principals: Vec<PrincipalFlow>,
+    /// The topics, producers, groups and principals beyond the limit.
     pub omitted: usize,
     /// Nodes that did not respond. Their traffic, and the groups that they coordinate, are missing.
     pub unreachable_nodes: Vec<u64>,
@@ -78,6 +80,19 @@ pub struct ProducerFlow {
     #[schema(required)]
     pub last_failure: Option<String>,
     pub policies: Vec<AppliedPolicy>,
+}
+
+/// What one principal has published to and read from one topic in the last minute, in all protocols.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PrincipalFlow {
+    /// `__other` for the principals that a node has too many of to tell apart.
+    pub principal: String,
+    /// `__other` for the topics that a node has too many of to tell apart.
+    pub topic: String,
+    pub records_per_second: f64,
+    pub bytes_per_second: f64,
+    pub read_records_per_second: f64,
+    pub read_bytes_per_second: f64,
 }
 
 /// What one group does with one topic.
@@ -154,6 +169,7 @@ impl Flow {
         let mut topics = BTreeMap::new();
         let mut producers = BTreeMap::new();
         let mut groups = BTreeMap::new();
+        let mut principals = BTreeMap::new();
         for node in &traffic.nodes {
             for topic in &node.topics {
                 merge(topics.entry(&topic.name), TopicFlow::from(topic), TopicFlow::add);
@@ -161,6 +177,9 @@ impl Flow {
             for edge in &node.producers {
                 let key = (&edge.topic, &edge.principal, &edge.client, &edge.protocol);
                 merge(producers.entry(key), ProducerFlow::from(edge), ProducerFlow::add);
+            }
+            for used in &node.principals {
+                merge(principals.entry((&used.principal, &used.topic)), PrincipalFlow::from(used), PrincipalFlow::add);
             }
             // While a group's coordinator changes, two nodes may report the group. Only the first report counts.
             for edge in &node.groups {
@@ -182,7 +201,7 @@ impl Flow {
             }
         }
 
-        let beyond_limit = [topics.len(), producers.len(), groups.len()].map(|count| count.saturating_sub(limit));
+        let beyond_limit = [topics.len(), producers.len(), groups.len(), principals.len()].map(|count| count.saturating_sub(limit));
         // The nodes leave out mostly the same topics, so a sum would count them several times.
         let left_out = traffic.nodes.iter().map(|node| node.omitted as usize).max().unwrap_or(0);
 
@@ -191,6 +210,7 @@ impl Flow {
             topics: busiest(topics, limit, |it| it.records_per_second + it.read_records_per_second),
             producers: busiest(producers, limit, |it| it.records_per_second + it.failures_per_second),
             groups: busiest(groups, limit, |it| it.records_per_second + it.lag as f64),
+            principals: busiest(principals, limit, |it| it.bytes_per_second + it.read_bytes_per_second),
             omitted: left_out + beyond_limit.iter().sum::<usize>(),
             unreachable_nodes: traffic.missing.clone(),
         }
@@ -239,6 +259,28 @@ impl ProducerFlow {
         self.failures_per_second += other.failures_per_second;
         self.throttled_per_second += other.throttled_per_second;
         self.last_failure = self.last_failure.take().or(other.last_failure);
+    }
+}
+
+impl PrincipalFlow {
+    fn add(&mut self, other: Self) {
+        self.records_per_second += other.records_per_second;
+        self.bytes_per_second += other.bytes_per_second;
+        self.read_records_per_second += other.read_records_per_second;
+        self.read_bytes_per_second += other.read_bytes_per_second;
+    }
+}
+
+impl From<&ops::PrincipalTraffic> for PrincipalFlow {
+    fn from(wire: &ops::PrincipalTraffic) -> Self {
+        Self {
+            principal: wire.principal.clone(),
+            topic: wire.topic.clone(),
+            records_per_second: wire.records_per_second,
+            bytes_per_second: wire.bytes_per_second,
+            read_records_per_second: wire.read_records_per_second,
+            read_bytes_per_second: wire.read_bytes_per_second,
+        }
     }
 }
 

@@ -64,6 +64,14 @@ buckets of the histograms double from 64 µs to 16.8 s.",
         prefixes: &["published_", "publish_errors", "read_", "follower_", "publish_", "replication_", "fsync_"],
     },
     Section {
+        text: "Principals
+
+Sum these over the nodes. A node labels 2,000 pairs of a principal and a topic. Further pairs count under the topic
+`__other`, and beyond 500 principals there, under the principal `__other`. A full table drops the pairs that were unused
+for an hour.",
+        prefixes: &["principal_"],
+    },
+    Section {
         text: "The cluster
 
 Each node reports its view of the whole cluster, so don't sum these. The shards of consumer groups count as

@@ -114,7 +114,7 @@ fn problems_of(cluster: &Cluster, nodes_min: u32) -> Vec<String> {
         failed_checks.all(|check| check.starts_with("draining:"))
     };
     let is_fault = |problem: &&ClusterProblem| match problem.kind {
-        "held_back" | "quota_full" => false,
+        "held_back" | "quota_full" | "certificate_expiring" => false,
         "not_ready" => !only_drains(problem.node),
         _ => true,
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ops, v1};
 use busbar_views::{
-    cluster::{Cluster, Disk, Memory},
+    cluster::{Cluster, Disk, ExpiringCertificate, Memory},
     some_unless_zero,
     tolerance::{Outage, ToleratedFailures},
     topics::Partition,
@@ -62,6 +62,9 @@ struct Status {
     /// Only if the bucket lacks something, or keeps what it should not.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<BackupGaps>,
+    /// Those that expire within 14 days, or have expired.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    expiring_certificates: Vec<ExpiringCertificate>,
 }
 
 #[derive(Serialize)]
@@ -215,6 +218,7 @@ impl Status {
             rebalance: None,
             healing: None,
             backup: None,
+            expiring_certificates: Vec::new(),
         };
         status.add_placement(placement);
         status
@@ -302,6 +306,7 @@ impl Status {
     }
 
     fn add_resources(&mut self, cluster: Cluster) {
+        self.expiring_certificates = cluster.expiring_certificates;
         for reported in cluster.nodes {
             let Some(node) = self.nodes.iter_mut().find(|node| node.id == reported.id) else { continue };
             node.disk = reported.disk.filter(|disk| disk.total_bytes > 0);
@@ -364,7 +369,7 @@ pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     }
     match Cluster::fetch(&client).await {
         Ok(cluster) => status.add_resources(cluster),
-        Err(error) => diagnose(format_args!("warning: the nodes' disks, memory and uptimes are not known: {error}")),
+        Err(error) => diagnose(format_args!("warning: the nodes' disks, memory, uptimes and certificates are not known: {error}")),
     }
 
     args.output.print(&status, status_text)?;
@@ -464,6 +469,7 @@ fn status_text(status: &Status) -> String {
     );
     text.push_str(&status.safety_text());
     text.extend(status.backup.as_ref().map(BackupGaps::text));
+    text.extend(status.expiring_certificates.iter().map(|it| format!("\n{}", printable(&it.message()))));
     if let Some(RunningRebalance { done, moving, waiting }) = status.rebalance {
         text.push_str(&format!("\nrebalancing: {} done, {moving} in progress, {waiting} waiting", count(done, "move")));
     }

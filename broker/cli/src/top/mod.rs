@@ -1,5 +1,5 @@
-//! `busbar top`: the rates of nodes, topics, producers and groups, and the lag of groups. In a terminal it refreshes
-//! until it is ended; otherwise it prints one sample.
+//! `busbar top`: the rates of nodes, topics, producers, groups and principals, and the lag of groups. In a terminal it
+//! refreshes until it is ended; otherwise it prints one sample.
 
 mod screen;
 mod text;

@@ -39,7 +39,7 @@ pub(super) fn lines(Sample { cluster, flow }: &Sample, height: usize) -> Vec<Str
 /// The lines of each table that has more than its head.
 fn tables_with_rows(cluster: Option<&Cluster>, flow: &Flow) -> Vec<Vec<String>> {
     let mut tables = Vec::new();
-    for table in cluster.map(nodes).into_iter().chain([topics(flow), producers(flow), groups(flow)]) {
+    for table in cluster.map(nodes).into_iter().chain([topics(flow), producers(flow), groups(flow), principals(flow)]) {
         let lines: Vec<String> = table.to_string().lines().map(str::to_owned).collect();
         if lines.len() > 1 {
             tables.push(lines);
@@ -233,6 +233,26 @@ fn groups(flow: &Flow) -> Table {
             policies(&edge.policies),
             age_text(edge.behind_seconds),
             edge.delayed.to_string(),
+        ]);
+    }
+    table
+}
+
+fn principals(flow: &Flow) -> Table {
+    let mut table = Table::new(["principal", "topic", "in/s", "bytes in/s", "out/s", "bytes out/s"]);
+    // Without logins, the table would only repeat that of the topics.
+    if flow.principals.iter().all(|used| used.principal == busbar_proto::ANONYMOUS) {
+        return table;
+    }
+
+    for used in &flow.principals {
+        table.row([
+            name(&used.principal),
+            name(&used.topic),
+            number(used.records_per_second),
+            bytes(used.bytes_per_second),
+            number(used.read_records_per_second),
+            bytes(used.read_bytes_per_second),
         ]);
     }
     table

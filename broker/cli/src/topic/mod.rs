@@ -63,7 +63,7 @@ enum Command {
     ///
     /// Makes all changes or none.
     Config(ConfigArgs),
-    /// List the topics, with their size, records and last write
+    /// List the topics, with their size, records, last write and last read
     List(usage::ListArgs),
     /// Show topics' partitions: leader, replicas, offsets, Raft group, size, uploads
     Describe(DescribeArgs),

@@ -1,4 +1,4 @@
-//! `busbar topic list`, and the size, records and last write that `topic describe` also shows.
+//! `busbar topic list`, and the size, records, last write and last read that `topic describe` also shows.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -22,7 +22,7 @@ pub(super) struct ListArgs {
     /// Only these topics: names, patterns such as 'orders.*', and exclusions such as '!orders.test'
     #[arg(value_name = "TOPIC", value_parser = Selector::of_topic)]
     topics: Vec<Selector>,
-    /// The order; the largest topic comes first, or the one that has gone longest without a write
+    /// The order; the largest topic comes first, or the one that has gone longest without a write or a read
     #[arg(long, value_enum, default_value_t, value_name = "BY")]
     sort: Order,
     #[command(flatten)]
@@ -36,6 +36,7 @@ enum Order {
     Size,
     Records,
     LastWrite,
+    LastRead,
 }
 
 #[derive(Serialize)]
@@ -60,13 +61,14 @@ pub(super) async fn list_topics(args: ListArgs) -> anyhow::Result<()> {
         Order::Size => topics.sort_by_key(|topic| Reverse(topic.usage.as_ref().map(|usage| usage.local_bytes))),
         Order::Records => topics.sort_by_key(|topic| Reverse(topic.usage.as_ref().map(|usage| usage.records))),
         Order::LastWrite => topics.sort_by_key(|topic| topic.usage.as_ref().map(|usage| usage.last_write_ms)),
+        Order::LastRead => topics.sort_by_key(|topic| topic.usage.as_ref().map(|usage| usage.last_read_ms)),
     }
     Ok(args.common.output.print(&Topics { topics }, table)?)
 }
 
 fn table(all: &Topics) -> String {
     let mut table =
-        Table::new(["topic", "partitions", "replicas", "durability", "size", "on all nodes", "records", "last write"]);
+        Table::new(["topic", "partitions", "replicas", "durability", "size", "on all nodes", "records", "last write", "last read"]);
     for topic in &all.topics {
         let [size, on_all_nodes, records, last_write] = match &topic.usage {
             Some(usage) => figures(usage, topic.partitions),
@@ -81,6 +83,7 @@ fn table(all: &Topics) -> String {
             on_all_nodes,
             records,
             last_write,
+            topic.usage.as_ref().map_or_else(|| "?".to_owned(), last_read),
         ]);
     }
     table.to_string()
@@ -103,7 +106,7 @@ pub(super) async fn of_topic(
 /// The usage as one line.
 pub(super) fn summary(usage: &Usage, partitions: usize) -> String {
     let [size, on_all_nodes, records, last_write] = figures(usage, partitions);
-    format!("size {size} ({on_all_nodes} on all nodes), records {records}, last write {last_write}")
+    format!("size {size} ({on_all_nodes} on all nodes), records {records}, last write {last_write}, last read {}", last_read(usage))
 }
 
 /// A failure is only a warning, because the rest of the output is useful without the usage.
@@ -137,6 +140,16 @@ fn figures(usage: &Usage, partitions: usize) -> [String; 4] {
     ]
 }
 
+/// The last read. It ends with `?` if a node that has restarted or not reported may have served a later one.
+fn last_read(usage: &Usage) -> String {
+    match (usage.last_read_ms, usage.reads_known_since_ms) {
+        (Some(read_ms), Some(since_ms)) if read_ms >= since_ms => time_text(read_ms),
+        (Some(read_ms), _) => time_text(read_ms) + "?",
+        (None, Some(since_ms)) => format!("none since {}", time_text(since_ms)),
+        (None, None) => "?".to_owned(),
+    }
+}
+
 fn warn_if_incomplete<'a>(usages: impl Iterator<Item = &'a Usage>) {
     let incomplete: Vec<_> = usages.filter(|usage| !usage.complete).collect();
     if incomplete.is_empty() {
@@ -158,6 +171,17 @@ fn warn_if_incomplete<'a>(usages: impl Iterator<Item = &'a Usage>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_read_says_what_a_restart_or_a_silent_node_hides() {
+        let text =
+            |last_read_ms, reads_known_since_ms| last_read(&Usage { last_read_ms, reads_known_since_ms, ..Usage::default() });
+        assert_eq!(text(Some(2_000), Some(1_000)), time_text(2_000));
+        assert_eq!(text(Some(2_000), Some(3_000)), time_text(2_000) + "?");
+        assert_eq!(text(Some(2_000), None), time_text(2_000) + "?");
+        assert_eq!(text(None, Some(3_000)), format!("none since {}", time_text(3_000)));
+        assert_eq!(text(None, None), "?");
+    }
 
     #[test]
     fn only_incomplete_figures_are_marked() {

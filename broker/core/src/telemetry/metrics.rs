@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
 };
@@ -15,7 +15,7 @@ use std::{
 use busbar_proto::{Reason, TopicId};
 use parking_lot::Mutex;
 
-use super::{group_rates::GroupRates, histogram::Histogram};
+use super::{accounts::{Account, Accounts, Balance}, group_rates::GroupRates, histogram::Histogram};
 use crate::env::Clock;
 
 /// The most topics with their own counters on one node.
@@ -24,7 +24,9 @@ pub(crate) const TOPICS_MAX: usize = 1_000;
 /// The counters of one node.
 pub struct Metrics {
     clock: Arc<dyn Clock>,
-    topics: Mutex<BTreeMap<TopicId, Arc<TopicCounters>>>,
+    /// When the counting began, in milliseconds since the Unix epoch.
+    pub(crate) started_ms: i64,
+    tables: Mutex<Tables>,
     /// The shared counters for topics beyond the limit, and for errors of topics that this node does not have.
     pub(crate) other_topics: Arc<TopicCounters>,
     pub(crate) group_rates: Mutex<GroupRates>,
@@ -58,6 +60,33 @@ pub struct Metrics {
     pub(crate) injected_faults: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, &'static str), u64>>,
     /// The stored records that a split selects for another topic, by policy and by whether they are Kafka's.
     pub(crate) unsplit_records: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, bool), Arc<AtomicU64>>>,
+}
+
+/// One lock guards both tables, so that a reader finds all its counters at once.
+#[derive(Default)]
+struct Tables {
+    topics: BTreeMap<TopicId, Arc<TopicCounters>>,
+    accounts: Accounts,
+}
+
+/// The handle through which one principal's reads of one topic are counted, in every protocol.
+pub(crate) struct ReadMeter {
+    clock: Arc<dyn Clock>,
+    topic: Arc<TopicCounters>,
+    account: Arc<Account>,
+    last_read_ms: Arc<AtomicI64>,
+}
+
+impl ReadMeter {
+    /// Counts records that are sent to the client.
+    pub(crate) fn add_read(&self, records: u64, bytes: usize, is_follower: bool) {
+        self.topic.read.add(records, bytes);
+        if is_follower {
+            self.topic.follower_read.add(records, bytes);
+        }
+        self.account.add_read(records, bytes as u64);
+        self.last_read_ms.store(self.clock.unix_ms(), Relaxed);
+    }
 }
 
 /// The counters of one topic on one node.
@@ -102,13 +131,6 @@ impl TopicCounters {
     pub(crate) fn key_outcomes(&self, outcome: KeyOutcome) -> u64 {
         self.key_outcomes[outcome as usize].load(Relaxed)
     }
-
-    pub(crate) fn add_read(&self, records: u64, bytes: usize, is_follower: bool) {
-        self.read.add(records, bytes);
-        if is_follower {
-            self.follower_read.add(records, bytes);
-        }
-    }
 }
 
 /// The records that went in one direction, and the requests that failed.
@@ -152,7 +174,8 @@ impl Metrics {
     /// Counters at zero.
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
-            topics: Mutex::default(),
+            started_ms: clock.unix_ms(),
+            tables: Mutex::default(),
             other_topics: Arc::default(),
             group_rates: Mutex::new(GroupRates::new(clock.now())),
             healing_moves: Mutex::default(),
@@ -176,7 +199,8 @@ impl Metrics {
 
     /// The handle for a replica of `topic`. The topic's series exist from now on.
     pub fn partition(self: &Arc<Self>, topic: TopicId) -> PartitionMetrics {
-        let mut topics = self.topics.lock();
+        let mut tables = self.tables.lock();
+        let topics = &mut tables.topics;
         if topics.len() >= TOPICS_MAX && !topics.contains_key(&topic) {
             // Make room by dropping the topics that no longer have a replica here.
             topics.retain(|_, counters| Arc::strong_count(counters) > 1);
@@ -189,12 +213,46 @@ impl Metrics {
 
     /// The counters of a topic. An id from a client never creates any.
     pub(crate) fn topic(&self, topic: TopicId) -> Arc<TopicCounters> {
-        self.topics.lock().get(&topic).unwrap_or(&self.other_topics).clone()
+        self.tables.lock().topics.get(&topic).unwrap_or(&self.other_topics).clone()
+    }
+
+    /// The meter for a principal that may read `topic`.
+    pub(crate) fn reader(&self, topic: TopicId, principal: &str) -> ReadMeter {
+        let mut tables = self.tables.lock();
+        ReadMeter {
+            clock: self.clock.clone(),
+            topic: tables.topics.get(&topic).unwrap_or(&self.other_topics).clone(),
+            account: tables.accounts.account(topic, principal),
+            last_read_ms: tables.accounts.last_read(topic),
+        }
+    }
+
+    /// The account of a principal that may publish to `topic`.
+    pub(crate) fn account(&self, topic: TopicId, principal: &str) -> Arc<Account> {
+        self.tables.lock().accounts.account(topic, principal)
+    }
+
+    pub(crate) fn balances(&self) -> Vec<Balance> {
+        self.tables.lock().accounts.balances()
+    }
+
+    /// Ages the accounts. Called once a second.
+    pub(crate) fn tick_accounts(&self) {
+        self.tables.lock().accounts.tick();
+    }
+
+    /// When this node last sent records of each topic; 0 if the topic's readers have got none.
+    pub(crate) fn last_reads(&self) -> Vec<(TopicId, i64)> {
+        self.tables.lock().accounts.last_reads()
+    }
+
+    pub(crate) fn forget_last_read(&self, deleted: TopicId) {
+        self.tables.lock().accounts.forget_last_read(deleted);
     }
 
     /// The topics that have their own counters.
     pub(crate) fn topics(&self) -> Vec<(TopicId, Arc<TopicCounters>)> {
-        self.topics.lock().iter().map(|(id, counters)| (*id, counters.clone())).collect()
+        self.tables.lock().topics.iter().map(|(id, counters)| (*id, counters.clone())).collect()
     }
 
     /// Records the acknowledgement of a batch that was admitted at `since`.

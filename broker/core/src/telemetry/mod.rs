@@ -3,10 +3,12 @@
 //! | file | contents |
 //! |---|---|
 //! | `metrics` | the counters that requests update, for the node and for each topic |
+//! | `accounts` | the records and bytes of each principal, and the last read of each topic |
 //! | `histogram` | a lock-free histogram of durations |
 //! | `exposition` | the samples of one scrape, and their text for Prometheus |
 //! | `process` | the CPU time, memory and files of the process |
 
+pub(crate) mod accounts;
 pub mod exposition;
 mod group_rates;
 pub(crate) mod histogram;

@@ -189,6 +189,11 @@ impl Tls {
         }
     }
 
+    /// For each file in use: its configuration key, and when its first certificate expires, in Unix milliseconds.
+    pub(crate) fn expiries(&self) -> Vec<(String, i64)> {
+        self.current().expiries.clone()
+    }
+
     pub(crate) fn export(&self, out: &mut Exposition) {
         let series = |(key, unix_ms): &(String, i64)| (vec![("file", key.clone())], unix_ms.unsigned_abs() / 1000);
         let help = "When the first certificate of a file in use expires, since the Unix epoch. The label is the \

@@ -9,7 +9,17 @@ export interface Identity {
   credentials_error: string | null;
 }
 
+export interface FlowPrincipal {
+  principal: string;
+  topic: string;
+  records_per_second: number;
+  bytes_per_second: number;
+  read_records_per_second: number;
+  read_bytes_per_second: number;
+}
+
 export interface Flow {
+  principals: FlowPrincipal[];
   time_ms: number;
   topics: FlowTopic[];
   producers: FlowProducer[];
@@ -381,6 +391,11 @@ export interface User {
   name: string;
   created_at_ms: number;
   token_issued_at_ms: number;
+  old_token: {
+    expires_at_ms: number;
+    clients: { protocol: string; host: string; client: string | null; idle_seconds: number }[];
+    complete: boolean;
+  } | null;
 }
 
 export interface Rule {

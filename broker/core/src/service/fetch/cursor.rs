@@ -31,7 +31,7 @@ use crate::{
     },
     raft::LeadershipWatch,
     service::{RequestContext, policies::faults::ReadFaults, topic_lookup::require_undisputed},
-    telemetry::metrics::TopicCounters,
+    telemetry::metrics::ReadMeter,
 };
 
 /// How often a reader checks that its replica still receives new records.
@@ -58,7 +58,7 @@ pub struct Cursor {
     leadership: LeadershipWatch,
     pacer: FetchPacer,
     faults: ReadFaults,
-    counters: Arc<TopicCounters>,
+    counters: ReadMeter,
     contact_checked_at: Instant,
     /// No more old records may be read before this time.
     resume_at: Option<tokio::time::Instant>,
@@ -123,7 +123,7 @@ impl Cursor {
             reader: replica.reader(replica.bounds().1)?.isolated(isolation),
             leadership: replica.group().watch_leadership(),
             pacer: FetchPacer::new(node.clone(), context, &replica, None)?,
-            counters: node.metrics.topic(replica.topic()),
+            counters: node.metrics.reader(replica.topic(), context.caller.principal()),
             contact_checked_at: node.clock.now(),
             resume_at: None,
             pin_backoff: 0,

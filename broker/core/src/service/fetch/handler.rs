@@ -231,7 +231,7 @@ impl FetchHandler {
 
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
         let Self { node, throttle, read_ahead, contacts, .. } = self;
-        let counters = &*node.metrics.topic(topic);
+        let counters = &node.metrics.reader(topic, context.caller.principal());
         let subscription =
             Subscription { node, context, throttle, read_ahead, contacts, credit, sink, counters, any_replica };
         let reader =

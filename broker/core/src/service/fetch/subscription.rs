@@ -28,7 +28,7 @@ use crate::{
     },
     raft::LeadershipWatch,
     service::RequestContext,
-    telemetry::metrics::TopicCounters,
+    telemetry::metrics::ReadMeter,
     util::when_woken::WhenWoken,
 };
 
@@ -46,7 +46,7 @@ pub(super) struct Subscription<'a, S> {
     pub(super) contacts: &'a ContactMonitor,
     pub(super) credit: &'a Credit,
     pub(super) sink: &'a S,
-    pub(super) counters: &'a TopicCounters,
+    pub(super) counters: &'a ReadMeter,
     /// Whether a follower may serve the subscription.
     pub(super) any_replica: bool,
 }

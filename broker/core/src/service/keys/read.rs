@@ -293,7 +293,8 @@ impl Call<'_> {
             return Ok(None);
         }
 
-        self.handler.node.metrics.topic(topic).add_read(batches.len() as u64, bytes, false);
+        let meter = self.handler.node.metrics.reader(topic, self.context.caller.principal());
+        meter.add_read(batches.len() as u64, bytes, false);
         self.replica.set().add_traffic(bytes);
         Ok(Some(batches))
     }

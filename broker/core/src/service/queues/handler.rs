@@ -529,7 +529,8 @@ impl QueueHandler {
         if want.metered.contains(&handle.key.topic) {
             unsent.pay_bytes(request.context, grant, bytes);
         }
-        node.metrics.topic(handle.key.topic).read.add(records.len() as u64, bytes);
+        let meter = node.metrics.reader(handle.key.topic, request.context.caller.principal());
+        meter.add_read(records.len() as u64, bytes, false);
 
         let leased = Leased {
             lease_id: want.lease_id,

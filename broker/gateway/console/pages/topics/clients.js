@@ -1,5 +1,6 @@
-// The producers and groups of a topic.
+// The producers, groups and principals of a topic.
 
+import { visible } from "../../lib/bytes.js";
 import { compareNames } from "../../lib/collections.js";
 import { h } from "../../lib/dom.js";
 import { bytes, duration, rate, UNKNOWN } from "../../lib/format.js";
@@ -10,7 +11,7 @@ import { producerId } from "../flow/graph.js";
 import { failuresView, lagView, policyBadges, producerName, producerNote } from "../traffic.js";
 
 /**
- * @import { Flow, FlowGroup, FlowProducer } from "../../api/types.js"
+ * @import { Flow, FlowGroup, FlowPrincipal, FlowProducer } from "../../api/types.js"
  * @import { Column } from "../../ui/table.js"
  */
 
@@ -55,6 +56,15 @@ const GROUP_COLUMNS = [
   { title: "Failures", kind: "number", cell: (row) => failuresView([row]) },
 ];
 
+/** @type {Column<FlowPrincipal>[]} */
+const PRINCIPAL_COLUMNS = [
+  { title: "Principal", kind: "fill", cell: (row) => h("span.name", visible(row.principal)) },
+  { title: "Published", kind: "number", cell: (row) => rate(row.records_per_second) },
+  { title: "Bytes in", kind: "number", cell: (row) => `${bytes(row.bytes_per_second)}/s` },
+  { title: "Read", kind: "number", cell: (row) => rate(row.read_records_per_second) },
+  { title: "Bytes out", kind: "number", cell: (row) => `${bytes(row.read_bytes_per_second)}/s` },
+];
+
 /** @param {import("../../lib/poll.js").Poll<Flow>} flow */
 export function createClients(flow) {
   const producersTable = createTable({
@@ -69,12 +79,18 @@ export function createClients(flow) {
     columns: GROUP_COLUMNS,
     none: "No group reads this topic.",
   });
+  const principalsTable = createTable({ label: "Principals", key: (row) => row.principal, columns: PRINCIPAL_COLUMNS });
   return () =>
-    loaded(flow, ({ producers, groups }) => [
+    loaded(flow, ({ producers, groups, principals = [] }) => [
       card(
         { title: "Producers" },
         producersTable(producers.toSorted((a, b) => compareNames(producerId(a), producerId(b)))),
       ),
       card({ title: "Groups" }, groupsTable(groups.toSorted((a, b) => compareNames(a.group, b.group)))),
+      principals.some((row) => row.principal !== "anonymous") &&
+        card(
+          { title: "Principals" },
+          principalsTable(principals.toSorted((a, b) => compareNames(a.principal, b.principal))),
+        ),
     ]);
 }

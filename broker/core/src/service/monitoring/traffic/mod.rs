@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `window` | rates over the last few samples |
 //! | `producers` | the counters of each producer and topic, and the handle through which listeners add to them |
+//! | `principals` | the metrics and the rates of each principal in each topic |
 //! | `throughput` | the rates of topics and of the node, and the node's history |
 //! | `groups` | the rates and the history of the groups that this node coordinates |
 //! | `queues` | the leases and the failures in the partitions of queues that this node leads |
@@ -17,6 +18,7 @@
 
 mod groups;
 mod policies;
+mod principals;
 mod producers;
 mod push;
 mod queues;
@@ -39,7 +41,7 @@ use parking_lot::Mutex;
 
 pub use self::producers::{BatchCount, PublishMeter};
 use self::{
-    groups::GroupRates, policies::Policies, producers::Producers, queues::QueueRates, throughput::Throughput,
+    groups::GroupRates, policies::Policies, principals::PrincipalRates, producers::Producers, queues::QueueRates, throughput::Throughput,
     unavailable::UnavailableReports, waiting_letters::WaitingLetters,
 };
 use super::{Readiness, group_metrics::GroupMetrics};
@@ -55,6 +57,7 @@ use crate::{
 };
 
 const HISTORY_SECONDS: u32 = 300;
+const HOUR_MS: i64 = 3_600_000;
 /// The most entries in each list of a response.
 const LISTED_MAX: usize = 2_000;
 
@@ -68,6 +71,7 @@ pub struct TrafficHandler {
     throughput: Mutex<Throughput>,
     groups: Mutex<GroupRates>,
     queues: Mutex<QueueRates>,
+    principals: Mutex<PrincipalRates>,
     unavailable: UnavailableReports,
     waiting_letters: WaitingLetters,
     http_address: OnceLock<String>,
@@ -107,6 +111,7 @@ impl TrafficHandler {
             throughput,
             groups,
             queues: Mutex::default(),
+            principals: Mutex::default(),
             unavailable,
             waiting_letters: WaitingLetters::default(),
             http_address,
@@ -165,12 +170,17 @@ impl TrafficHandler {
             self.throughput.lock().sample(&self.node.metrics, &published, time_ms, seconds);
             self.groups.lock().sample(&self.node, time_ms, seconds);
             self.queues.lock().sample(&self.node, seconds);
+            self.principals.lock().sample(&self.node.metrics, seconds);
+            if time_ms % HOUR_MS == 0 {
+                stored::forget_deleted_topics(&self.node);
+            }
             self.unavailable.remove_old(now);
             self.waiting_letters.remove_old(now);
         }
     }
 
     pub(super) fn export(&self, out: &mut Exposition) {
+        principals::export(&self.node, out);
         self.unavailable.export(&self.node, out);
         self.waiting_letters.export(out);
     }
@@ -266,6 +276,7 @@ impl TrafficHandler {
         }
 
         response.producers = self.producers.list(&selection);
+        response.principals = self.principals.lock().list(&selection, request.topic.is_empty());
         let may_see_group =
             |name: &str| is_asked(&request.group, name) && self.authorizer.allows(context, Access::DescribeGroup(name));
         let (groups, omitted_groups) = self.groups.lock().list(&self.node, &selection, may_see_group);
@@ -288,7 +299,9 @@ impl TrafficHandler {
             keep_busiest(&mut response.topics, |topic| topic.records_per_second + topic.read_records_per_second);
         let omitted_producers =
             keep_busiest(&mut response.producers, |edge| edge.records_per_second + edge.failures_per_second);
-        response.omitted = omitted_groups + omitted_topics + omitted_producers;
+        let omitted_principals =
+            keep_busiest(&mut response.principals, |used| used.bytes_per_second + used.read_bytes_per_second);
+        response.omitted = omitted_groups + omitted_topics + omitted_producers + omitted_principals;
     }
 
     /// Adds each topic with its rates, its size and the number of its partitions without a leader.

@@ -5,8 +5,9 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -27,6 +28,7 @@ use crate::{
     cluster::LocalNode,
     partition::PublishResult,
     service::{ClientProtocol, diagnostics::ProducerRegistrations, policies::unsplit::UnsplitCount},
+    telemetry::{Metrics, accounts::Account},
 };
 
 const EDGES_MAX: usize = 2_000;
@@ -156,13 +158,36 @@ impl Producers {
     }
 }
 
+/// A principal's account in a topic. It is opened by the first stored batch, so that a denied client takes no room.
+struct LazyAccount {
+    metrics: Arc<Metrics>,
+    topic: TopicId,
+    principal: String,
+    account: OnceLock<Arc<Account>>,
+}
+
+impl LazyAccount {
+    fn open(&self) -> &Account {
+        self.account.get_or_init(|| self.metrics.account(self.topic, &self.principal))
+    }
+}
+
+impl fmt::Debug for LazyAccount {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("LazyAccount").field("principal", &self.principal).finish_non_exhaustive()
+    }
+}
+
+/// Where one stream counts its batches for one topic.
+type TopicMeter = (Arc<Counters>, Arc<LazyAccount>);
+
 /// Counts the publishes of one stream or connection.
 pub struct PublishMeter {
     node: Arc<LocalNode>,
     table: Arc<Producers>,
     producer: Producer,
     registrations: ProducerRegistrations,
-    cached: BTreeMap<TopicId, Arc<Counters>>,
+    cached: BTreeMap<TopicId, TopicMeter>,
 }
 
 impl PublishMeter {
@@ -184,20 +209,22 @@ impl PublishMeter {
     pub fn count(&mut self, topic: TopicId, batch: &ChunkedBatch) -> BatchCount {
         self.registrations.note_batch(&self.node, topic);
 
-        let cached = self.cached.get(&topic).filter(|counters| !counters.is_forgotten.load(Relaxed)).cloned();
-        let counters = cached.or_else(|| self.look_up(topic));
-        BatchCount { counters, records: declared_records(batch), bytes: batch.len() as u64, ..BatchCount::default() }
+        let cached = self.cached.get(&topic).filter(|(counters, _)| !counters.is_forgotten.load(Relaxed)).cloned();
+        let (counters, account) = cached.or_else(|| self.look_up(topic)).unzip();
+        BatchCount { counters, account, records: declared_records(batch), bytes: batch.len() as u64, ..BatchCount::default() }
     }
 
-    fn look_up(&mut self, topic: TopicId) -> Option<Arc<Counters>> {
+    fn look_up(&mut self, topic: TopicId) -> Option<TopicMeter> {
         self.node.catalog.read(|catalog| catalog.topics().by_id(topic).map(drop))?;
         if self.cached.len() >= CACHED_MAX {
             self.cached.clear();
         }
 
-        let counters = self.table.counters(topic, &self.producer);
-        self.cached.insert(topic, counters.clone());
-        Some(counters)
+        let metrics = self.node.metrics.clone();
+        let account = LazyAccount { metrics, topic, principal: self.producer.principal.clone(), account: OnceLock::new() };
+        let meter = (self.table.counters(topic, &self.producer), Arc::new(account));
+        self.cached.insert(topic, meter.clone());
+        Some(meter)
     }
 }
 
@@ -211,6 +238,7 @@ fn declared_records(batch: &ChunkedBatch) -> u32 {
 #[derive(Debug, Default)]
 pub struct BatchCount {
     counters: Option<Arc<Counters>>,
+    account: Option<Arc<LazyAccount>>,
     records: u32,
     bytes: u64,
     was_delayed: bool,
@@ -254,6 +282,9 @@ impl BatchCount {
                 stored.fetch_add(records, Relaxed);
                 bytes.fetch_add(self.bytes, Relaxed);
                 batches.fetch_add(1, Relaxed);
+                if let Some(account) = &self.account {
+                    account.open().add_published(records, self.bytes);
+                }
             }
             Err(refusal) => self.refuse(refusal.label()),
         }

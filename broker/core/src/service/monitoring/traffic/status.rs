@@ -53,6 +53,12 @@ pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatu
     status.memory_limit_bytes = node.config.memory().map_or(0, |memory| memory.get());
     status.under_replicated = Some(under_replicated(node));
     status.held_back = Some(held_back(node));
+    for (file, expires_at_ms) in node.tls.expiries() {
+        let mut certificate = ops::CertificateExpiry::default();
+        certificate.file = file;
+        certificate.expires_at_ms = expires_at_ms;
+        status.certificates.push(certificate);
+    }
     status
 }
 

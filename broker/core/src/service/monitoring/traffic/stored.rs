@@ -64,7 +64,29 @@ pub(super) fn list(node: &LocalNode, is_wanted: impl Fn(&str) -> bool) -> ops::S
         topic.usage = Some(usage);
         list.topics.push(topic);
     }
+
+    // The node may have served a topic whose replicas have since moved away.
+    list.reads_known_since_ms = Some(node.metrics.started_ms);
+    for (id, time_ms) in node.metrics.last_reads() {
+        if time_ms > 0 && names.contains_key(&id) {
+            let mut read = ops::LastRead::default();
+            read.topic_id = Bytes::copy_from_slice(id.as_bytes());
+            read.time_ms = time_ms;
+            list.last_reads.push(read);
+        }
+    }
     list
+}
+
+/// Drops the last reads of deleted topics once there are many. Until then they stay, because a topic may be undeleted.
+pub(super) fn forget_deleted_topics(node: &LocalNode) {
+    const DELETED_MAX: usize = 10_000;
+
+    let mut deleted = node.metrics.last_reads();
+    node.catalog.read(|catalog| deleted.retain(|(id, _)| catalog.topics().by_id(*id).is_none()));
+    if deleted.len() > DELETED_MAX {
+        deleted.into_iter().for_each(|(id, _)| node.metrics.forget_last_read(id));
+    }
 }
 
 /// Adds the size of each partition that this node leads. Those that are not known in time are left out.
