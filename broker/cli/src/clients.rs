@@ -57,8 +57,19 @@ fn text(listed: &ConnectedClients) -> String {
     let cell = |text: Option<&str>| printable(text.unwrap_or("-"));
     let has_old_tokens = listed.clients.iter().any(|client| client.old_token_expires_at_ms.is_some());
     let token_head = if has_old_tokens { "old token until" } else { "" };
-    let mut table =
-        Table::new(["role", "client", "host", "protocol", "principal", "group", "member", "version", "topics", "seen", token_head]);
+    let mut table = Table::new([
+        "role",
+        "client",
+        "host",
+        "protocol",
+        "principal",
+        "group",
+        "member",
+        "version",
+        "topics",
+        "seen",
+        token_head,
+    ]);
     for client in &listed.clients {
         let seen = match client.idle_seconds {
             0 => "now".to_owned(),

@@ -201,7 +201,8 @@ impl Flow {
             }
         }
 
-        let beyond_limit = [topics.len(), producers.len(), groups.len(), principals.len()].map(|count| count.saturating_sub(limit));
+        let beyond_limit =
+            [topics.len(), producers.len(), groups.len(), principals.len()].map(|count| count.saturating_sub(limit));
         // The nodes leave out mostly the same topics, so a sum would count them several times.
         let left_out = traffic.nodes.iter().map(|node| node.omitted as usize).max().unwrap_or(0);
 

@@ -1,6 +1,7 @@
 //! Scenarios with real `busbar` processes. They are one test program, so that the harness is compiled and linked once.
 
 mod access_matrix;
+mod accounting;
 mod acls;
 mod acls_enforcement;
 mod addresses;

@@ -369,7 +369,9 @@ pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     }
     match Cluster::fetch(&client).await {
         Ok(cluster) => status.add_resources(cluster),
-        Err(error) => diagnose(format_args!("warning: the nodes' disks, memory, uptimes and certificates are not known: {error}")),
+        Err(error) => {
+            diagnose(format_args!("warning: the nodes' disks, memory, uptimes and certificates are not known: {error}"))
+        }
     }
 
     args.output.print(&status, status_text)?;

@@ -67,8 +67,17 @@ pub(super) async fn list_topics(args: ListArgs) -> anyhow::Result<()> {
 }
 
 fn table(all: &Topics) -> String {
-    let mut table =
-        Table::new(["topic", "partitions", "replicas", "durability", "size", "on all nodes", "records", "last write", "last read"]);
+    let mut table = Table::new([
+        "topic",
+        "partitions",
+        "replicas",
+        "durability",
+        "size",
+        "on all nodes",
+        "records",
+        "last write",
+        "last read",
+    ]);
     for topic in &all.topics {
         let [size, on_all_nodes, records, last_write] = match &topic.usage {
             Some(usage) => figures(usage, topic.partitions),
@@ -106,7 +115,10 @@ pub(super) async fn of_topic(
 /// The usage as one line.
 pub(super) fn summary(usage: &Usage, partitions: usize) -> String {
     let [size, on_all_nodes, records, last_write] = figures(usage, partitions);
-    format!("size {size} ({on_all_nodes} on all nodes), records {records}, last write {last_write}, last read {}", last_read(usage))
+    format!(
+        "size {size} ({on_all_nodes} on all nodes), records {records}, last write {last_write}, last read {}",
+        last_read(usage)
+    )
 }
 
 /// A failure is only a warning, because the rest of the output is useful without the usage.
@@ -174,8 +186,9 @@ mod tests {
 
     #[test]
     fn the_last_read_says_what_a_restart_or_a_silent_node_hides() {
-        let text =
-            |last_read_ms, reads_known_since_ms| last_read(&Usage { last_read_ms, reads_known_since_ms, ..Usage::default() });
+        let text = |last_read_ms, reads_known_since_ms| {
+            last_read(&Usage { last_read_ms, reads_known_since_ms, ..Usage::default() })
+        };
         assert_eq!(text(Some(2_000), Some(1_000)), time_text(2_000));
         assert_eq!(text(Some(2_000), Some(3_000)), time_text(2_000) + "?");
         assert_eq!(text(Some(2_000), None), time_text(2_000) + "?");

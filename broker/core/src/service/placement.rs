@@ -149,7 +149,10 @@ impl PlacementHandler {
             }
         });
         let cancel = self.end_move(topic, partition);
-        self.authorizer.audit().record_changes(context, ("partition.cancel_move", resource.as_str()), changes, cancel).await
+        self.authorizer
+            .audit()
+            .record_changes(context, ("partition.cancel_move", resource.as_str()), changes, cancel)
+            .await
     }
 
     async fn end_move(&self, topic: &str, partition: PartitionId) -> Result<Vec<NodeId>, Refusal> {

@@ -15,7 +15,11 @@ use std::{
 use busbar_proto::{Reason, TopicId};
 use parking_lot::Mutex;
 
-use super::{accounts::{Account, Accounts, Balance}, group_rates::GroupRates, histogram::Histogram};
+use super::{
+    accounts::{Account, Accounts, Balance},
+    group_rates::GroupRates,
+    histogram::Histogram,
+};
 use crate::env::Clock;
 
 /// The most topics with their own counters on one node.

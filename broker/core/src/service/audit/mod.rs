@@ -60,7 +60,13 @@ impl Audit {
     /// Starts the task that reports suppressed denials.
     pub(crate) fn start(node: &LocalNode) -> Arc<Self> {
         let mode = node.config.security.mode();
-        let audit = Arc::new(Self { node: node.id(), mode, denials: Mutex::default(), commits: Mutex::default(), counters: Counters::default() });
+        let audit = Arc::new(Self {
+            node: node.id(),
+            mode,
+            denials: Mutex::default(),
+            commits: Mutex::default(),
+            counters: Counters::default(),
+        });
 
         let running = audit.clone();
         node.tasks.spawn("audit", async move {

@@ -20,7 +20,10 @@ use super::{
     scram::ScramChallenge,
     user_token,
 };
-use crate::{cluster::{LocalNode, refresh::Refresh}, service::RequestContext};
+use crate::{
+    cluster::{LocalNode, refresh::Refresh},
+    service::RequestContext,
+};
 
 /// Anyone can send wrong tokens. They make a node catch up at most once in this time.
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);

@@ -122,7 +122,11 @@ impl AuthorizedGroupAdmin {
         let mut changes = Changes::default();
         for partition in described.iter().flat_map(|described| &described.partitions) {
             if let Some(commit) = &partition.committed {
-                changes.replace(&format!("{}/{} offset", partition.topic, partition.partition), Some(commit.offset), None);
+                changes.replace(
+                    &format!("{}/{} offset", partition.topic, partition.partition),
+                    Some(commit.offset),
+                    None,
+                );
             }
         }
 

@@ -134,7 +134,10 @@ impl EvictionHandler {
             let (Subject::Name(subject) | Subject::Process(subject)) = &ban.subject;
             changes.replace(&format!("{subject} banned until_ms"), Some(ban.until_ms), None);
         }
-        self.authorizer.audit().record_changes(context, ("group.lift_evictions", group.as_str()), changes, removal).await?;
+        self.authorizer
+            .audit()
+            .record_changes(context, ("group.lift_evictions", group.as_str()), changes, removal)
+            .await?;
         Ok(true)
     }
 

@@ -11,7 +11,10 @@ use busbar_machine::{
 use busbar_macros::boxed;
 use busbar_proto::{GroupName, Reason, Refusal, TopicName};
 
-use super::{offset_changes::OffsetChanges, router::{ShardRouter, unknown_group}};
+use super::{
+    offset_changes::OffsetChanges,
+    router::{ShardRouter, unknown_group},
+};
 use crate::{
     cluster::LocalNode,
     groups::Shard,
@@ -60,7 +63,10 @@ impl ForgetHandler {
         let id = self.node.catalog.read(|catalog| Some(catalog.topics().by_name(topic.as_str())?.id));
         let changes = OffsetChanges::of_deletion(&shard, group, |key| Some(key.topic) == id).audited(&self.node);
         let resource = format!("{group} {topic}");
-        self.authorizer.audit().record_changes(context, ("group.delete_offsets", resource.as_str()), changes, deletion).await
+        self.authorizer
+            .audit()
+            .record_changes(context, ("group.delete_offsets", resource.as_str()), changes, deletion)
+            .await
     }
 }
 

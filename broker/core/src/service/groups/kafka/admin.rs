@@ -21,7 +21,11 @@ use bytes::Bytes;
 use super::{GroupError, KafkaGroups};
 use crate::{
     cluster::replay_topics,
-    service::{RequestContext, authorization::topics::is_visible, groups::{offset_changes::OffsetChanges, router::unknown_group}},
+    service::{
+        RequestContext,
+        authorization::topics::is_visible,
+        groups::{offset_changes::OffsetChanges, router::unknown_group},
+    },
 };
 
 /// The name of the assignor of native groups.

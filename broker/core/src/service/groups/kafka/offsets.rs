@@ -29,8 +29,12 @@ use crate::{
     controller::transactions::handover,
     groups::shard::no_leader,
     service::{
-        RequestContext, audit::Changes, authorization::topics::is_visible, groups::{offset_changes::OffsetChanges, stored_offsets::require_resettable},
-        transactions::InTransaction, validate,
+        RequestContext,
+        audit::Changes,
+        authorization::topics::is_visible,
+        groups::{offset_changes::OffsetChanges, stored_offsets::require_resettable},
+        transactions::InTransaction,
+        validate,
     },
 };
 
@@ -233,7 +237,8 @@ async fn commit_to(
 
 /// The values for the audit record of a commit without a member; `None` if it gets no record.
 fn changes_to_audit(led: &LedGroup<'_>, entries: &[OffsetEntry]) -> Option<Changes> {
-    let offsets = OffsetChanges::of_commit(&led.shard, &led.name, entries.iter().map(|entry| (entry.key, entry.offset)));
+    let offsets =
+        OffsetChanges::of_commit(&led.shard, &led.name, entries.iter().map(|entry| (entry.key, entry.offset)));
     if offsets.is_empty() {
         return None;
     }

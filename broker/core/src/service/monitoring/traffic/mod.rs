@@ -41,8 +41,8 @@ use parking_lot::Mutex;
 
 pub use self::producers::{BatchCount, PublishMeter};
 use self::{
-    groups::GroupRates, policies::Policies, principals::PrincipalRates, producers::Producers, queues::QueueRates, throughput::Throughput,
-    unavailable::UnavailableReports, waiting_letters::WaitingLetters,
+    groups::GroupRates, policies::Policies, principals::PrincipalRates, producers::Producers, queues::QueueRates,
+    throughput::Throughput, unavailable::UnavailableReports, waiting_letters::WaitingLetters,
 };
 use super::{Readiness, group_metrics::GroupMetrics};
 use crate::{

@@ -65,8 +65,12 @@ impl PrincipalRates {
             let mut wire = ops::PrincipalTraffic::default();
             wire.principal = principal.to_string();
             wire.topic = name.to_owned();
-            [wire.records_per_second, wire.bytes_per_second, wire.read_records_per_second, wire.read_bytes_per_second] =
-                rates.window.rates();
+            [
+                wire.records_per_second,
+                wire.bytes_per_second,
+                wire.read_records_per_second,
+                wire.read_bytes_per_second,
+            ] = rates.window.rates();
             listed.push(wire);
         }
         listed

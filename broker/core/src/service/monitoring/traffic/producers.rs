@@ -211,7 +211,13 @@ impl PublishMeter {
 
         let cached = self.cached.get(&topic).filter(|(counters, _)| !counters.is_forgotten.load(Relaxed)).cloned();
         let (counters, account) = cached.or_else(|| self.look_up(topic)).unzip();
-        BatchCount { counters, account, records: declared_records(batch), bytes: batch.len() as u64, ..BatchCount::default() }
+        BatchCount {
+            counters,
+            account,
+            records: declared_records(batch),
+            bytes: batch.len() as u64,
+            ..BatchCount::default()
+        }
     }
 
     fn look_up(&mut self, topic: TopicId) -> Option<TopicMeter> {
@@ -221,7 +227,8 @@ impl PublishMeter {
         }
 
         let metrics = self.node.metrics.clone();
-        let account = LazyAccount { metrics, topic, principal: self.producer.principal.clone(), account: OnceLock::new() };
+        let account =
+            LazyAccount { metrics, topic, principal: self.producer.principal.clone(), account: OnceLock::new() };
         let meter = (self.table.counters(topic, &self.producer), Arc::new(account));
         self.cached.insert(topic, meter.clone());
         Some(meter)
