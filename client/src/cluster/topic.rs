@@ -30,7 +30,7 @@ pub(crate) struct TopicView {
     leaders: Vec<Leader>,
     /// The replicas, by partition number.
     replicas: Vec<Vec<NodeId>>,
-    /// The topic was deleted, even if another topic now has its name. A matched topic is also gone once it no longer
+    /// The topic was deleted or renamed, even if another topic now has its name. A matched topic is also gone once it no longer
     /// matches.
     pub(crate) gone: bool,
     /// A pattern has selected the topic, so it is no error if the topic goes.

@@ -232,7 +232,7 @@ impl Core {
             return;
         }
         if !self.is_matched() {
-            let text = "the topic was deleted; build another consumer once there is a topic of that name";
+            let text = "the topic was deleted or renamed; build another consumer once there is a topic of that name";
             let refusal = Refusal::new(Reason::UnknownTopic, text);
             self.report_error(subscription, self.refused(subscription, refusal));
         }

@@ -78,8 +78,8 @@ pub enum SendError {
         /// What is wrong, and what to do.
         cause: String,
     },
-    /// The topic was deleted, even if another topic now has its name.
-    #[error("topic {topic:?} was deleted: build another producer once there is a topic of that name")]
+    /// The topic was deleted or renamed, even if another topic now has its name.
+    #[error("topic {topic:?} was deleted or renamed: build another producer once there is a topic of that name")]
     TopicGone {
         /// The topic.
         topic: String,
@@ -158,10 +158,11 @@ pub enum DeliveryError {
         /// The attempts that were made.
         report: DeliveryReport,
     },
-    /// The topic was deleted, even if another topic now has its name. If an attempt had stored the record, it was
-    /// deleted with the topic, and may have been read before that.
+    /// The topic was deleted or renamed, even if another topic now has its name. If an attempt had stored the record,
+    /// it went with the topic.
     #[error(
-        "not stored: topic {:?} was deleted; build another producer once there is a topic of that name",
+        "{}: topic {:?} was deleted or renamed; build another producer once there is a topic of that name",
+        if *.perhaps_read { "perhaps stored" } else { "not stored" },
         .report.topic()
     )]
     TopicGone {

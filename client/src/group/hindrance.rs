@@ -58,7 +58,7 @@ fn deleted_topic(MemberHandle { member, worker }: &MemberHandle) -> Option<Strin
             names.find(|name| is_missed(name) && !is_replaced(name))?.clone()
         }
     };
-    Some(format!("topic {name} was deleted"))
+    Some(format!("topic {name} was deleted or renamed"))
 }
 
 fn dead_letter_error(MemberHandle { member, .. }: &MemberHandle, needs_operator: bool) -> Option<String> {

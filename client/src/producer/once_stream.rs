@@ -78,7 +78,7 @@ struct Requests {
 /// Sends a request to its partition's leader, once. Cancel safe, but the batch may then still be stored.
 pub(super) async fn attempt(core: &Core, request: &PublishRequest) -> Result<Acknowledged, Refusal> {
     if core.topic.view().gone {
-        return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", core.topic.name)));
+        return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted or renamed", core.topic.name)));
     }
 
     let partition = request.partition;

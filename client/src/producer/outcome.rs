@@ -39,7 +39,7 @@ impl AbortReason {
         match self {
             Self::Dropped if uncertain => DeliveryError::Unknown { last: dropped(), report },
             Self::Dropped => DeliveryError::Closed { report },
-            // If the batch was stored, it was deleted with the topic.
+            // If the batch was stored, it went with the topic.
             Self::TopicGone => DeliveryError::TopicGone { perhaps_read: uncertain, report },
             Self::Fenced(refusal) | Self::Denied(refusal) if uncertain => {
                 DeliveryError::Unknown { last: refusal.clone(), report }

@@ -44,5 +44,5 @@ async fn the_deletion_of_a_topic_is_logged_by_a_member_and_by_a_worker_of_a_queu
     sleep(SECOND).await;
     client.admin().delete_topic("t").await.expect("deleted");
     sleep(30 * SECOND).await;
-    assert_eq!(logged.count("the topic was deleted; waiting"), 2);
+    assert_eq!(logged.count("the topic was deleted or renamed; waiting"), 2);
 }

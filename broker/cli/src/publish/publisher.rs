@@ -244,9 +244,7 @@ async fn shutdown_deadline(signals: &mut ShutdownSignals, was_signalled: bool) {
 /// Describes an error without the client's advice to programmers.
 fn failure(error: &DeliveryError, is_abandoned: bool) -> Failure {
     let cause = match error {
-        DeliveryError::TopicGone { report, .. } => {
-            return Failure { cause: deleted(report.topic()), may_be_stored: false };
-        }
+        DeliveryError::TopicGone { report, .. } => deleted(report.topic()),
         DeliveryError::Closed { .. } | DeliveryError::Unknown { .. } if is_abandoned => {
             "interrupted by a signal".to_owned()
         }
@@ -259,5 +257,5 @@ fn failure(error: &DeliveryError, is_abandoned: bool) -> Failure {
 }
 
 fn deleted(topic: &str) -> String {
-    format!("topic {topic:?} was deleted, with all its records")
+    format!("topic {topic:?} was deleted or renamed")
 }

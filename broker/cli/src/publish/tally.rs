@@ -153,7 +153,7 @@ pub(super) struct Tally {
     pub(super) summary: Summary,
     /// The last line that was acknowledged or skipped.
     last_line: u64,
-    /// Whether the topic was deleted, and with it the acknowledged lines.
+    /// Whether the topic was deleted or renamed, and has taken the acknowledged lines along.
     pub(super) is_topic_deleted: bool,
     unreported: Option<FailedLines>,
     first_failed: Option<u64>,
@@ -206,8 +206,8 @@ impl Tally {
     pub(super) fn progress_text(&self, name: &str) -> String {
         if self.is_topic_deleted {
             return format!(
-                "no line of {name} is stored any more; a new topic needs the whole input, unless \
-                 `busbar restore --deleted` brings the records back from remote storage"
+                "a new topic needs the whole of {name}; the renamed or undeleted topic has it up to line {}",
+                self.last_line
             );
         }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_delivery::dependency::OutageLog;
-use busbar_machine::{catalog::EntityConfigs, group::PartitionKey};
+use busbar_machine::{catalog::{EntityConfigs, RenamedTopics}, group::PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, policy::PolicySet};
 use parking_lot::Mutex;
 use tokio::{
@@ -47,6 +47,7 @@ impl LocalQueue {
 pub(crate) struct RuleSources {
     pub(crate) policies: Arc<PolicySet>,
     pub(crate) configs: Arc<EntityConfigs>,
+    pub(crate) renamed: RenamedTopics,
 }
 
 /// The memory for jobs.
@@ -135,11 +136,11 @@ impl QueueTable {
         self.queues.lock().values().cloned().collect()
     }
 
-    /// Notifies the watchers if the policies or the settings have changed.
+    /// Notifies the watchers if the policies, the settings or a topic's name have changed.
     pub(crate) fn set_rule_sources(&self, sources: RuleSources) {
         self.rule_sources.send_if_modified(|known| {
             let before = std::mem::replace(known, sources);
-            before.policies.revision() != known.policies.revision() || !Arc::ptr_eq(&before.configs, &known.configs)
+            before.policies.revision() != known.policies.revision() || !Arc::ptr_eq(&before.configs, &known.configs) || before.renamed != known.renamed
         });
     }
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
     time::Duration,
 };
@@ -12,7 +13,7 @@ use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 
 use super::{
     RequestContext,
-    authorization::{Authorizer, TopicAccess},
+    authorization::{Authorizer, TopicAccess, topics::renamed_topic},
     views,
 };
 use crate::{
@@ -48,6 +49,7 @@ pub struct AllowedTopic<'a> {
     node: &'a LocalNode,
     id: TopicId,
     partitions: u32,
+    name_mark: u64,
 }
 
 impl<'a> TopicLookup<'a> {
@@ -69,7 +71,8 @@ impl<'a> TopicLookup<'a> {
         let allowed = |topic: &Topic| {
             let id = topic.id;
             let partitions = topic.partition_count();
-            (topic.kind == TopicKind::Records).then_some(AllowedTopic { node, id, partitions })
+            let name_mark = name_mark(topic);
+            (topic.kind == TopicKind::Records).then_some(AllowedTopic { node, id, partitions, name_mark })
         };
         match key {
             TopicKey::Name(name) => {
@@ -79,7 +82,8 @@ impl<'a> TopicLookup<'a> {
                     name.parse::<TopicName>().map_err(|error| Refusal::new(Reason::UnknownTopic, error.to_string()))?;
                 }
                 self.authorize(name).await?;
-                found.ok_or_else(|| Refusal::new(Reason::UnknownTopic, format!("there is no topic '{name}'")))
+                let unknown = || Refusal::new(Reason::UnknownTopic, format!("there is no topic '{name}'"));
+                found.ok_or_else(|| renamed_topic(self.authorizer, self.context, name).unwrap_or_else(unknown))
             }
             TopicKey::Id(id) => {
                 let named = |catalog: &Catalog| {
@@ -122,6 +126,11 @@ impl AllowedTopic<'_> {
         self.id
     }
 
+    /// A number that changes when the topic is renamed.
+    pub fn name_mark(&self) -> u64 {
+        self.name_mark
+    }
+
     /// The partition with this number.
     pub fn partition(&self, number: i32) -> Result<PartitionId, Refusal> {
         let found = u32::try_from(number).ok().filter(|number| *number < self.partitions);
@@ -148,6 +157,16 @@ impl AllowedTopic<'_> {
     pub fn describe(&self) -> Option<v1::Topic> {
         self.node.catalog.read(|catalog| Some(views::topic(self.node, catalog, catalog.topics().by_id(self.id)?)))
     }
+}
+
+/// Each publish and each fetch looks its topics up, so only the name of a renamed topic is hashed.
+fn name_mark(topic: &Topic) -> u64 {
+    if topic.former_names.is_empty() {
+        return 0;
+    }
+    let mut hasher = DefaultHasher::new();
+    topic.name.as_str().hash(&mut hasher);
+    hasher.finish()
 }
 
 /// The leaders that must prove to one request that they still lead.

@@ -15,7 +15,7 @@ use super::{
     audit::Changes,
     authorization::{
         Authorizer, TopicAccess,
-        topics::{deleted_topic, filter_hint, is_visible, require_creation},
+        topics::{deleted_topic, filter_hint, is_visible, renamed_topic, require_creation},
     },
     context::{ClientProtocol, RequestContext},
     derived_topics,
@@ -251,6 +251,7 @@ impl TopicHandler {
         found.ok_or_else(|| {
             let shown = &name[..name.floor_char_boundary(limits::TOPIC_NAME_BYTES_MAX)];
             deleted_topic(&self.authorizer, context, name)
+                .or_else(|| renamed_topic(&self.authorizer, context, name))
                 .unwrap_or_else(|| Refusal::new(Reason::UnknownTopic, format!("there is no topic '{shown}'")))
         })
     }

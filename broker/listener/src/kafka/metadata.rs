@@ -151,6 +151,11 @@ async fn create(call: &Call, missing: &mut Described) {
 /// Succeeds also if another client was first.
 async fn auto_create(call: &Call, name: &str) -> Result<(), Refusal> {
     let Call { broker, context, .. } = call;
+    // A producer that has missed a rename would fill a new topic that nobody reads.
+    if broker.catalog().read(|catalog| catalog.topics().renamed_from(name).is_some()) {
+        return Err(Refusal::new(Reason::UnknownTopic, "the topic was renamed"));
+    }
+
     let name = validate::topic_name(name)?;
     let wanted = NewTopic { partitions: broker.config().kafka.default_partitions, ..NewTopic::default() };
     let wanted = topic_configs::configure_with_defaults(broker, context, (&name, wanted), &[], &[]).await?;

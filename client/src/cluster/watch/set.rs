@@ -1,7 +1,8 @@
 //! Watches the topics that patterns match, however many they are, with one stream. The broker does the matching.
 //!
 //! Invariant: only a response of the newest known catalog adds or removes a topic, so a node that lags does neither. A
-//! topic that leaves the set is marked as gone first. If it returns, it has a new [`TopicWatch`].
+//! topic that leaves the set is marked as gone first. If it returns, it has a new [`TopicWatch`]. A renamed topic
+//! leaves and returns in one step.
 
 use std::{
     collections::BTreeMap,
@@ -204,11 +205,10 @@ impl SetState {
         listed: &BTreeMap<TopicId, &v1::Topic>,
     ) -> bool {
         let mut has_changed = false;
-        for (_, left) in known.iter().filter(|(id, _)| !listed.contains_key(id)) {
+        for (_, left) in known.extract_if(.., |id, watch| listed.get(id).is_none_or(|it| *it.name != *watch.name)) {
             left.state.view.send_if_modified(TopicView::mark_deleted);
             has_changed = true;
         }
-        known.retain(|id, _| listed.contains_key(id));
 
         for (id, topic) in listed {
             if !known.contains_key(id)

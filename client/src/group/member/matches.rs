@@ -16,7 +16,7 @@ pub(in crate::group) fn follow(member: &Arc<Member>) {
 async fn run(member: Arc<Member>, set: Arc<TopicSet>) {
     let mut changes = set.subscribe();
     loop {
-        abandon_former_topics(&member).await;
+        abandon_former_topics(&member, &set).await;
 
         let names: BTreeSet<Arc<str>> = set.topics().iter().map(|topic| topic.name.clone()).collect();
         let is_read = |topic: &str| names.contains(topic) || member.options.topics.iter().any(|it| it == topic);
@@ -30,8 +30,9 @@ async fn run(member: Arc<Member>, set: Arc<TopicSet>) {
 }
 
 /// Gives up the partitions of the topics that have left the set. There is no last commit, because the coordinator would
-/// refuse the whole request for a topic that the member may no longer read.
-async fn abandon_former_topics(member: &Member) {
+/// refuse the whole request for a topic that the member may no longer read. A topic that matches under a new name is
+/// released as in a rebalance, so that no finished record is repeated.
+async fn abandon_former_topics(member: &Member, set: &TopicSet) {
     let mut former = BTreeSet::new();
     // Held to the end, so that a topic that has returned opens only after its earlier partitions are closed.
     let mut cores = member.cores.lock().await;
@@ -46,6 +47,11 @@ async fn abandon_former_topics(member: &Member) {
     });
 
     for owned in member.partitions().iter().filter(|owned| former.contains(&owned.claim.topic)) {
-        member.abandon(owned);
+        if set.get(owned.claim.topic).is_some_and(|topic| topic.name != owned.topic) {
+            owned.revoke(member.cluster.env.now(), member.options.revoke_timeouts);
+            member.wake_committer.notify_one();
+        } else {
+            member.abandon(owned);
+        }
     }
 }

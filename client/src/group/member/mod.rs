@@ -302,7 +302,7 @@ impl Member {
 
         let current: Vec<_> = self.partitions().iter().map(|owned| (owned.assignment_epoch, owned.claim)).collect();
         // Read after the owned partitions, so that a partition released right now is in one of the two sets.
-        let assigned = self.without_released(assigned);
+        let assigned = self.without_renamed(self.without_released(assigned));
         // Replays are rare, and must not take half of the credit.
         let partitions = assigned.iter().filter(|assigned| self.origin_of(&assigned.topic).is_none()).count();
         let credit_per_partition = (self.options.credit_bytes / partitions.max(1)) as u64;
@@ -339,6 +339,15 @@ impl Member {
     fn without_released(&self, mut assigned: Vec<Assigned>) -> Vec<Assigned> {
         let released: BTreeSet<Claim> = self.membership.lock().released.iter().copied().collect();
         assigned.retain(|assigned| !released.contains(&assigned.claim));
+        assigned
+    }
+
+    /// Removes the claims that the member holds under another name of their topic, so that it releases them. A
+    /// partition's records, policies and dead letters go by the name that it was opened with.
+    fn without_renamed(&self, mut assigned: Vec<Assigned>) -> Vec<Assigned> {
+        let held: BTreeMap<Claim, Arc<str>> =
+            self.partitions().iter().map(|owned| (owned.claim, owned.topic.clone())).collect();
+        assigned.retain(|assigned| held.get(&assigned.claim).is_none_or(|name| **name == *assigned.topic));
         assigned
     }
 
@@ -545,7 +554,7 @@ impl Member {
         let mut changes = watch.subscribe();
         self.tasks.spawn(Kind::TopicWatch, async move {
             if changes.wait_for(|view| view.gone).await.is_ok() {
-                tracing::warn!(group, topic = &*topic, "the topic was deleted; waiting for a new one with its name");
+                tracing::warn!(group, topic = &*topic, "the topic was deleted or renamed; waiting for a new one with its name");
             }
         });
     }

@@ -37,7 +37,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::EntityConfigs;
+use busbar_machine::catalog::{EntityConfigs, RenamedTopics};
 use busbar_proto::{
     NodeId, Refusal,
     policy::{ActivePolicy, LimitKey, PolicyRef, PolicySet, Scope},
@@ -103,6 +103,7 @@ struct Table {
     /// The policies that have limits, and the shadows that decide which limit a publish counts against.
     policies: Vec<Arc<ActivePolicy>>,
     entity_configs: Arc<EntityConfigs>,
+    renamed: RenamedTopics,
     changes: u64,
     changed_at: Option<Instant>,
     rates: BTreeMap<QuotaKey, RateShare>,
@@ -200,6 +201,15 @@ impl Quotas {
         let before = std::mem::replace(&mut table.entity_configs, configs.clone());
         if !Arc::ptr_eq(&before, configs) && clients::quotas(&before).ne(clients::quotas(configs)) {
             self.start_generation(&mut table, |key| !key.is_client_quota());
+        }
+    }
+
+    /// Has open streams look their limits up again after a rename, because policies select topics by name.
+    pub(crate) fn set_renamed(&self, renamed: &RenamedTopics) {
+        let mut table = self.table.lock();
+        if table.renamed != *renamed {
+            table.renamed = renamed.clone();
+            self.start_generation(&mut table, |_| true);
         }
     }
 

@@ -80,8 +80,10 @@ impl QuotaController {
 
         let configs = self.node.catalog.read(|catalog| catalog.entity_configs().clone());
         self.node.admission.quotas.set_client_quotas(&configs);
+        let renamed = self.node.catalog.read(|catalog| catalog.topics().renamed());
+        self.node.admission.quotas.set_renamed(&renamed);
         // This comes last, because the requests that it wakes must find the new limits.
-        self.node.queues.set_rule_sources(RuleSources { policies, configs });
+        self.node.queues.set_rule_sources(RuleSources { policies, configs, renamed });
         nodes
     }
 

@@ -317,6 +317,34 @@ impl Authorizer {
         std::future::pending().await
     }
 
+    /// Like [`Self::rights_revoked`], for a topic that a stream names by id and that had the name `known` then. After a
+    /// rename, the rules for the new name decide.
+    pub async fn topic_revoked(
+        &self,
+        context: &RequestContext,
+        (topic, known): (TopicId, &TopicName),
+        access: TopicAccess,
+    ) -> Refusal {
+        let mut changes = self.rules.watch();
+        if self.can_deny() {
+            changes.mark_changed();
+        }
+
+        while changes.changed().await.is_ok() {
+            let name = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(topic)?.name.clone()));
+            let name = name.as_ref().unwrap_or(known);
+            match self.authorize(context, access(name.as_str())) {
+                Ok(()) => {}
+                Err(refusal) if name == known || refusal.error_code() != Some(ErrorCode::PermissionDenied) => {
+                    return refusal;
+                }
+                // The caller may be unable to see the new name.
+                Err(_) => return not_allowed(context, access(known.as_str()), "the topic has another name now"),
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Resolves when the caller's credentials end, if the caller needs a valid login. Otherwise their end is at most
     /// audited, once, and the future stays pending.
     async fn credentials_revoked(&self, context: &RequestContext) -> Refusal {

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, AclCommand, Acls, Command, Operation, Outcome};
+use busbar_machine::catalog::{Access, AclCommand, Acls, Command, Operation, Outcome, RenamedTopics};
 use busbar_proto::{Reason, Refusal, TopicName};
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -30,13 +30,15 @@ pub(super) struct LocalRules {
     acls: watch::Sender<Arc<Acls>>,
     /// The dead letters of deleted topics. Empty on an open node.
     closed_leftovers: RwLock<BTreeSet<TopicName>>,
+    /// Rules go by name, so a rename changes decisions as a new rule does.
+    renamed: RwLock<RenamedTopics>,
     is_confirmed: watch::Sender<bool>,
 }
 
 impl LocalRules {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
         let acls = watch::Sender::new(node.catalog.read(|catalog| catalog.acls().clone()));
-        Self { node, acls, closed_leftovers: RwLock::default(), is_confirmed: watch::Sender::new(false) }
+        Self { node, acls, renamed: RwLock::default(), closed_leftovers: RwLock::default(), is_confirmed: watch::Sender::new(false) }
     }
 
     pub(super) fn current(&self) -> Arc<Acls> {
@@ -144,12 +146,17 @@ impl LocalRules {
             *stored = leftovers;
             (catalog.acls().clone(), has_changed)
         });
+        let has_rename = self.node.catalog.read(|catalog| {
+            let renamed = catalog.topics().renamed();
+            let before = std::mem::replace(&mut *self.renamed.write(), renamed.clone());
+            before != renamed
+        });
         self.acls.send_if_modified(|acls| {
             let is_newer = latest.version() > acls.version();
             if is_newer {
                 *acls = latest;
             }
-            is_newer || have_leftovers_changed
+            is_newer || have_leftovers_changed || has_rename
         });
     }
 }

@@ -42,6 +42,14 @@ pub(crate) fn deleted_topic(authorizer: &Authorizer, context: &RequestContext, n
     })
 }
 
+/// The error for a name that a topic has given up, if the caller may see its new one.
+pub(crate) fn renamed_topic(authorizer: &Authorizer, context: &RequestContext, name: &str) -> Option<Refusal> {
+    authorizer.node.catalog.read(|catalog| {
+        let renamed = catalog.topics().renamed_from(name)?;
+        is_visible(authorizer, context, renamed.name.as_str()).then(|| renamed.not_under(name))
+    })
+}
+
 /// Replaces the suggestion in an error from the catalog, which knows no caller.
 pub(crate) fn filter_hint(authorizer: &Authorizer, context: &RequestContext, name: &str, refusal: Refusal) -> Refusal {
     match refusal.reason {

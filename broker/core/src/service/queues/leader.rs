@@ -270,6 +270,9 @@ impl Leader {
             }
 
             if plan.has_letters && storing.is_none() {
+                if let Err(refusal) = self.require_same_name() {
+                    return refusal;
+                }
                 storing = Some(Box::pin(dead_letters::store(self)));
             }
 
@@ -461,6 +464,7 @@ impl Leader {
             return Err(reopen("the partition has had an election"));
         }
 
+        self.require_same_name()?;
         self.handle.batches.remove_old(now);
         let settings = self.settings();
 
@@ -483,6 +487,16 @@ impl Leader {
         }
 
         partition.backlog.configure(settings);
+        Ok(())
+    }
+
+    /// The dead-letter topic follows from the name, and another topic may have the old name by now.
+    fn require_same_name(&self) -> Result<(), Refusal> {
+        let has_other_name = |topic: &Topic| source_of(topic.name.as_str(), &self.queue.name) != self.topic.as_str();
+        let id = self.handle.key.topic;
+        if self.shared.node.catalog.read(|catalog| catalog.topics().by_id(id).is_some_and(has_other_name)) {
+            return Err(reopen("the topic was renamed"));
+        }
         Ok(())
     }
 

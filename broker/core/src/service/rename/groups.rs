@@ -45,6 +45,10 @@ impl Search<'_> {
             return asks_for(topic.to.as_str()).then(|| (format!("starts to read {}", topic.to), false));
         };
         let NameChange { from, to, .. } = read;
+        // Only Kafka's groups can't rewind. Their clients commit by name, even if an expression matches both names.
+        if !group.can_rewind {
+            return Some((format!("has Kafka clients that read {from}, which may repeat or skip records"), true));
+        }
         if !asks_for(to.as_str()) {
             return Some((format!("stops reading {from} until its members ask for {to}"), true));
         }

@@ -501,6 +501,13 @@ fn prepare(
     rack: ClientRack<'_>,
     redirects: &mut Redirects,
 ) -> Result<Allowance, Refusal> {
+    // Clients fetch by id but commit by name, and would not look at the metadata for minutes. This error has them do
+    // that now, so that they do not go on with records whose offsets they can't commit.
+    let is_renamed = part.slot.name_mark.replace(topic.name_mark()).is_some_and(|mark| mark != topic.name_mark());
+    if is_renamed {
+        return Err(Refusal::new(Reason::UnknownTopic, "the topic was renamed"));
+    }
+
     let FetchSlot { wanted, cursor, .. } = &mut *part.slot;
     let may_follow = rack == ClientRack::Same;
     cursor.take_if(|cursor| {

@@ -29,6 +29,8 @@ pub(super) struct FetchSlot {
     pub(super) reported: Option<[i64; 3]>,
     /// The fetch offset that last got an empty batch.
     pub(super) empty_at: Option<i64>,
+    /// Tells whether the topic was renamed since the last request.
+    pub(super) name_mark: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -118,10 +120,11 @@ impl Fetcher {
         self.first = 0;
         self.update(request, uses_ids);
 
-        for FetchSlot { topic, wanted, cursor, empty_at, .. } in earlier {
+        for FetchSlot { topic, wanted, cursor, empty_at, name_mark, .. } in earlier {
             if let Some(at) = self.positions.get(&(topic, wanted.partition)) {
                 self.slots[*at].cursor = cursor;
                 self.slots[*at].empty_at = empty_at;
+                self.slots[*at].name_mark = name_mark;
             }
         }
     }
@@ -139,6 +142,7 @@ impl Fetcher {
                         cursor: None,
                         reported: None,
                         empty_at: None,
+                        name_mark: None,
                     }),
                 }
             }

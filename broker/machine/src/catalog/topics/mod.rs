@@ -27,7 +27,7 @@ pub use self::{
     ownership::{Link, Linking, OWNERS_PER_COMMAND_MAX, Ownership, Role, Stated, Tie},
     properties::{ALL_REPLICAS, MATCH_PATTERNS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{Backup, RemoteConfig, UPLOAD_WITHIN_MS_MIN},
-    rename::{NameChange, Rename},
+    rename::{NameChange, Rename, RenamedTopics},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };

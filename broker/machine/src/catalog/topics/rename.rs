@@ -46,6 +46,10 @@ pub struct NameChange {
     pub to: TopicName,
 }
 
+/// The current names of the topics that were renamed. Compare two values to notice a rename.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RenamedTopics(Vec<(TopicId, TopicName)>);
+
 impl NameChange {
     /// The changes that give `topic` the name `to`, with `topic` first. The name of each of the `movers` is derived from
     /// that of `topic`, and keeps its suffix. This does not check whether the new names are free.
@@ -95,6 +99,12 @@ impl Topics {
     /// The topic that last gave up this name in a rename, even if the name is in use again.
     pub fn renamed_from(&self, name: &str) -> Option<&Topic> {
         self.by_id.values().find(|topic| topic.former_names.iter().any(|former| former.as_str() == name))
+    }
+
+    /// The topics that have had another name. What is derived from a name and cached by id is outdated when this changes.
+    pub fn renamed(&self) -> RenamedTopics {
+        let renamed = self.by_id.values().filter(|topic| !topic.former_names.is_empty());
+        RenamedTopics(renamed.map(|topic| (topic.id, topic.name.clone())).collect())
     }
 
     /// Changes the names of existing topics. The new names must be free.
