@@ -28,6 +28,7 @@ pub mod position;
 pub mod queues;
 pub mod record;
 pub mod remote;
+pub mod rename;
 pub mod reporter;
 pub mod reset;
 pub mod restore;

@@ -179,7 +179,9 @@ impl Write<'_> {
             let error = match stop {
                 Ok(stored) => return Ok(stored),
                 Err(Stop::Gone) if !self.is_in_doubt => continue,
-                Err(Stop::Gone) => KeyError::Failed(Refusal::new(Reason::UnknownTopic, "the topic was deleted or renamed").into()),
+                Err(Stop::Gone) => {
+                    KeyError::Failed(Refusal::new(Reason::UnknownTopic, "the topic was deleted or renamed").into())
+                }
                 Err(Stop::Refused { error, .. }) => error,
                 Err(Stop::OutOfStep { error, .. } | Stop::Failed(error)) => KeyError::Failed(error),
             };

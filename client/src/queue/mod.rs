@@ -364,7 +364,8 @@ impl Queue {
     pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {
         // After a rename, the handle may also have the ended watch of the old name.
         let topics = self.shared.topics.lock();
-        let named = topics.values().filter(|watch| watch.view().id == id).min_by_key(|watch| watch.view().gone).cloned();
+        let named =
+            topics.values().filter(|watch| watch.view().id == id).min_by_key(|watch| watch.view().gone).cloned();
         drop(topics);
         named.or_else(|| self.matched_watch(id)).or_else(|| self.replays().get(id))
     }

@@ -177,7 +177,11 @@ impl Pull<'_> {
 
             let is_missing = |view: &TopicView| view.gone && !view.is_matched;
             if let Some(topic) = self.topics.iter().find(|topic| is_missing(&topic.view())) {
-                return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted or renamed", topic.name)).into());
+                return Err(Refusal::new(
+                    Reason::UnknownTopic,
+                    format!("topic {:?} was deleted or renamed", topic.name),
+                )
+                .into());
             }
 
             let now = cluster.env.now();

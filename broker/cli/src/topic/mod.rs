@@ -1,10 +1,11 @@
-//! `busbar topic create | set | config | list | describe | offsets | analyze | copy | trim | delete`.
+//! `busbar topic create | set | config | list | describe | offsets | analyze | rename | copy | trim | delete`.
 
 mod analyze;
 mod copy;
 mod offsets;
 mod part;
 mod remote;
+mod rename;
 mod replicas;
 mod select;
 mod trim;
@@ -76,7 +77,12 @@ enum Command {
     /// Reads the committed records. A size is that of the key, value and headers, without compression. Beyond 50,000
     /// keys, a key's count may be too low by at most one in 50,000 records.
     Analyze(analyze::Args),
-    /// Copy a topic with its settings to a new name or another cluster, whole or up to an earlier time
+    /// Rename a topic with its dead letters, replays and replies; for administrators
+    ///
+    /// Nothing is copied, and offsets and the groups' progress stay. Rules, policies and clients go by name, and
+    /// --dry-run lists what would treat the topic differently.
+    Rename(rename::Args),
+    /// Copy a topic with its settings to a new topic or another cluster, whole or up to an earlier time
     Copy(copy::Args),
     /// Permanently delete a topic's oldest records, or all of them, and keep the topic
     ///
@@ -307,6 +313,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::List(args) => usage::list_topics(args).await?,
         Command::Offsets(args) => offsets::run(args).await?,
         Command::Analyze(args) => analyze::run(args).await?,
+        Command::Rename(args) => rename::run(args).await?,
         Command::Copy(args) => copy::run(args).await?,
         Command::Trim(args) => trim::run(args).await?,
         Command::Describe(args) => describe(args).await?,

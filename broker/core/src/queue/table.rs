@@ -10,7 +10,10 @@ use std::{
 };
 
 use busbar_delivery::dependency::OutageLog;
-use busbar_machine::{catalog::{EntityConfigs, RenamedTopics}, group::PartitionKey};
+use busbar_machine::{
+    catalog::{EntityConfigs, RenamedTopics},
+    group::PartitionKey,
+};
 use busbar_proto::{GroupName, Reason, Refusal, policy::PolicySet};
 use parking_lot::Mutex;
 use tokio::{
@@ -140,7 +143,9 @@ impl QueueTable {
     pub(crate) fn set_rule_sources(&self, sources: RuleSources) {
         self.rule_sources.send_if_modified(|known| {
             let before = std::mem::replace(known, sources);
-            before.policies.revision() != known.policies.revision() || !Arc::ptr_eq(&before.configs, &known.configs) || before.renamed != known.renamed
+            before.policies.revision() != known.policies.revision()
+                || !Arc::ptr_eq(&before.configs, &known.configs)
+                || before.renamed != known.renamed
         });
     }
 

@@ -37,6 +37,9 @@ export const createTopic = (json) => request("POST", ["topics"], { json });
 /** @type {(name: string, json: object) => Promise<Api.Topic>} */
 export const changeTopic = (name, json) => request("PATCH", ["topics", name], { json });
 
+/** @type {(name: string, json: object) => Promise<Api.Renamed>} */
+export const renameTopic = (name, json) => request("POST", ["topics", name, "rename"], { json });
+
 /** @type {(name: string, signal: AbortSignal) => Promise<Api.TopicConfig[]>} */
 export const topicConfigs = async (name, signal) =>
   (await request("GET", ["topics", name, "configs"], { signal })).configs;

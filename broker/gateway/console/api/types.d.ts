@@ -148,6 +148,11 @@ export interface Topic {
   restoring?: boolean;
 }
 
+export interface Renamed {
+  topics: { name: string; new_name: string }[];
+  effects: { text: string; needs_consent: boolean }[];
+}
+
 export interface TopicConfig {
   name: string;
   value: string;

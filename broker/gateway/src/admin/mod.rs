@@ -6,6 +6,7 @@ mod dead_letters;
 mod diagnostics;
 mod groups;
 mod policies;
+mod rename;
 mod topics;
 mod traffic;
 mod transactions;
@@ -23,6 +24,7 @@ use crate::{
 pub(crate) fn router() -> OpenApiRouter<Gateway> {
     let routers = [
         topics::router(),
+        rename::router(),
         groups::router(),
         transactions::router(),
         dead_letters::router(),

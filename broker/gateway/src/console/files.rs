@@ -68,6 +68,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/topics/list.js",
     "pages/topics/partitions.js",
     "pages/topics/remote.js",
+    "pages/topics/rename.js",
     "pages/topics/settings.js",
     "pages/topics/stored.js",
     "pages/topics/topic.js",

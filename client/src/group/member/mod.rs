@@ -554,7 +554,11 @@ impl Member {
         let mut changes = watch.subscribe();
         self.tasks.spawn(Kind::TopicWatch, async move {
             if changes.wait_for(|view| view.gone).await.is_ok() {
-                tracing::warn!(group, topic = &*topic, "the topic was deleted or renamed; waiting for a new one with its name");
+                tracing::warn!(
+                    group,
+                    topic = &*topic,
+                    "the topic was deleted or renamed; waiting for a new one with its name"
+                );
             }
         });
     }

@@ -204,9 +204,8 @@ impl PartitionOpener {
         // references. `matches` forgets the cores of matched topics.
         cores.retain(|_, core| !core.topic.view().gone || core.is_matched() || Arc::strong_count(core) > 2);
         // A topic keeps its id through a rename and an undelete, but its watch ends.
-        let is_usable = |core: &&Arc<Core>| {
-            core.is_matched() || (!core.topic.view().gone && *core.topic.name == *assigned.topic)
-        };
+        let is_usable =
+            |core: &&Arc<Core>| core.is_matched() || (!core.topic.view().gone && *core.topic.name == *assigned.topic);
         if let Some(core) = cores.get(&assigned.claim.topic).filter(is_usable) {
             return Ok(core.clone());
         }

@@ -103,6 +103,7 @@ const DOCUMENTS: &[(&str, &str, &str)] = &[
     ("topic describe", "topic/mod.rs", "Description"),
     ("topic list", "topic/usage.rs", "Topics"),
     ("topic offsets", "topic/offsets.rs", "Offsets"),
+    ("topic rename", "topic/rename.rs", "Renamed"),
     ("topic trim", "topic/trim.rs", "Trimmed"),
     ("transaction abort", "transaction.rs", "AbortedTransaction"),
     ("transaction describe", "transaction.rs", "Transaction"),

@@ -35,6 +35,7 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("get_topic_configs", "publish new", "GET /v1/topics/new/configs"),
     ("change_topic_configs", "manage new", r#"PATCH /v1/topics/new/configs {"reset":["retention.ms"]}"#),
     ("list_partitions", "subscribe new", "GET /v1/topics/new/partitions"),
+    ("rename_topic", "admin", r#"POST /v1/topics/new/rename {"new_name":"newer","dry_run":true}"#),
     ("trim_topic", "manage new", r#"POST /v1/topics/new/trim {"before":"end"}"#),
     ("delete_topic", "manage new", "DELETE /v1/topics/new"),
     ("put_value", "publish accounts", "PUT /v1/topics/accounts/keys/k {}"),

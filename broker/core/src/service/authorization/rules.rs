@@ -38,7 +38,13 @@ pub(super) struct LocalRules {
 impl LocalRules {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
         let acls = watch::Sender::new(node.catalog.read(|catalog| catalog.acls().clone()));
-        Self { node, acls, renamed: RwLock::default(), closed_leftovers: RwLock::default(), is_confirmed: watch::Sender::new(false) }
+        Self {
+            node,
+            acls,
+            renamed: RwLock::default(),
+            closed_leftovers: RwLock::default(),
+            is_confirmed: watch::Sender::new(false),
+        }
     }
 
     pub(super) fn current(&self) -> Arc<Acls> {

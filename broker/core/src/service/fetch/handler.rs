@@ -200,10 +200,9 @@ impl FetchHandler {
                     .await?;
             }
 
-            let accesses = [Access::Subscribe(name.as_str())];
             tokio::select! {
                 biased;
-                refusal = self.authorizer.rights_revoked(context, &accesses) => Err(refusal),
+                refusal = self.authorizer.topic_revoked(context, (topic, &name), |name| Access::Subscribe(name)) => Err(refusal),
                 ended = self.serve(context, request, credit, sink) => ended,
             }
         };

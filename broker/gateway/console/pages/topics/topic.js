@@ -16,6 +16,7 @@ import { createClients } from "./clients.js";
 import { createConfigs } from "./configs.js";
 import { createPartitions } from "./partitions.js";
 import { remoteSummary } from "./remote.js";
+import { openRenameTopic } from "./rename.js";
 import { openChangeTopic, openDeleteTopic, retention } from "./settings.js";
 import { fullQuotaNotice, heldBackNotice, sizeFigure } from "./stored.js";
 
@@ -95,6 +96,7 @@ export function topicPage({ path: [, name], query }, signal) {
   /** @param {Topic} topic */
   const actions = (topic) => [
     button("Delete", () => openDeleteTopic(topic, () => flow.value?.groups ?? []), { class: "destructive" }),
+    button("Rename", () => openRenameTopic(name)),
     button("Change", () => openChangeTopic(topic, () => poll.refresh())),
     button("Why?", () => openWhy(topic, signal), { title: "What happened to one record" }),
     button("Publish", () => publish(topic), { class: "primary" }),
