@@ -3,20 +3,19 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-pub use busbar_delivery::progress::{self, Progress};
-use busbar_proto::{
-    Refusal,
-    batch::FlatRecord,
-    ops,
-    v1::{self, describe_group_response::Partition},
+pub use busbar_delivery::{
+    carry::{Carried, Translation},
+    progress::{self, Progress},
+    times::Times,
 };
+use busbar_proto::{Refusal, batch::FlatRecord, ops, v1};
 use futures::future::BoxFuture;
 
 #[cfg(feature = "contexts")]
 pub use crate::target::{Context, Contexts};
 use crate::{
-    Admin, Client, ClientError, Condition, ConsumedRecord, Consumer, ConsumerBuilder, Delivery, GroupProgress,
-    KeyError, Keys, Producer, Record, ShadowBuilder, StoredOnce, Version,
+    Admin, Client, ClientError, Condition, ConsumedRecord, Consumer, ConsumerBuilder, Delivery, KeyError, Keys,
+    Producer, Record, ShadowBuilder, StoredOnce, Version,
     env::{Dialer, Env},
     resilience::full_disk::FullDisk,
 };
@@ -81,10 +80,6 @@ pub fn rack_events(client: &Client) -> RackEvents {
 /// [`Admin::reset_group`], for callers that know whether the user means to go back.
 pub async fn apply_reset(admin: &Admin, request: v1::ResetGroupRequest) -> Result<(), ClientError> {
     admin.apply_reset(request).await
-}
-
-pub fn skipped_and_kept(targets: &[(&Partition, u64)], goes_back: Option<bool>) -> (u64, u64) {
-    GroupProgress::skipped_and_kept(targets, goes_back)
 }
 
 pub fn span(builder: ConsumerBuilder, partition: u32, offsets: Range<u64>, patience: Duration) -> SpanReader {

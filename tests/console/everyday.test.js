@@ -184,6 +184,26 @@ test("tables and Flow fit a phone", async () => {
   await shows(rows(page, "Topics").first(), ".dlq");
 });
 
+test("a scheduled record at the committed offset hides neither the stuck record nor what a reset repeats", async () => {
+  const timestamp = Date.now() - 3_600_000;
+  await createTopic("reminders");
+  await cluster.run(["pub", "reminders", "--deliver-after", "2h", "later"]);
+  await cluster.publish(
+    "reminders",
+    ["ok", "ok", "poison"].map((value, n) => ({ key: `customer-${n}`, value, timestamp })),
+  );
+  const failing = ["--max-deliveries", "1000", "--exec", "grep -q ok || exit 3"];
+  const member = cluster.spawn(["sub", "reminders", "--group", "reminding", ...failing]);
+  await eventually(async () => assert.equal((await describe("reminding")).partitions[0].oldest_due, 3));
+
+  const page = await open("groups/reminding");
+  await shows(page.getByRole("region", { name: "Oldest unfinished records" }), "reminders/0/3");
+  await click(page, "Reset offsets");
+  await click(page.getByRole("dialog"), "Review");
+  await shows(page.getByRole("dialog"), "about 2 of its records again");
+  member.kill();
+});
+
 test("a stuck group gives its reason, is paused and resumed, and skips the record", async () => {
   await startStuckGroup("billing", "invoices");
   const page = await open("groups");

@@ -17,12 +17,20 @@ pub(crate) async fn with_consent<T>(
     is_allowed: bool,
     change: impl AsyncFn(&Admin) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let result = change(&admin.allow_data_loss(is_allowed)).await;
+    ask_for_consent(is_allowed, async |is_allowed| change(&admin.allow_data_loss(is_allowed)).await).await
+}
+
+/// Like [`with_consent`], for a `change` that takes the consent as an argument.
+pub(crate) async fn ask_for_consent<T>(
+    is_allowed: bool,
+    mut change: impl AsyncFnMut(bool) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let result = change(is_allowed).await;
     let Some(loss) = result.as_ref().err().and_then(loss_of).filter(|_| can_ask()) else { return result };
 
     diagnose(format_args!("warning: {}", printable(&loss)));
     ensure!(ask("accept this loss?")?, "nothing was changed");
-    change(&admin.allow_data_loss(true)).await
+    change(true).await
 }
 
 fn loss_of(error: &anyhow::Error) -> Option<String> {

@@ -12,6 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{
+    carry,
     eviction::GroupBan,
     group_filter::GroupFilter,
     pause::GroupPause,
@@ -226,6 +227,13 @@ pub struct GroupPartition {
     pub member: Option<u64>,
     #[schema(required)]
     pub committed: Option<u64>,
+    /// Which records from `committed` on are finished or scheduled, as a text that only a reset reads.
+    #[schema(required)]
+    pub progress: Option<String>,
+    /// The offset of the oldest record in the lag. Null without lag, or if that has only scheduled records that have
+    /// become due.
+    #[schema(required)]
+    pub oldest_due: Option<u64>,
     #[schema(required)]
     pub log_start: Option<u64>,
     #[schema(required)]
@@ -267,6 +275,7 @@ impl GroupPartition {
     fn new(wire: v1::describe_group_response::Partition, now_ms: i64) -> Self {
         let committed = wire.committed.as_ref().map(|committed| committed.offset);
         let GroupProgress { lag, removed, .. } = GroupProgress::of(&wire);
+        let progress = carry::text(&wire);
         let done_ms = wire.committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);
         let lag_seconds = match lag {
             Some(0) => Some(0.0),
@@ -280,6 +289,8 @@ impl GroupPartition {
             partition: wire.partition,
             member: some_unless_zero(wire.member_id),
             committed,
+            progress,
+            oldest_due: wire.oldest_due,
             log_start: wire.log_start,
             high_watermark: wire.high_watermark,
             lag,

@@ -10,6 +10,7 @@ pub mod access;
 pub mod availability;
 pub mod bounded;
 pub mod bundle;
+mod carry;
 pub mod cluster;
 pub mod copy;
 pub mod dead_letters;

@@ -1,23 +1,26 @@
-//! Plans and applies a reset of a group's offsets: to a position, to another group's offsets, or to saved offsets.
+//! Plans and applies a reset of a group's offsets: to a position, to another group's progress, or to a saved one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_client::{
     Admin, ClientError, GroupProgress, StartAt,
-    internal::{self, LOOKUPS_AT_ONCE, LossWarning},
+    internal::{self, Carried, LOOKUPS_AT_ONCE, LossWarning, Progress, progress},
 };
 use busbar_proto::{
-    Reason, Refusal, TopicId,
+    Offset, Reason, Refusal, TopicId,
     derived::ReplayTopic,
     limits,
     v1::{self, describe_group_response::Partition},
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
+    carry::{self, Capacity},
     position::{future_warning, time_hint},
+    text::printable,
     topics::topic_id_text,
 };
 
@@ -28,7 +31,7 @@ const LOOKUPS_MAX: usize = 16;
 #[derive(Debug)]
 pub enum Target {
     Position(StartAt),
-    /// The committed offsets of another group.
+    /// The progress of another group.
     Group(String),
     Saved(Vec<SavedOffset>),
 }
@@ -54,23 +57,65 @@ pub struct SavedOffset {
     committed: Option<u64>,
     /// For a warning if the topic was created again.
     topic_id: Option<String>,
-    /// With `lag` and `delayed`, for a warning that finished records are delivered again.
+    /// The records that are finished or scheduled. It is ignored if `committed` was changed.
+    progress: Option<String>,
+    /// With `lag` and `delayed`, tells whether the offset repeats finished records if `progress` is missing.
     high_watermark: Option<u64>,
     lag: Option<u64>,
     delayed: Option<u64>,
+    /// A running group's progress, which needs no text.
+    #[serde(skip)]
+    carried: Option<Carried>,
+}
+
+/// What a source says about the records from its offset on.
+enum Beyond {
+    Known(Box<Carried>),
+    /// Only an upper bound of the finished ones.
+    Counted(u64),
+    /// The description had no room for it.
+    Unknown,
+    /// Someone has changed the saved offset, and so means that offset alone.
+    Edited,
 }
 
 impl SavedOffset {
     fn of(state: &Partition) -> Self {
+        let carried = carry::of_description(state);
         Self {
             topic: state.topic.clone(),
             partition: state.partition,
             committed: state.committed.as_ref().map(|committed| committed.offset),
             topic_id: None,
+            progress: if carried.is_some() { None } else { carry::text(state) },
             high_watermark: state.high_watermark,
             lag: GroupProgress::of(state).lag,
             delayed: Some(state.delayed),
+            carried,
         }
+    }
+
+    fn beyond(&self) -> Result<Beyond, Refusal> {
+        let committed = self.committed.unwrap_or(0);
+        let Some(text) = &self.progress else {
+            let known = self.carried.clone().map(|carried| Beyond::Known(Box::new(carried)));
+            return Ok(known.unwrap_or_else(|| Beyond::Counted(self.finished_from(committed))));
+        };
+
+        let Some((described, carried)) = carry::parse(text) else {
+            let Self { topic, partition, .. } = self;
+            let message = format!("the saved progress of {topic:.249}/{partition} is damaged");
+            return Err(Refusal::new(Reason::InvalidArgument, message));
+        };
+        if described != committed {
+            return Ok(Beyond::Edited);
+        }
+        Ok(carried.map_or(Beyond::Unknown, |carried| Beyond::Known(Box::new(carried))))
+    }
+
+    /// The source's group and topic, if this is a partition of a replay topic in which replays wait.
+    fn waiting_replays(&self) -> Option<ReplayTopic<'_>> {
+        ReplayTopic::of(&self.topic).filter(|_| self.lag.max(self.delayed) > Some(0))
     }
 
     /// An upper bound of the records from `offset` on that the group had finished out of order.
@@ -105,13 +150,22 @@ pub struct Reset {
     pub dry_run: bool,
     /// An upper bound of the unfinished records that the reset passes, such as scheduled jobs. The group won't get them.
     pub skipped: u64,
+    /// About how many records the group has finished, and gets again.
+    pub repeated: u64,
     /// What the reset discards, repeats or leaves out, for people.
     pub warnings: Vec<String>,
+    /// What the group can't take over from the source, for people. With any, the reset needs `allow_data_loss`.
+    pub losses: Vec<String>,
+    /// Whether the caller accepts the `losses`.
+    #[serde(skip)]
+    pub allows_data_loss: bool,
     /// Whether the reset creates the group.
     pub new_group: bool,
     /// Whether the reset goes back, and so keeps unfinished records. `None` lets its offsets decide.
     #[serde(skip)]
     goes_back: Option<bool>,
+    #[serde(skip)]
+    capacity: Capacity,
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -120,7 +174,10 @@ pub struct ResetOffset {
     pub partition: u32,
     pub offset: u64,
     #[serde(skip)]
-    topic_id: bytes::Bytes,
+    topic_id: Bytes,
+    /// What is stored beside the offset.
+    #[serde(skip)]
+    state: Bytes,
 }
 
 impl Reset {
@@ -158,6 +215,7 @@ impl Reset {
             described => {
                 let described = described?;
                 reset.goes_back = if described.can_rewind { to.goes_back() } else { Some(false) };
+                reset.capacity = Capacity::of(&described);
                 described.partitions
             }
         };
@@ -197,7 +255,9 @@ impl Reset {
         let mut planned: BTreeMap<_, _> =
             planned.into_iter().map(|to| ((to.topic.clone(), to.partition), to)).collect();
         for ResetOffset { topic, partition, offset, .. } in confirmed {
-            let Some(to) = planned.remove(&(topic.clone(), *partition)).filter(|to| *offset <= to.offset) else {
+            // A state holds only for its own offset.
+            let is_reached = |to: &ResetOffset| *offset == to.offset || (*offset < to.offset && to.state.is_empty());
+            let Some(to) = planned.remove(&(topic.clone(), *partition)).filter(is_reached) else {
                 let message = format!("the reset does not reach {topic:.249}/{partition}/{offset}: repeat its dry run");
                 return Err(Refusal::new(Reason::FailedPrecondition, message));
             };
@@ -300,13 +360,14 @@ impl Reset {
         Ok(())
     }
 
-    /// Plans a reset to the offsets of a *source*: another group, or a saved description of a group.
+    /// Plans a reset to the progress of a *source*: another group, or a saved description of a group.
     async fn plan_saved(
         &mut self,
         admin: &Admin,
         mut saved: Vec<SavedOffset>,
         selection: &Selection,
     ) -> Result<(), ClientError> {
+        self.check_replays(&saved, selection);
         saved.retain(|entry| selection.has(&entry.topic, entry.partition));
         let selected = saved.len();
         saved.retain(|entry| entry.committed.is_some());
@@ -327,31 +388,63 @@ impl Reset {
         }
 
         let lookups = Vec::from_iter(saved.iter().map(|entry| resolve_saved(admin, topics[&entry.topic], entry)));
-        self.offsets = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
-
-        self.warn_of_inexact_copy(&saved);
+        let resolved: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
+        self.take_over(&saved, resolved);
         Ok(())
     }
 
-    /// Warns of the records that the group will miss or repeat, compared with the source. `saved` is in the order of
-    /// the planned offsets. A planned offset is above its saved one only if the log now starts later.
-    fn warn_of_inexact_copy(&mut self, saved: &[SavedOffset]) {
-        let mut removed = 0_u64;
-        let mut repeated = 0_u64;
-        for (entry, to) in saved.iter().zip(&self.offsets) {
-            removed = removed.saturating_add(entry.committed.map_or(0, |committed| to.offset - committed));
-            repeated = repeated.saturating_add(entry.finished_from(to.offset));
+    /// A replay is a record in a topic of its own group, so no other group can take it over.
+    fn check_replays(&mut self, saved: &[SavedOffset], selection: &Selection) {
+        let mut stranded = BTreeSet::new();
+        for entry in saved {
+            let Some(ReplayTopic { origin, group }) = entry.waiting_replays() else { continue };
+            if group != self.group && selection.has(origin, entry.partition) {
+                stranded.insert([group, origin].map(printable));
+            }
         }
+        for [source, origin] in stranded {
+            let group = printable(&self.group);
+            self.losses.push(format!(
+                "group {source} has waiting replays of {origin}, which group {group} would not get: run it first"
+            ));
+        }
+    }
+
+    /// Plans the offsets with their states, and notes what the group will miss or repeat, compared with the source.
+    /// `resolved` is in the order of `saved`.
+    fn take_over(&mut self, saved: &[SavedOffset], resolved: Vec<Resolved>) {
+        let mut removed = 0_u64;
+        let mut not_saved = 0_u64;
+        let mut not_stored = 0_u64;
+        let mut is_unknown = false;
+        for (entry, Resolved { mut to, beyond, removed: removed_here }) in saved.iter().zip(resolved) {
+            removed = removed.saturating_add(removed_here);
+            match beyond {
+                Beyond::Known(carried) => match self.capacity.state_of(&carried) {
+                    Some(state) => to.state = state,
+                    None => {
+                        not_stored = not_stored.saturating_add(carried.progress().finished_from(Offset::new(to.offset)))
+                    }
+                },
+                Beyond::Counted(records) => not_saved = not_saved.saturating_add(records),
+                Beyond::Unknown => is_unknown = true,
+                Beyond::Edited => self.warnings.push(format!(
+                    "the offset of {}/{} was changed in the file, so the group gets all records from there on",
+                    entry.topic, entry.partition
+                )),
+            }
+            self.offsets.push(to);
+        }
+
         if removed > 0 {
             self.warnings.push(format!(
                 "up to {removed} records after the source's offsets are deleted; the group starts after them"
             ));
         }
-        if repeated > 0 {
-            self.warnings.push(format!(
-                "only offsets are copied, so the group gets up to {repeated} records that the source had finished"
-            ));
-        }
+        let group = self.group.as_str();
+        self.losses.extend((not_saved > 0).then(|| carry::repeats("only offsets were saved", group, not_saved)));
+        self.losses.extend((not_stored > 0).then(|| self.capacity.loss(group, not_stored)));
+        self.losses.extend(is_unknown.then(|| carry::unknown_progress(group)));
     }
 
     /// Parses the current `id` of a saved offset's topic, and warns if the offset is from another topic.
@@ -367,12 +460,12 @@ impl Reset {
 
     /// Compares the new offsets with the group's `current` partitions, and warns of what is skipped or left out.
     fn compare(&mut self, current: &[Partition], selection: &Selection) {
-        let planned: BTreeMap<_, _> =
-            self.offsets.iter().map(|to| ((to.topic.as_str(), to.partition), to.offset)).collect();
+        let planned: BTreeMap<_, _> = self.offsets.iter().map(|to| ((to.topic.as_str(), to.partition), to)).collect();
         let targets = current.iter().filter_map(|it| Some((it, *planned.get(&(it.topic.as_str(), it.partition))?)));
         let targets = Vec::from_iter(targets);
         let unchanged = current.len() - targets.len();
-        let (skipped, kept) = internal::skipped_and_kept(&targets, self.goes_back);
+        let Effects { repeated, skipped, kept } = Effects::of(&targets, self.goes_back);
+        self.repeated = repeated;
         self.skipped = skipped;
 
         if kept > 0 {
@@ -399,8 +492,11 @@ impl Reset {
     /// Sets all the offsets, or none.
     ///
     /// # Errors
-    /// The errors of [`Admin::create_group`] and [`Admin::reset_group`].
+    /// `WOULD_LOSE_DATA` for losses that are not accepted; the errors of [`Admin::create_group`] and [`Admin::reset_group`].
     pub async fn apply(&mut self, admin: &Admin, force: bool) -> Result<(), ClientError> {
+        if !self.allows_data_loss {
+            carry::refuse(&self.losses)?;
+        }
         if self.new_group {
             admin.create_group(&self.group).await?;
         }
@@ -412,14 +508,49 @@ impl Reset {
         };
         let entries = self.offsets.iter().map(entry).collect();
         let group = self.group.clone();
-        internal::apply_reset(
-            admin,
-            v1::ResetGroupRequest { group, entries, force, goes_back: self.goes_back, direct: false },
-        )
-        .await?;
+        let states = self.offsets.iter().map(|to| to.state.clone()).collect();
+        let request = v1::ResetGroupRequest { group, entries, force, goes_back: self.goes_back, states, direct: false };
+        carry::store(admin, request, self.allows_data_loss).await?;
         self.dry_run = false;
         Ok(())
     }
+}
+
+/// What a reset does to the records of the partitions that the group has.
+#[derive(Debug, Default)]
+struct Effects {
+    repeated: u64,
+    skipped: u64,
+    /// The unfinished records that stay below the new offsets.
+    kept: u64,
+}
+
+impl Effects {
+    fn of(targets: &[(&Partition, &ResetOffset)], goes_back: Option<bool>) -> Self {
+        let moves = Vec::from_iter(targets.iter().map(|(it, to)| (Progress::described(it), Offset::new(to.offset))));
+        let goes_back = progress::goes_back(moves.iter().map(|(current, offset)| (current, *offset)), goes_back);
+
+        let mut effects = Self::default();
+        for ((partition, to), (current, offset)) in targets.iter().zip(moves) {
+            let next =
+                if to.state.is_empty() { current.reset_to(offset, goes_back) } else { Progress::of(offset, &to.state) };
+            let start = Offset::new(partition.log_start.unwrap_or(0));
+            let stored = start..Offset::new(partition.high_watermark.unwrap_or(u64::MAX));
+            let change = current.change_to(&next, &stored);
+            effects.repeated = effects.repeated.saturating_add(change.repeated);
+            effects.skipped = effects.skipped.saturating_add(change.skipped);
+            effects.kept = effects.kept.saturating_add(next.unfinished_within(start, offset));
+        }
+        effects
+    }
+}
+
+/// A saved partition, fitted to its log.
+struct Resolved {
+    to: ResetOffset,
+    beyond: Beyond,
+    /// The unfinished records that the log no longer has.
+    removed: u64,
 }
 
 fn check_saved(saved: &[SavedOffset]) -> Result<(), Refusal> {
@@ -444,7 +575,7 @@ fn parse_topic_id(bytes: &[u8]) -> Result<TopicId, ClientError> {
 async fn unread_partition(admin: &Admin, topic: &str, id: TopicId, partition: u32) -> Result<Partition, ClientError> {
     let bounds = admin.transactions().stable_offsets(id, partition, None).await?;
     Ok(Partition {
-        topic_id: bytes::Bytes::copy_from_slice(id.as_bytes()),
+        topic_id: Bytes::copy_from_slice(id.as_bytes()),
         topic: topic.to_owned(),
         partition,
         log_start: Some(bounds.log_start),
@@ -453,18 +584,34 @@ async fn unread_partition(admin: &Admin, topic: &str, id: TopicId, partition: u3
     })
 }
 
-/// Raises a saved offset to the log's start. An offset beyond the end is refused, because it would skip future records.
-async fn resolve_saved(admin: &Admin, id: TopicId, saved: &SavedOffset) -> Result<ResetOffset, ClientError> {
+/// Raises a saved progress to the log's start. One beyond the end is refused, because it would skip future records.
+async fn resolve_saved(admin: &Admin, id: TopicId, saved: &SavedOffset) -> Result<Resolved, ClientError> {
     let topic = saved.topic.clone();
     let partition = saved.partition;
+    let mut beyond = saved.beyond()?;
     let bounds = admin.transactions().stable_offsets(id, partition, None).await?;
+    let log_start = Offset::new(bounds.log_start);
 
-    let offset = saved.committed.unwrap_or(0).max(bounds.log_start);
-    if offset > bounds.high_watermark {
-        let message = format!("{topic}/{partition} has no offset {offset}: it ends at {}", bounds.high_watermark);
+    let committed = Offset::new(saved.committed.unwrap_or(0));
+    let mut removed = log_start.distance_from(committed);
+    let mut progress = Progress::at(committed.max(log_start));
+    if let Beyond::Known(carried) = &mut beyond {
+        removed = carried.progress().unfinished_within(committed, log_start);
+        **carried = std::mem::take(&mut **carried).starting_at(log_start);
+        progress = carried.progress().clone();
+    }
+
+    if progress.read_end().get() > bounds.high_watermark {
+        let message = format!(
+            "{topic}/{partition} has no offset {}: it ends at {}",
+            progress.read_end().get(),
+            bounds.high_watermark
+        );
         return Err(Refusal::new(Reason::OffsetOutOfRange, message).into());
     }
-    Ok(ResetOffset { topic, partition, offset, topic_id: bytes::Bytes::copy_from_slice(id.as_bytes()) })
+    let topic_id = Bytes::copy_from_slice(id.as_bytes());
+    let to = ResetOffset { topic, partition, offset: progress.offset().get(), topic_id, state: Bytes::new() };
+    Ok(Resolved { to, beyond, removed })
 }
 
 /// The offset of `position` in one partition. An explicit offset outside the log is refused, and a time is clamped.
@@ -486,7 +633,7 @@ async fn resolve(admin: &Admin, position: StartAt, state: Partition) -> Result<R
         }
         StartAt::Time(time_ms) => admin.offset_at(id, partition, time_ms).await?.min(end).max(start),
     };
-    Ok(ResetOffset { topic, partition, offset, topic_id })
+    Ok(ResetOffset { topic, partition, offset, topic_id, state: Bytes::new() })
 }
 
 #[cfg(test)]

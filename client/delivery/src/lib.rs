@@ -7,6 +7,7 @@
 //! | [`window`] | a member's records of one partition that are read and not done |
 //! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
 //! | [`progress`] | which records a commit has finished, and what a reset repeats or skips |
+//! | [`carry`] | gives a progress to another group, or to a copy of the topic |
 //! | [`queue_settings`] | the names, ranges and defaults of a queue's settings |
 //! | [`skip`] | marks one record as finished in a commit |
 //! | [`rewind`] | what a commit keeps in a reset that goes back |
@@ -26,6 +27,7 @@
 
 pub mod breaker;
 pub mod budget;
+pub mod carry;
 pub mod dead_letter;
 pub mod delayed_ranges;
 pub mod dependency;

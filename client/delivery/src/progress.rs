@@ -67,14 +67,16 @@ impl Progress {
         if SavedQueue::is_version_5(state) {
             return Self::of_queue(offset, &SavedQueue::decode(offset, state, 0).unwrap_or_default());
         }
+        Self::of_state(offset, &State::decode(offset, state).unwrap_or_default())
+    }
 
-        let State { done, delayed, history, runs, leases, given_up, .. } =
-            State::decode(offset, state).unwrap_or_default();
-        let records = history.into_keys().chain(given_up.into_iter().map(|(record, _)| record));
-        let run_ends = runs.into_values().chain(leases.into_iter().map(|lease| lease.end));
+    pub(crate) fn of_state(offset: Offset, state: &State) -> Self {
+        let State { done, delayed, history, runs, leases, given_up, .. } = state;
+        let records = history.keys().chain(given_up.iter().map(|(record, _)| record));
+        let run_ends = runs.values().copied().chain(leases.iter().map(|lease| lease.end));
         let ends = records.map(|record| record.advance(1)).chain(run_ends);
         let read_end = ends.fold(done.end().max(offset), Offset::max);
-        Self { offset, done, delayed, read_end }
+        Self { offset, done: done.clone(), delayed: delayed.clone(), read_end }
     }
 
     /// The progress of a queue's decoded state.
@@ -93,6 +95,11 @@ impl Progress {
             progress.read_end = Offset::new(read_end).max(progress.offset);
         }
         progress
+    }
+
+    /// A state with this progress, and with nothing else.
+    pub fn to_state(&self) -> State {
+        State { done: self.done.clone(), delayed: self.delayed.clone(), ..State::fresh(self.offset) }
     }
 
     /// The committed offset.
@@ -162,6 +169,11 @@ impl Progress {
         whole.without(&self.done)
     }
 
+    /// The first offset of [`Self::unfinished_parts`] in an endless log.
+    pub fn first_unfinished(&self) -> Offset {
+        self.done.first_missing(self.offset)
+    }
+
     /// The oldest record of [`Self::unfinished_parts`] that is due. The caller knows which records are `not_due`.
     pub fn oldest_due(&self, start: Offset, end: Offset, not_due: &Ranges) -> Option<Offset> {
         self.unfinished_parts(start, end).without(not_due).iter().next().map(|(oldest, _)| oldest)
@@ -179,8 +191,7 @@ impl Progress {
             return Self::at(to);
         }
 
-        let mut done = Ranges::default();
-        self.done.within(self.offset, to).for_each(|(start, end)| done.insert(start, end));
+        let mut done: Ranges = self.done.within(self.offset, to).collect();
         done.insert(self.read_end, to);
 
         // A range's times tell of each of its records whether it waits, so they also hold for a part of the range.

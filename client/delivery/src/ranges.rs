@@ -120,6 +120,14 @@ impl Ranges {
     }
 }
 
+impl FromIterator<(Offset, Offset)> for Ranges {
+    fn from_iter<I: IntoIterator<Item = (Offset, Offset)>>(parts: I) -> Self {
+        let mut ranges = Self::default();
+        parts.into_iter().for_each(|(start, end)| ranges.insert(start, end));
+        ranges
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

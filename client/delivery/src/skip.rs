@@ -67,6 +67,12 @@ pub fn in_group(committed: Offset, state: &[u8], record: Offset) -> Result<Skip,
 /// result then suspects no record of a crash.
 pub fn as_released(committed: Offset, state: &[u8]) -> Result<Bytes, StateError> {
     let mut state = State::decode(committed, state)?;
+    release(&mut state, committed);
+    Ok(state.encode(committed))
+}
+
+/// Like [`as_released`], for a decoded state.
+pub(crate) fn release(state: &mut State, committed: Offset) {
     state.delivered_up_to = committed;
     state.retried_up_to = Offset::ZERO;
 
@@ -75,7 +81,6 @@ pub fn as_released(committed: Offset, state: &[u8]) -> Result<Bytes, StateError>
         history.deliveries = history.deliveries.saturating_sub(1);
         history.in_flight = false;
     }
-    Ok(state.encode(committed))
 }
 
 /// Skips `record` in a queue's state. The leases of the other records go on.

@@ -337,7 +337,7 @@ impl Admin {
             let targets = Vec::from_iter(targets);
             let goes_back = if group.can_rewind { reset.goes_back } else { Some(false) };
 
-            let (records, _) = GroupProgress::skipped_and_kept(&targets, goes_back);
+            let records = GroupProgress::skipped_by_reset(&targets, goes_back);
             if records > 0 {
                 LossWarning::Reset { group: &reset.group, records }.log();
             }

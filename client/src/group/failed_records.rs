@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_delivery::state::State;
+use busbar_delivery::progress::Progress;
 use busbar_proto::{Offset, TopicId, v1::describe_group_response::Partition};
 use parking_lot::Mutex;
 
@@ -57,10 +57,7 @@ impl FailedRecords {
 }
 
 fn first_unfinished<'a>(partition: &Partition, failures: &'a BTreeMap<Offset, String>) -> Option<&'a String> {
-    let committed = partition.committed.clone().unwrap_or_default();
-    let offset = Offset::new(committed.offset);
-    let state = State::decode(offset, &committed.state).unwrap_or_default();
-
-    let mut stored = failures.range(offset.max(Offset::new(partition.log_start.unwrap_or(0)))..);
-    stored.find(|(failed, _)| state.unfinished_within(**failed, failed.advance(1)) > 0).map(|(_, failure)| failure)
+    let progress = Progress::described(partition);
+    let mut stored = failures.range(Offset::new(partition.log_start.unwrap_or(0))..);
+    stored.find(|(failed, _)| progress.unfinished_within(**failed, failed.advance(1)) > 0).map(|(_, failure)| failure)
 }

@@ -2,8 +2,7 @@
 
 use busbar_delivery::{
     mark::Mark,
-    rewind::{self, Target},
-    state::State,
+    progress::{self, Progress},
     window::Truncated,
 };
 use busbar_proto::{Offset, PartitionId, v1::describe_group_response::Partition};
@@ -41,12 +40,12 @@ impl GroupProgress {
         let Some(offset) = committed.map(|committed| committed.offset).or(partition.log_start).map(Offset::new) else {
             return Self::default();
         };
-        // Without the state, every record from the committed offset on counts as not done.
-        let state = committed.and_then(|committed| State::decode(offset, &committed.state).ok()).unwrap_or_default();
+        let records = Progress::described(partition);
         let first_stored = offset.max(Offset::new(partition.log_start.unwrap_or(0)));
 
-        let mut progress = Self { has_stored_offsets: Mark::read(&state).is_some(), ..Self::default() };
-        let removed_records = state.unfinished_within(offset, first_stored);
+        let has_stored_offsets = committed.is_some_and(|committed| Mark::is_in(offset, &committed.state));
+        let mut progress = Self { has_stored_offsets, ..Self::default() };
+        let removed_records = records.unfinished_within(offset, first_stored);
         if removed_records > 0 {
             let truncated = Truncated { offsets: offset..first_stored, records: removed_records };
             let id = PartitionId::new(partition.partition);
@@ -54,40 +53,24 @@ impl GroupProgress {
         }
         if let Some(high_watermark) = partition.high_watermark {
             let end = first_stored.max(Offset::new(high_watermark));
-            progress.unfinished = Some(state.unfinished_within(first_stored, end));
+            progress.unfinished = Some(records.unfinished_within(first_stored, end));
         }
         progress.lag = progress.unfinished.map(|records| records.saturating_sub(partition.delayed));
         progress
     }
 
-    /// How many unfinished records a reset of the partition to `offset` skips, unless the reset goes back and keeps
-    /// them. The result is an upper bound, because an offset may hold no record.
-    pub(crate) fn skipped_by_reset(partition: &Partition, offset: u64) -> u64 {
-        let end = partition.high_watermark.map_or(offset, |end| end.min(offset));
-        let passed = Partition { high_watermark: Some(end), ..partition.clone() };
-        Self::of(&passed).unfinished.unwrap_or(0)
-    }
-
-    /// The unfinished records below a reset's offsets: how many it skips, and how many it keeps.
-    pub(crate) fn skipped_and_kept(targets: &[(&Partition, u64)], goes_back: Option<bool>) -> (u64, u64) {
-        let commits = targets.iter().map(|(partition, to)| {
-            let committed = Offset::new(partition.committed.as_ref().map_or(0, |committed| committed.offset));
-            let state = partition.committed.as_ref().map_or(&[][..], |committed| &committed.state[..]);
-            // The coordinator decides by the stored state, which lacks the markers that a description adds.
-            let read_end = partition.read_end.map_or_else(|| rewind::read_end(committed, state), Offset::new);
-            Target { committed, state, read_end, to: Offset::new(*to) }
-        });
-        let commits = Vec::from_iter(commits);
-        let keeping = rewind::keeping(&commits, goes_back);
+    /// An upper bound of the unfinished records that a reset of these partitions to these offsets skips.
+    pub(crate) fn skipped_by_reset(targets: &[(&Partition, u64)], goes_back: Option<bool>) -> u64 {
+        let moves = Vec::from_iter(targets.iter().map(|(it, to)| (Progress::described(it), Offset::new(*to))));
+        let goes_back = progress::goes_back(moves.iter().map(|(progress, to)| (progress, *to)), goes_back);
 
         let mut skipped = 0_u64;
-        let mut kept = 0_u64;
-        for (((partition, to), commit), keeps) in targets.iter().zip(&commits).zip(keeping) {
-            let kept_here = if keeps { Self::skipped_by_reset(partition, commit.kept_end().get()) } else { 0 };
-            kept = kept.saturating_add(kept_here);
-            skipped = skipped.saturating_add(Self::skipped_by_reset(partition, *to).saturating_sub(kept_here));
+        for ((partition, _), (progress, to)) in targets.iter().zip(&moves) {
+            let stored =
+                Offset::new(partition.log_start.unwrap_or(0))..partition.high_watermark.map_or(*to, Offset::new);
+            skipped = skipped.saturating_add(progress.change_to(&progress.reset_to(*to, goes_back), &stored).skipped);
         }
-        (skipped, kept)
+        skipped
     }
 }
 
@@ -96,7 +79,7 @@ mod tests {
     use busbar_proto::v1;
 
     use super::*;
-    use busbar_delivery::delayed_ranges::DelayedRange;
+    use busbar_delivery::{delayed_ranges::DelayedRange, state::State};
 
     #[test]
     fn finished_records_are_neither_lag_nor_removed() {
@@ -107,7 +90,8 @@ mod tests {
         state.delayed.push(DelayedRange { start: at(20), end: at(30), released_before_ms: 0, due_ms: 9, waiting: 3 });
         let committed = Some(v1::Committed { offset: 10, state: state.encode(at(10)), record_time_ms: 0 });
         let whole = Partition { committed: committed.clone(), high_watermark: Some(60), ..Default::default() };
-        let skipped = [0, 10, 15, 40, 55, 99].map(|offset| GroupProgress::skipped_by_reset(&whole, offset));
+        let skipped =
+            [0, 10, 15, 40, 55, 99].map(|offset| GroupProgress::skipped_by_reset(&[(&whole, offset)], Some(false)));
         assert_eq!(skipped, [0, 0, 1, 4, 9, 14]);
 
         for (log_start, lag, removed) in
@@ -133,8 +117,8 @@ mod tests {
         let committed = Some(v1::Committed { offset: 10, state: state.encode(at(10)), record_time_ms: 0 });
         let partition = Partition { committed, high_watermark: Some(26), read_end: Some(20), ..Default::default() };
 
-        for (to, goes_back, want) in [(15, None, (0, 1)), (22, None, (3, 0)), (22, Some(true), (2, 1))] {
-            assert_eq!(GroupProgress::skipped_and_kept(&[(&partition, to)], goes_back), want, "{to}, {goes_back:?}");
+        for (to, goes_back, want) in [(15, None, 0), (22, None, 3), (22, Some(true), 2)] {
+            assert_eq!(GroupProgress::skipped_by_reset(&[(&partition, to)], goes_back), want, "{to}, {goes_back:?}");
         }
     }
 }

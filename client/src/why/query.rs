@@ -13,7 +13,6 @@ use busbar_delivery::{
 use busbar_proto::{
     NodeId, Offset, PartitionId, Reason, Refusal, TopicId,
     derived::{DerivedTopic, ReplayTopic},
-    limits,
     ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility},
     policy::PolicyRef,
     v1::{self, describe_group_response::Partition},
@@ -40,9 +39,6 @@ const CONCURRENT_GROUPS_MAX: usize = 16;
 const DEAD_LETTER_TOPICS_MAX: usize = 8;
 /// The timeout for reading the record, and for an answer from its owner.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// If a group's description has more committed state than this, the broker may have left out the state of some
-/// partitions.
-const DESCRIBED_STATE_BYTES_SAFE: usize = (1 << 20) - limits::COMMIT_STATE_BYTES_MAX;
 
 /// A question about one record; see [`Admin::why`].
 ///
@@ -303,14 +299,14 @@ impl RecordQuery {
         }
 
         if delivery.is_queue {
-            self.explain_commit(&mut delivery, &described, &partition, record);
+            self.explain_commit(&mut delivery, &partition, record);
             let dead_letter_topic = self.queue_dead_letter_topic(described.group).await;
             return Ok((delivery, dead_letter_topic));
         }
 
         match self.admin().describe_kafka_group(&described.group).await {
             Ok(Some(kafka)) => explain_kafka(&mut delivery, (&kafka, &partition), self.offset, record),
-            _ => self.explain_commit(&mut delivery, &described, &partition, record),
+            _ => self.explain_commit(&mut delivery, &partition, record),
         }
 
         let is_left_unassigned = delivery.owner.is_none() && !described.members.is_empty();
@@ -353,27 +349,17 @@ impl RecordQuery {
         self.cluster.call_at(call, &address, send).await.map_err(|error| error.to_string())
     }
 
-    /// Fills in `delivery` from the group's last commit. If the description may have left out the commit's state, only
+    /// Fills in `delivery` from the group's last commit. If the description has left out the commit's state, only
     /// offsets below the committed offset can be explained.
-    fn explain_commit(
-        &self,
-        delivery: &mut GroupDelivery,
-        described: &v1::DescribeGroupResponse,
-        partition: &Partition,
-        record: &StoredRecord,
-    ) {
+    fn explain_commit(&self, delivery: &mut GroupDelivery, partition: &Partition, record: &StoredRecord) {
         let Some(committed) = &partition.committed else {
             delivery.state = DeliveryState::Waiting;
             "the group has not started its partition, and may start behind it".clone_into(&mut delivery.detail);
             return;
         };
 
-        let states = described.partitions.iter().filter_map(|partition| partition.committed.as_ref());
-        let state_bytes: usize = states.map(|committed| committed.state.len()).sum();
-        let is_left_out = committed.state.is_empty() && state_bytes > DESCRIBED_STATE_BYTES_SAFE;
-
         let inspection = inspect_commit(committed, Offset::new(self.offset), delivery.owner.is_some());
-        match inspection.filter(|_| !is_left_out || self.offset < committed.offset) {
+        match inspection.filter(|_| !partition.is_state_left_out || self.offset < committed.offset) {
             Some(inspection) => explain(delivery, inspection, record),
             None => "the group's committed state can't be read".clone_into(&mut delivery.detail),
         }

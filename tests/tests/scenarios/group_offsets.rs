@@ -85,7 +85,8 @@ async fn a_live_member_loses_only_the_skipped_record() -> anyhow::Result<()> {
     assert_eq!(json(&busbar, "group skip g t/0/1").await?["skipped"], false);
     assert_eq!(json(&busbar, "group describe g").await?["lag"], 2);
     assert!(attempt(&busbar, "group skip g t/0/4").await?.stderr.contains("has no offset 4"));
-    assert!(run(&busbar, "group reset copy --to-group g").await?.stderr.contains("up to 2 records"));
+    run(&busbar, "group reset copy --to-group g").await?;
+    assert_eq!(json(&busbar, "group describe copy").await?["lag"], 2);
 
     let skipped = run(&busbar, "group skip g t/0/0").await?;
     assert_eq!(skipped.stdout, "skipped t/0/0 in group g\n");

@@ -39,6 +39,7 @@ mod full_disk;
 mod group_command;
 mod group_control;
 mod group_offsets;
+mod group_progress;
 mod group_replay;
 mod groups;
 mod groups_cli;

@@ -48,8 +48,7 @@ enum Command {
     /// Show a group's members, partition assignment and lag, or a queue's workers and records
     ///
     /// The lag counts unfinished records that are due, and the markers, aborted records and held-back records that the
-    /// group has not passed. Beyond the first 1 MiB of a group's committed state, it is an upper bound. A Kafka group has all
-    /// partitions of its topics, and one without an offset counts from its start.
+    /// group has not passed. A Kafka group has all partitions of its topics, and one without an offset counts from its start.
     Describe(DescribeArgs),
     /// Change a queue's settings and show them, or change a group's filter; neither need exist yet
     Set(Box<settings::Args>),

@@ -18,6 +18,7 @@ use serde::Deserialize;
 use super::CommonArgs;
 use crate::{
     confirmation::ConfirmArgs,
+    consent::ask_for_consent,
     output::{Table, count, diagnose},
     stakes::Stakes,
     subscribe,
@@ -40,10 +41,10 @@ pub(super) struct ResetArgs {
     /// The new position: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, value_name = "POSITION", value_parser = subscribe::start_at)]
     to: Option<StartAt>,
-    /// Copy the committed offsets of this group; GROUP may be new
+    /// Copy the progress of this group; GROUP may be new
     #[arg(long, value_name = "SOURCE", value_parser = GroupName::from_free_text)]
     to_group: Option<GroupName>,
-    /// Restore offsets that `busbar group describe -o json` has printed, where - is stdin; GROUP may be new
+    /// Restore the progress that `busbar group describe -o json` has printed, where - is stdin; GROUP may be new
     ///
     /// The file needs only `{"partitions":[{"topic":"orders","partition":0,"committed":42}]}`. An offset below the
     /// log's start moves up to it.
@@ -58,7 +59,11 @@ pub(super) struct ResetArgs {
     /// Reset even if the group has members; they restart at the new position
     #[arg(long)]
     force: bool,
-    /// Show the new offsets and the unfinished records that they skip, and change nothing
+    /// Reset even if the group repeats records that the source has finished, or misses its waiting replays [default:
+    /// ask on a terminal, otherwise refuse]
+    #[arg(long)]
+    allow_data_loss: bool,
+    /// Show the new offsets and the records that they skip or repeat, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -133,10 +138,20 @@ pub(super) async fn reset(args: ResetArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let mut done = Reset::plan(&admin, args.group.as_str(), target, &selection).await?;
     done.warnings.iter().for_each(|warning| diagnose(format_args!("warning: {warning}")));
+    if args.dry_run || args.allow_data_loss {
+        done.losses.iter().for_each(|loss| diagnose(format_args!("warning: {loss}")));
+    }
+    if args.dry_run && done.repeated > 0 {
+        diagnose(format_args!("notice: the group would get about {} again", count(done.repeated, "record")));
+    }
     if !args.dry_run {
         let question = format!("reset group {}?", done.group);
         args.confirm.confirm_lookup(&question, stakes_of_reset(&admin, &done, args.force)).await?;
-        done.apply(&admin, args.force).await?;
+        let apply = async |is_allowed: bool| {
+            done.allows_data_loss = is_allowed;
+            done.apply(&admin, args.force).await.map_err(anyhow::Error::from)
+        };
+        ask_for_consent(args.allow_data_loss, apply).await?;
     }
 
     args.common.output.print(&done, |reset| {

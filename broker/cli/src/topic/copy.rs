@@ -11,6 +11,7 @@ use busbar_views::{
 use super::{CommonArgs, advise_on_replicas, part::PartArgs};
 use crate::{
     connection,
+    consent::ask_for_consent,
     credentials::Credentials,
     output::{UsageError, count, printable},
     progress::Stderr,
@@ -27,10 +28,9 @@ pub(super) struct Args {
     target: TopicName,
     #[command(flatten)]
     part: PartArgs,
-    /// Give this group the same position in TO; it may repeat records, and skips none. May be repeated
+    /// Give this group the same progress in TO, so that it repeats and skips no record. May be repeated
     ///
-    /// The group continues at its first unfinished record, and must have no members in the cluster of TO. In a finished
-    /// copy, it keeps a position that it has.
+    /// The group must have no members in the cluster of TO. In a finished copy, it keeps a position that it has.
     #[arg(long, value_name = "GROUP", value_parser = GroupName::from_free_text)]
     group: Vec<GroupName>,
     /// Don't apply retention and compaction yet, so that another run can add the records that FROM gets meanwhile
@@ -50,6 +50,10 @@ pub(super) struct Args {
     /// Give TO a key index, even if FROM has none. Each record needs a key, and goes to that key's partition
     #[arg(long)]
     key_index: bool,
+    /// Finish the copy even if a group repeats finished records, or leaves waiting replays or dead letters behind
+    /// [default: ask on a terminal, otherwise refuse]
+    #[arg(long)]
+    allow_data_loss: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -59,14 +63,19 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let source = args.common.server.connect().await?;
     let target = connect_to_target(&args, &source).await?;
     let topics = Topics { source, from: args.source.as_str(), target, to: args.target.as_str(), reporter: &Stderr };
-    let options = CopyOptions {
+    let mut options = CopyOptions {
         part,
         groups: args.group.clone(),
         keep_open: args.keep_open,
         replicas: args.replicas,
         key_index: args.key_index,
+        allow_data_loss: args.allow_data_loss,
     };
-    let copied = match copy::run(&topics, &options).await {
+    let run = async |is_allowed: bool| {
+        options.allow_data_loss = is_allowed;
+        Box::pin(copy::run(&topics, &options)).await
+    };
+    let copied = match ask_for_consent(args.allow_data_loss, run).await {
         Ok(copied) => copied,
         Err(error) if error.is::<SameTopic>() => return Err(UsageError::new(error.to_string()).into()),
         Err(error) => return Err(advise_on_replicas(error)),

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use busbar_delivery::state::State;
+use busbar_delivery::progress::Progress;
 use busbar_machine::group::{Committed, PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, derived::ReplayTopic};
 
@@ -53,8 +53,7 @@ fn unfinished(node: &LocalNode, key: PartitionKey, committed: &Committed) -> Opt
         return Some(0);
     }
 
-    let state = State::decode(committed.offset, &committed.state).unwrap_or_default();
-    Some(state.unfinished_within(start, known.high_watermark))
+    Some(Progress::of(committed.offset, &committed.state).unfinished_within(start, known.high_watermark))
 }
 
 /// Deletes the replay topics of `groups`, which the caller has just deleted. One failure does not stop the others.

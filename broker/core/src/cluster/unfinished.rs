@@ -1,14 +1,13 @@
 //! Counts the records of a partition that a group has not finished, and divides them into lag and delayed records.
 //!
 //! A partition's readable end follows its last record that a consumer can get. Transaction markers and aborted records
-//! after that end must not count as lag. A commit's state lists the finished ranges beyond the committed offset.
-//! Version 5 of the state is the format of queues, which also lists their jobs.
+//! after that end must not count as lag.
 //!
 //! Invariant: each unfinished record is either lag or delayed. In doubt it is lag.
 
 use std::collections::BTreeSet;
 
-use busbar_delivery::{delayed_ranges::DelayedRange, queue_state::SavedQueue, ranges::Ranges, state::State};
+use busbar_delivery::{delayed_ranges::DelayedRange, progress::Progress, queue_state::SavedQueue, ranges::Ranges};
 use busbar_machine::{
     catalog::Catalog,
     group::{Committed, PartitionKey},
@@ -30,7 +29,7 @@ pub(crate) struct Unfinished {
     pub(crate) records: u64,
     start: Offset,
     end: Offset,
-    state: State,
+    progress: Progress,
 }
 
 /// The unfinished records of one partition at one time.
@@ -57,20 +56,20 @@ impl Unfinished {
             return Self::default();
         }
 
-        let mut state = committed.map(decode_progress).unwrap_or_default();
+        let mut progress = committed.map(progress_of).unwrap_or_default();
         // No consumer gets the offsets after the readable end, so they count as finished.
         if let Some(committed) = committed
             && let Some((from, to)) = unreadable_range(committed.offset, &committed.state, bounds)
         {
-            state.done.insert(from, to);
+            progress.pass_unreadable(from, to);
         }
-        Self::within(state, start, end)
+        Self::within(progress, start, end)
     }
 
-    /// Counts with [`State::unfinished_within`], as a client does in the group's description.
-    pub(crate) fn within(state: State, start: Offset, end: Offset) -> Self {
+    pub(crate) fn within(progress: Progress, start: Offset, end: Offset) -> Self {
+        let start = start.max(progress.offset());
         let end = end.max(start);
-        Self { records: state.unfinished_within(start, end), start, end, state }
+        Self { records: progress.unfinished_within(start, end), start, end, progress }
     }
 
     /// Divides the records by their due times.
@@ -78,22 +77,20 @@ impl Unfinished {
         let mut backlog = Backlog::default();
         let mut due_and_read = 0;
         let mut unread = Vec::new();
-        // `done` includes the records in the delayed ranges, which follow below.
-        for (start, end) in parts_outside(self.start, self.end, &self.state.done) {
-            let mut first_due = start;
+        let mut not_due = Ranges::default();
+        // The records in the delayed ranges follow below.
+        for (start, end) in self.progress.unfinished_parts(self.start, self.end).iter() {
             let mut delayed = 0;
             for (from, to) in times.delayed_within(start, end, now_ms) {
                 delayed += to.distance_from(from);
-                if from == first_due {
-                    first_due = to;
-                }
+                not_due.insert(from, to);
             }
 
             backlog.delayed += delayed;
-            backlog.oldest = backlog.oldest.or((first_due < end).then_some(first_due));
             due_and_read += offsets_in(times.read.within(start, end)).saturating_sub(delayed);
             unread.extend(parts_outside(start, end, &times.read));
         }
+        backlog.oldest = self.progress.oldest_due(self.start, self.end, &not_due);
 
         let mut allowance = (DUE_RECORDS_READ_MAX + backlog.delayed).saturating_sub(due_and_read);
         for (start, end) in unread {
@@ -102,7 +99,7 @@ impl Unfinished {
             backlog.unread.extend((length > 0).then(|| (start, start.advance(length))));
         }
 
-        for range in &self.state.delayed {
+        for range in self.progress.delayed() {
             self.add_range(range, times, now_ms, &mut backlog);
         }
         backlog.delayed = backlog.delayed.min(self.records);
@@ -162,20 +159,11 @@ fn offsets_in(ranges: impl Iterator<Item = (Offset, Offset)>) -> u64 {
 
 /// The number of finished offsets: all below the committed offset, and the finished ones beyond it.
 pub(crate) fn finished_offsets(committed: &Committed) -> u64 {
-    let state = decode_progress(committed);
-    let end = state.done.end().max(committed.offset);
-    end.get() - state.unfinished_within(committed.offset, end)
+    progress_of(committed).finished_from(Offset::ZERO)
 }
 
-/// The finished and the delayed ranges of a commit. With an unreadable state, nothing beyond the offset is finished.
-fn decode_progress(committed: &Committed) -> State {
-    if !SavedQueue::is_version_5(&committed.state) {
-        return State::decode(committed.offset, &committed.state).unwrap_or_default();
-    }
-
-    // `State::decode` would also convert each of the queue's jobs, which is slow.
-    let saved = SavedQueue::decode(committed.offset, &committed.state, 0).unwrap_or_default();
-    State { done: saved.done, delayed: saved.delayed, ..State::default() }
+pub(crate) fn progress_of(committed: &Committed) -> Progress {
+    Progress::of(committed.offset, &committed.state)
 }
 
 /// The start and end of the markers and aborted records after the readable end. A queue passes them by itself.
@@ -186,6 +174,8 @@ pub(crate) fn unreadable_range(committed: Offset, state: &[u8], bounds: LagBound
 
 #[cfg(test)]
 mod tests {
+    use busbar_delivery::state::State;
+
     use super::*;
 
     #[test]
@@ -216,7 +206,7 @@ mod tests {
         let mut state = State::fresh(at(0));
         state.done.insert(at(2), at(9));
         state.delayed.push(DelayedRange { start: at(5), end: at(9), released_before_ms: 0, due_ms: 300, waiting: 3 });
-        let unfinished = Unfinished::within(state, at(0), at(10));
+        let unfinished = Unfinished::within(Progress::of(at(0), &state.encode(at(0))), at(0), at(10));
 
         let mut times = DueTimes::default();
         let unknown = unfinished.backlog(&times, 0);
@@ -243,7 +233,7 @@ mod tests {
     #[test]
     fn an_ordinary_backlog_is_not_read_whole() {
         let limit = Offset::new(DUE_RECORDS_READ_MAX);
-        let unfinished = Unfinished::within(State::default(), Offset::ZERO, Offset::new(1 << 40));
+        let unfinished = Unfinished::within(Progress::default(), Offset::ZERO, Offset::new(1 << 40));
         let mut times = DueTimes::default();
         assert_eq!(unfinished.backlog(&times, 0).unread, [(Offset::ZERO, limit)]);
 

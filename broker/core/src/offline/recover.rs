@@ -9,12 +9,13 @@ use std::{
     sync::Arc,
 };
 
+use busbar_delivery::{progress::Progress, rewind};
 use busbar_machine::{
     catalog::{Catalog, Command, FeatureLevel, PlacedSet, TopicKind},
-    group::{self, GroupShard, PartitionKey, ResetEntry, TopicView},
+    group::{self, Committed, Edit, GroupShard, PartitionKey, ResetEntry, TopicView},
     partition::SetMachine,
 };
-use busbar_proto::{GroupId, NodeId, Offset};
+use busbar_proto::{GroupId, NodeId, Offset, limits};
 use busbar_storage::{
     InspectedLog, LogEngine, LogOptions, Threading,
     vfs::{Vfs, real::RealVfs},
@@ -45,7 +46,7 @@ pub struct RecoveryReport {
     pub partitions: Vec<RecoveredPartition>,
     /// The number of consumer group shards that the survivor has no usable replica of. Their groups are lost.
     pub lost_group_shards: u32,
-    /// Consumer groups that go back: to a partition's end if their offset lay beyond it, else to their offset.
+    /// Consumer groups that had read beyond a partition's new end, and go back to it.
     pub rewound_groups: Vec<String>,
 }
 
@@ -162,7 +163,7 @@ impl Planner<'_> {
                 for set in groups.into_iter().filter_map(|group| catalog.placement().set(group)) {
                     takeovers.push(match kind {
                         TopicKind::Records => self.plan_set(topic.name.as_str(), set),
-                        TopicKind::Groups => self.plan_shard(set.group),
+                        TopicKind::Groups => self.plan_shard(set.group, catalog.feature_level()),
                     });
                 }
                 self.report.partitions[reported..].sort_by_key(|recovered| recovered.partition);
@@ -195,7 +196,7 @@ impl Planner<'_> {
     /// Plans one shard, a Raft group that stores consumer groups. The survivor may lack a partition's last records. A
     /// consumer group whose offset lies beyond the new end would skip the records that take those offsets next, so the
     /// group is rewound.
-    fn plan_shard(&mut self, group: GroupId) -> Takeover {
+    fn plan_shard(&mut self, group: GroupId, level: FeatureLevel) -> Takeover {
         let shard = self.logs.get(&group).and_then(|log| self.offline.replay::<GroupShard>(log).ok());
         self.report.lost_group_shards += u32::from(shard.is_none());
         let shard = shard.unwrap_or_default();
@@ -203,13 +204,28 @@ impl Planner<'_> {
         let mut commands = Vec::new();
         for (name, consumer_group) in shard.groups() {
             let mut entries = Vec::new();
+            let mut kept = BTreeMap::new();
             for (key, position) in consumer_group.partitions().iter() {
                 let Some(committed) = &position.committed else { continue };
                 let Some(&end) = self.ends.get(key) else { continue };
-                // A commit's state may acknowledge records beyond its offset, which may be lost too. The reset drops
-                // that state, so the records at those offsets are delivered again.
-                if committed.offset > end || !committed.state.is_empty() {
-                    entries.push(ResetEntry { key: *key, offset: committed.offset.min(end) });
+                let progress = Progress::of(committed.offset, &committed.state);
+                if progress.read_end() <= end {
+                    continue;
+                }
+
+                // The records that survive stay finished or unfinished. Without a state, all from the offset on repeat.
+                entries.push(ResetEntry { key: *key, offset: committed.offset.min(end) });
+                if level >= FeatureLevel::V14 && progress.keeps_below(end) {
+                    let state = if consumer_group.queue().is_some() {
+                        rewind::in_queue(committed.offset, &committed.state, end, consumer_group.idle_since_ms())
+                    } else {
+                        rewind::in_group(committed.offset, &committed.state, end)
+                    };
+                    // The shard would refuse a state that has outgrown its limit, and with it the whole reset.
+                    let bytes_max =
+                        committed.state.len().min(limits::COMMIT_BYTES_MAX / consumer_group.partitions().len());
+                    let state = state.ok().filter(|state| state.len() <= bytes_max);
+                    kept.extend(state.map(|state| (*key, Committed { state, ..committed.clone() })));
                 }
             }
 
@@ -217,7 +233,13 @@ impl Planner<'_> {
                 self.report.rewound_groups.push(name.to_string());
                 let topics =
                     TopicView { catalog_version: shard.catalog_version(), known: Vec::new(), gone: Vec::new() };
-                commands.push(group::Command::Reset { group: name.clone(), entries, force: true, topics }.encode());
+                let command = if kept.is_empty() {
+                    group::Command::Reset { group: name.clone(), entries, force: true, topics }
+                } else {
+                    let rewind = Edit::Rewind { group: name.clone(), entries, kept, force: true, topics };
+                    group::Command::Edit(Box::new(rewind))
+                };
+                commands.push(command.encode());
             }
         }
         Takeover { group, mark: 0, commands }

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
-    group::{PartitionKey, ResetEntry, queue},
+    group::queue,
     transaction::{Call, Reply},
 };
 use busbar_peer::{
@@ -15,7 +15,7 @@ use busbar_peer::{
     Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes,
     SurveyRecordsRequest, SurveyRecordsResponse,
 };
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -82,21 +82,6 @@ fn started(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
 fn topic_id(bytes: &[u8]) -> Result<TopicId, Refusal> {
     let invalid = || Refusal::new(Reason::InvalidArgument, format!("a topic id has 16 bytes, not {}", bytes.len()));
     TopicId::from_slice(bytes).ok_or_else(invalid)
-}
-
-fn reset_offsets(request: &v1::ResetGroupRequest) -> Result<ResetOffsets, Refusal> {
-    validate::reset_size(request.entries.len())?;
-    let entry = |entry: &v1::reset_group_request::Entry| {
-        let key = PartitionKey { topic: topic_id(&entry.topic_id)?, partition: PartitionId::new(entry.partition) };
-        Ok(ResetEntry { key, offset: Offset::new(entry.offset) })
-    };
-    let entries = request.entries.iter().map(entry).collect::<Result<_, Refusal>>()?;
-    Ok(ResetOffsets {
-        group: validate::group_name(&request.group)?,
-        entries,
-        force: request.force,
-        goes_back: request.goes_back,
-    })
 }
 
 impl PeerHooks for PeerHandler {
@@ -220,7 +205,7 @@ impl PeerHooks for PeerHandler {
 
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>> {
         let cell = self.local.clone();
-        Box::pin(async move { LedGroups::new(serving(&cell)?).reset(&reset_offsets(&request)?).await })
+        Box::pin(async move { LedGroups::new(serving(&cell)?).reset(&ResetOffsets::parse(&request)?).await })
     }
 
     fn transact(&self, call: Call) -> BoxFuture<'static, Result<Reply, Refusal>> {

@@ -120,7 +120,7 @@ export const group = (name, query, signal) => request("GET", ["groups", name], {
 /** @type {(name: string) => Promise<Api.GroupPartition[]>} */
 export const groupPartitions = async (name) => (await list("partitions", ["groups", name], {})).partitions;
 
-/** @type {(name: string, json: object) => Promise<{ offsets: Api.Position[], skipped: number, warnings: string[] }>} */
+/** @type {(name: string, json: object) => Promise<{ offsets: Api.Position[], skipped: number, repeated: number, warnings: string[] }>} */
 export const resetGroup = (name, json) => request("POST", ["groups", name, "reset"], { json });
 
 /** @type {(name: string, json: object) => Promise<{ skipped: boolean, warnings: string[] }>} */

@@ -300,6 +300,7 @@ export interface GroupPartition {
   partition: number;
   member: Int | null;
   committed: Int | null;
+  oldest_due: Int | null;
   log_start: Int | null;
   high_watermark: Int | null;
   lag: Int | null;

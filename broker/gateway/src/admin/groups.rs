@@ -157,7 +157,7 @@ struct ResetOptions {
     /// `earliest`, `latest`, an offset, an RFC 3339 time such as `2026-11-20T12:00Z`, or an age such as `15m`.
     #[schema(example = "earliest")]
     to: Option<String>,
-    /// In place of `to`: the group whose committed offsets are copied.
+    /// In place of `to`: the group whose progress is copied.
     to_group: Option<String>,
     /// In place of `to`: saved offsets, such as the `partitions` of a group.
     to_offsets: Option<Vec<SavedOffset>>,
@@ -169,7 +169,10 @@ struct ResetOptions {
     /// Reset even if the group has members. They restart at the new position.
     #[serde(default)]
     force: bool,
-    /// Only return the offsets, and what the reset would skip.
+    /// Reset even if the result has `losses`. Without it, that is refused with `WOULD_LOSE_DATA`.
+    #[serde(default)]
+    allow_data_loss: bool,
+    /// Only return the offsets, and what the reset would skip or repeat.
     #[serde(default)]
     dry_run: bool,
     /// The `offsets` of a dry run. The reset goes to exactly these, even if a position such as `latest` has moved on.
@@ -204,6 +207,7 @@ async fn reset_group(
     let admin = caller.client().admin();
     let mut reset = Reset::plan_confirmed(&admin, &path.group, to, &selection, options.confirmed.as_deref()).await?;
     if !options.dry_run {
+        reset.allows_data_loss = options.allow_data_loss;
         reset.apply(&admin, options.force).await?;
     }
     Ok(Json(reset))

@@ -5,12 +5,12 @@ use std::num::NonZeroU32;
 use busbar_broker::service::{
     ClientProtocol, RequestContext,
     fetch::{ClientSupport, FetchEvent, FetchRequest, StartAt},
-    groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
+    groups::{handler::JoinGroup, membership::Assignment},
     validate,
 };
 use busbar_machine::{
     catalog::{Cleanup, ConfigChange, Durability, TopicConfig},
-    group::{CommitEntry, Committed, HeldClaim, PartitionKey, ResetEntry},
+    group::{CommitEntry, Committed, HeldClaim, PartitionKey},
 };
 use busbar_proto::{
     ClaimId, MemberId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, TopicId,
@@ -201,17 +201,6 @@ pub(super) fn commit_entries(entries: Vec<v1::commit_request::Entry>) -> Result<
         })
     };
     entries.into_iter().map(entry).collect()
-}
-
-pub(super) fn reset_request(request: &v1::ResetGroupRequest) -> Result<ResetOffsets, Refusal> {
-    let group = validate::group_name(&request.group)?;
-    validate::reset_size(request.entries.len())?;
-    let entry = |entry: &v1::reset_group_request::Entry| {
-        let key = PartitionKey { topic: topic_id(&entry.topic_id)?, partition: PartitionId::new(entry.partition) };
-        Ok(ResetEntry { key, offset: Offset::new(entry.offset) })
-    };
-    let entries = request.entries.iter().map(entry).collect::<Result<_, Refusal>>()?;
-    Ok(ResetOffsets { group, entries, force: request.force, goes_back: request.goes_back })
 }
 
 #[cfg(test)]

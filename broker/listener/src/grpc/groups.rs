@@ -11,6 +11,7 @@ use busbar_broker::service::{
     Broker, RequestContext,
     diagnostics::{Activity, Registration, Role},
     groups::{
+        admin::ResetOffsets,
         handler::{CommitOffsets, JoinGroup},
         membership::Membership,
     },
@@ -131,7 +132,7 @@ impl Groups for GroupsService {
 
     async fn reset_group(&self, request: Request<ResetGroupRequest>) -> Result<Response<ResetGroupResponse>, Status> {
         let (context, request) = convert::split(request);
-        self.broker.group_admin.reset(&context, convert::reset_request(&request)?, request.direct).await?;
+        self.broker.group_admin.reset(&context, ResetOffsets::parse(&request)?, request.direct).await?;
         Ok(Response::new(ResetGroupResponse {}))
     }
 

@@ -123,7 +123,7 @@ async fn the_lag_includes_the_partitions_that_a_group_has_not_begun() {
     let create = Edit::Create { group: "native".parse().unwrap(), now_ms: broker.clock().unix_ms() };
     let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
     let entries = vec![group::ResetEntry { key, offset: Offset::ZERO }];
-    let reset = ResetOffsets { group: "native".parse().unwrap(), entries, force: false, goes_back: None };
+    let reset = ResetOffsets::new("native".parse().unwrap(), entries, false);
     broker.group_admin.reset(&CONTEXT, reset, false).await.unwrap();
     commit_at(broker, "kafka", broker.clock().unix_ms(), vec![entry(1, 0, None)]).await;
 

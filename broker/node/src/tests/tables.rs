@@ -88,7 +88,7 @@ async fn assert_a_forced_reset_starts_the_expiry(broker: &Broker) {
     let command = KafkaCommand { group: name("reset"), now_ms: broker.clock().unix_ms(), topics: None, change };
     let shard = broker.shards().remove(0);
     let _ = shard.propose(&group::Command::Kafka(Box::new(command))).await.unwrap();
-    let reset = ResetOffsets { group: name("reset"), entries: Vec::new(), force: true, goes_back: None };
+    let reset = ResetOffsets::new(name("reset"), Vec::new(), true);
     broker.group_admin.reset(&CONTEXT, reset, false).await.unwrap();
     until("the group has a time", || shard.read().group(&name("reset")).unwrap().idle_since_ms() < i64::MAX).await;
 }

@@ -1,15 +1,20 @@
-//! Carries groups' positions from a copy's source to its target.
+//! Carries groups' progress from a copy's source to its target.
 //!
-//! Offsets differ between the two: a trim, compaction and transactions leave gaps in the source. So a group continues
-//! behind the copies of the records before its committed offset. It repeats what it had finished out of order.
+//! Offsets differ between the two: a trim, compaction and transactions leave gaps in the source. So the progress is
+//! translated record by record: a copy is finished, scheduled or unfinished if its original is.
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Admin, ClientError, ConsumedRecord, GroupProgress, Reason, v1};
-use busbar_proto::{GroupName, TopicSelection, derived::ReplayTopic, filter};
+use busbar_client::{
+    Admin, ClientError, ConsumedRecord, GroupProgress, Reason,
+    internal::{Carried, Times, Translation},
+    v1,
+};
+use busbar_proto::{GroupName, Offset, TopicSelection, derived::ReplayTopic, filter};
 use serde::Serialize;
 
-use super::{Topics, settings};
+use super::{CopyOptions, Topics, settings};
 use crate::{
+    carry::{self, Capacity},
     reporter::Reporter,
     text::{list, printable},
 };
@@ -21,10 +26,16 @@ pub struct CopiedGroup {
     pub partitions: Vec<CopiedPosition>,
     /// Whether dead letters of the source were replayed to the group, and are not finished.
     #[serde(skip)]
-    has_replays: bool,
+    pub(super) has_replays: bool,
     /// The filter that the group has stored in the source, which is empty for all records.
     #[serde(skip)]
     filter: Option<String>,
+    /// The progress in each partition of the source.
+    #[serde(skip)]
+    sources: Vec<Carried>,
+    /// Whether only the offset of some partition is known.
+    #[serde(skip)]
+    is_partly_known: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -34,9 +45,8 @@ pub struct CopiedPosition {
     pub from: u64,
     /// The offset in the target.
     pub to: u64,
-    /// Whether the target has the copy of an unfinished record at `to`.
     #[serde(skip)]
-    is_final: bool,
+    target: Translation,
 }
 
 impl CopiedGroup {
@@ -58,54 +68,54 @@ impl CopiedGroup {
             states.retain(|state| state.topic_id == source.id);
             ensure!(!states.is_empty(), "group {name} does not read {}", source.name);
 
-            let position = |partition: u32| {
-                let committed =
-                    states.iter().find(|state| state.partition == partition).and_then(|state| state.committed.as_ref());
-                CopiedPosition {
-                    partition,
-                    from: committed.map_or(0, |committed| committed.offset),
-                    to: 0,
-                    is_final: false,
-                }
-            };
-            let partitions = (0..source.partitions.len() as u32).map(position).collect();
-            groups.push(Self { group: name.to_string(), partitions, has_replays, filter });
+            let mut is_partly_known = false;
+            let mut partitions = Vec::new();
+            let mut sources = Vec::new();
+            for partition in 0..source.partitions.len() as u32 {
+                let state = states.iter().find(|state| state.partition == partition).cloned().unwrap_or_default();
+                let from = state.committed.as_ref().map_or(0, |committed| committed.offset);
+                let known = carry::of_description(&state);
+                is_partly_known |= known.is_none();
+                let source = known.unwrap_or_else(|| Carried::at(Offset::new(from)));
+                partitions.push(CopiedPosition { partition, from, to: 0, target: Translation::new(&source) });
+                sources.push(source);
+            }
+            groups.push(Self { group: name.to_string(), partitions, has_replays, filter, sources, is_partly_known });
         }
         Ok(groups)
     }
 
-    /// Moves past a copy if the group has finished its original, and those of all earlier copies in its partition.
-    /// Copies come in order.
+    /// Gives a copy the standing of its original. The copies of a partition come in order.
     pub(super) fn pass(&mut self, (partition, offset): (u32, u64), copy: &ConsumedRecord) {
-        let is_finished = offset < self.partitions[partition as usize].from;
-        let position = &mut self.partitions[copy.partition() as usize];
-        position.is_final |= !is_finished;
-        if !position.is_final {
-            position.to = copy.offset() + 1;
-        }
+        let due_ms = Times { due_ms: copy.deliver_at_ms(), expires_ms: copy.expires_at_ms() }.waits_until();
+        // The original may be in another partition than its copy.
+        let source = &self.sources[partition as usize];
+        let target = &mut self.partitions[copy.partition() as usize].target;
+        target.add(Offset::new(copy.offset()), due_ms, source, Offset::new(offset));
     }
 
-    /// Sets the group's offsets in the target. Those in other topics stay.
+    /// Sets the group's progress in the target. That in other topics stays.
     ///
-    /// A group may have gone on in a copy that `is_complete`, so it keeps the offsets that it has there.
+    /// A group may have gone on in a copy that `is_complete`, so it keeps the progress that it has there.
     pub(super) async fn store(
         &mut self,
         admin: &Admin,
         target: &v1::DescribeTopicResponse,
         is_complete: bool,
+        options: &CopyOptions,
         reporter: &dyn Reporter,
     ) -> anyhow::Result<()> {
-        let name = self.group.as_str();
-        if self.has_replays {
-            reporter
-                .note(&format!("warning: group {name} has unfinished replays of dead letters, which are not copied"));
-        }
-        let described = match admin.describe_group(name).await {
+        let name = self.group.clone();
+        let (described, capacity) = match admin.describe_group(name.as_str()).await {
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => {
-                admin.create_group(name).await?;
-                v1::DescribeGroupResponse::default()
+                admin.create_group(&name).await?;
+                (v1::DescribeGroupResponse::default(), Capacity::default())
             }
-            described => described?,
+            described => {
+                let described = described?;
+                let capacity = Capacity::of(&described);
+                (described, capacity)
+            }
         };
         self.carry_filter(admin, described.filter, reporter).await?;
 
@@ -120,16 +130,42 @@ impl CopiedGroup {
             return Ok(());
         }
 
-        let entry = |position: &CopiedPosition| v1::reset_group_request::Entry {
-            topic_id: target.id.clone(),
-            partition: position.partition,
-            offset: position.to,
+        let (request, losses) = self.plan_reset(target, capacity);
+        let reset = async {
+            options.accept(&losses, reporter)?;
+            carry::store(admin, request, options.allow_data_loss).await
         };
-        let is_forced = false;
-        let reset = admin.reset_group(name, self.partitions.iter().map(entry).collect(), is_forced).await;
-        reset.with_context(|| {
+        reset.await.with_context(|| {
             format!("the records are copied, but not the position of group {name}; the same command continues")
         })
+    }
+
+    /// The reset to the translated progress, and what the group loses by it.
+    fn plan_reset(
+        &mut self,
+        target: &v1::DescribeTopicResponse,
+        capacity: Capacity,
+    ) -> (v1::ResetGroupRequest, Vec<String>) {
+        let mut request = v1::ResetGroupRequest { group: self.group.clone(), ..Default::default() };
+        let mut repeated = 0_u64;
+        for position in &mut self.partitions {
+            let carried = position.target.result();
+            let progress = carried.progress();
+            let state = capacity.state_of(&carried);
+            if state.is_none() {
+                repeated = repeated.saturating_add(progress.finished_from(progress.offset()));
+            }
+
+            position.to = progress.offset().get();
+            let topic_id = target.id.clone();
+            let partition = position.partition;
+            request.entries.push(v1::reset_group_request::Entry { topic_id, partition, offset: position.to });
+            request.states.push(state.unwrap_or_default());
+        }
+
+        let mut losses = Vec::from_iter((repeated > 0).then(|| capacity.loss(&self.group, repeated)));
+        losses.extend(self.is_partly_known.then(|| carry::unknown_progress(&self.group)));
+        (request, losses)
     }
 
     /// Gives the source's filter to a group that no member has used in the target. Any other keeps its own.
@@ -190,7 +226,7 @@ pub(super) async fn check_patterns(topics: &Topics<'_>, carried: &[GroupName]) -
     Ok(())
 }
 
-fn if_visible<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+pub(super) fn if_visible<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
         Err(ClientError::Refused(refusal)) if refusal.denies_access() => Ok(None),
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(None),

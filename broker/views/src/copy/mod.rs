@@ -9,6 +9,7 @@
 mod by_key;
 mod comparison;
 mod groups;
+mod leftovers;
 mod settings;
 mod source;
 mod watch;
@@ -17,7 +18,7 @@ use std::fmt;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use busbar_client::{
-    Client, Reason, SendError, ShadowError, ShadowStats,
+    Client, ClientError, Reason, SendError, ShadowError, ShadowStats,
     internal::{self, CopyScope},
     v1,
 };
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use self::groups::{CopiedGroup, CopiedPosition};
 use self::{comparison::Comparison, settings::Settings, source::Source};
 use crate::{
+    carry,
     reporter::Reporter,
     stored::{Part, Stored},
     text::{count, printable},
@@ -45,6 +47,19 @@ pub struct CopyOptions {
     pub replicas: Option<u32>,
     /// Whether the target gets a key index even if the source has none.
     pub key_index: bool,
+    /// Whether a group may repeat finished records, and leave its replays and dead letters behind.
+    pub allow_data_loss: bool,
+}
+
+impl CopyOptions {
+    /// Refuses the `losses`, or warns of them if they are allowed.
+    fn accept(&self, losses: &[String], reporter: &dyn Reporter) -> Result<(), ClientError> {
+        if !self.allow_data_loss {
+            return carry::refuse(losses);
+        }
+        losses.iter().for_each(|loss| reporter.note(&format!("warning: {loss}")));
+        Ok(())
+    }
 }
 
 /// The source and the target are one topic.
@@ -199,11 +214,7 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     let source = Source::find(topics, part).await?;
     let described = &source.stored.topic;
     let settings = Settings::read(&source_admin, described, options.key_index).await?;
-    // A wrong name of a group is refused before anything is created.
-    CopiedGroup::read_all(&source_admin, &options.groups, described).await?;
-    if !options.keep_open {
-        groups::check_patterns(topics, &options.groups).await?;
-    }
+    check_groups(topics, options, described).await?;
     let target = topics.find_or_create(&settings, options.replicas).await?;
     check_pair(described, &target.topic, settings.key_index)?;
 
@@ -257,9 +268,7 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     );
 
     let is_complete = plan.is_none();
-    for group in &mut groups {
-        group.store(&target_admin, &target.topic, is_complete, reporter).await?;
-    }
+    store_groups(topics, options, &mut groups, &target.topic, is_complete).await?;
 
     // The journal goes first. A run after a crash then finds an open target that retention has not changed. The
     // journal of an incomplete copy stays, because nothing else tells a later run of the loss.
@@ -289,6 +298,40 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     groups::report_others(topics, &groups).await;
 
     Ok(Copied { from: from.to_owned(), to: to.to_owned(), records: copies, copied, removed, groups, finished })
+}
+
+/// Refuses a wrong name of a group, and what a group would lose by the copy, before anything is created.
+async fn check_groups(
+    topics: &Topics<'_>,
+    options: &CopyOptions,
+    source: &v1::DescribeTopicResponse,
+) -> anyhow::Result<()> {
+    let groups = CopiedGroup::read_all(&topics.source.admin(), &options.groups, source).await?;
+    if options.keep_open {
+        return Ok(());
+    }
+    if !options.allow_data_loss {
+        carry::refuse(&leftovers::losses(topics, &groups).await?)?;
+    }
+    groups::check_patterns(topics, &options.groups).await
+}
+
+async fn store_groups(
+    topics: &Topics<'_>,
+    options: &CopyOptions,
+    groups: &mut [CopiedGroup],
+    target: &v1::DescribeTopicResponse,
+    is_complete: bool,
+) -> anyhow::Result<()> {
+    // The groups may have run during the copy.
+    if !options.keep_open {
+        options.accept(&leftovers::losses(topics, groups).await?, topics.reporter)?;
+    }
+    let admin = topics.target.admin();
+    for group in groups {
+        group.store(&admin, target, is_complete, options, topics.reporter).await?;
+    }
+    Ok(())
 }
 
 fn check_pair(

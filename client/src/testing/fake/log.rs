@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_delivery::{state::State, times::Times};
+use busbar_delivery::{progress::Progress, times::Times};
 use busbar_proto::{
     Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
     batch::{self, BatchHeader, marker, stamp},
@@ -98,16 +98,14 @@ impl Log {
     pub(super) fn count_delayed(&self, committed: &v1::Committed, now_ms: i64) -> u64 {
         let offset = Offset::new(committed.offset);
         let start = offset.max(Offset::new(self.start));
-        let state = State::decode(offset, &committed.state).unwrap_or_default();
-        // `done` includes the records in the delayed ranges.
-        let is_in_range = |at: Offset| state.delayed.iter().any(|range| (range.start..range.end).contains(&at));
-        let is_unfinished = |at: Offset| at >= start && (!state.done.contains(at) || is_in_range(at));
+        let progress = Progress::of(offset, &committed.state);
 
         let batches = self.batches.iter().filter(|(header, _)| header.next_offset() > start);
         let records = batches.flat_map(|(_, batch)| batch::records(batch.clone())).flatten().map_while(Result::ok);
         let delayed = records.filter(|record| {
             let (times, _) = Times::read(|name| record.header(name).map(|value| &value[..]));
-            is_unfinished(record.offset) && times.waits_until().is_some_and(|due_ms| due_ms > now_ms)
+            let due_ms = times.waits_until();
+            record.offset >= start && due_ms > Some(now_ms) && !progress.is_finished(record.offset, due_ms)
         });
         delayed.count() as u64
     }

@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::group::{Command, Edit, ResetEntry};
-use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Refusal, TopicId, TopicName, v1};
+use busbar_machine::group::{Command, Edit, PartitionKey, ResetEntry};
+use busbar_proto::{
+    GroupId, GroupName, MemberId, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, v1,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 
@@ -22,12 +24,10 @@ use crate::{
     cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     raft::network::rpc_client::Callee,
-    service::{RequestContext, replica_states},
+    service::{RequestContext, replica_states, validate},
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limit on the clients' states in one description, which must fit gRPC's default message limit of 4 MiB.
-const DESCRIBED_STATE_BYTES_MAX: usize = 1 << 20;
 
 /// Above this many topics, one request for all topics is cheaper than one for each.
 const PER_TOPIC_REQUESTS_MAX: usize = 4;
@@ -38,8 +38,44 @@ pub struct ResetOffsets {
     pub entries: Vec<ResetEntry>,
     /// Reset even if the group has members.
     pub force: bool,
-    /// See [`busbar_delivery::rewind::keeping`].
+    /// See [`busbar_delivery::progress::goes_back`].
     pub goes_back: Option<bool>,
+    /// None, or for each entry the state to store beside its offset. An empty state leaves that to `goes_back`.
+    pub states: Vec<Bytes>,
+}
+
+impl ResetOffsets {
+    /// A reset to offsets alone.
+    pub fn new(group: GroupName, entries: Vec<ResetEntry>, force: bool) -> Self {
+        Self { group, entries, force, goes_back: None, states: Vec::new() }
+    }
+
+    /// Validates a request of a client or of another node.
+    ///
+    /// # Errors
+    /// The group's name, a topic's id, or the number of entries or states is invalid.
+    pub fn parse(request: &v1::ResetGroupRequest) -> Result<Self, Refusal> {
+        let invalid = |message: String| Refusal::new(Reason::InvalidArgument, message);
+        let group = validate::group_name(&request.group)?;
+        validate::reset_size(request.entries.len())?;
+        if ![0, request.entries.len()].contains(&request.states.len()) {
+            return Err(invalid(format!("give no state or one for each entry, not {}", request.states.len())));
+        }
+
+        let mut entries = Vec::new();
+        for entry in &request.entries {
+            let topic = TopicId::from_slice(&entry.topic_id)
+                .ok_or_else(|| invalid(format!("a topic id has 16 bytes, not {}", entry.topic_id.len())))?;
+            let key = PartitionKey { topic, partition: PartitionId::new(entry.partition) };
+            entries.push(ResetEntry { key, offset: Offset::new(entry.offset) });
+        }
+        Ok(Self { group, entries, force: request.force, goes_back: request.goes_back, states: request.states.clone() })
+    }
+
+    /// The entries that have a state.
+    pub(super) fn stated(&self) -> impl Iterator<Item = (&ResetEntry, &Bytes)> {
+        self.entries.iter().zip(&self.states).filter(|(_, state)| !state.is_empty())
+    }
 }
 
 /// Lists, describes, resets and deletes consumer groups for clients.
@@ -113,6 +149,7 @@ impl GroupAdminHandler {
         direct: bool,
     ) -> Result<(), Refusal> {
         let request = &request;
+        rewind::check_states(&self.node, request)?;
         let remote_call =
             |leader: Callee| async move { self.node.rpc.reset_group(&leader, forwarded_reset(request)).await };
         self.router.at_leader(&request.group, direct, || self.led.reset(request), remote_call).await
@@ -161,6 +198,7 @@ impl LedGroups {
     pub(crate) async fn describe(&self, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
         let shard = self.router.led_shard_of_existing(name)?;
         let (mut response, owners) = self.describe_applied(&shard, name)?;
+        lag::limit_states(&mut response.partitions);
         kafka_members::add_owners(&self.node, owners, &mut response);
         let is_kafka_group = shard.read().group(name).is_some_and(|group| group.kafka().is_some());
         self.node.catalog.read(|catalog| lag::add_missing_partitions(catalog, &mut response.partitions));
@@ -168,16 +206,13 @@ impl LedGroups {
         self.add_log_bounds(&mut response).await;
 
         // A commit's state lists the finished records beyond its offset, and `exclude_unreadable` adds to that list.
-        // Near the size limit, an empty state may have been left out by `describe_applied`, and must stay empty.
+        // Near the size limit there is no room for that.
         let commits = response.partitions.iter().filter_map(|partition| partition.committed.as_ref());
         let state_bytes: usize = commits.map(|committed| committed.state.len()).sum();
-        if state_bytes < DESCRIBED_STATE_BYTES_MAX / 2 {
+        if state_bytes < lag::WHOLE_STATES_BYTES_MAX / 2 {
             lag::exclude_unreadable(&self.node, &mut response.partitions).await;
         }
-        // Kafka's consumer groups ignore delivery times.
-        if !is_kafka_group {
-            lag::count_delayed(&self.node, &mut response.partitions).await;
-        }
+        lag::add_backlogs(&self.node, &mut response.partitions, is_kafka_group).await;
         Ok(response)
     }
 
@@ -205,7 +240,7 @@ impl LedGroups {
         }
     }
 
-    /// Describes a group from the shard's state alone. The commits' states beyond the size limit are left empty.
+    /// Describes a group from the shard's state alone.
     fn describe_applied(
         &self,
         shard: &Shard,
@@ -227,11 +262,6 @@ impl LedGroups {
             }
         });
 
-        let mut state_bytes = 0;
-        let mut within_limit = |state: &Bytes| {
-            state_bytes += state.len();
-            if state_bytes <= DESCRIBED_STATE_BYTES_MAX { state.clone() } else { Bytes::new() }
-        };
         let partitions = group.partitions().iter().map(|(key, position)| v1::describe_group_response::Partition {
             topic_id: Bytes::copy_from_slice(key.topic.as_bytes()),
             topic: machine.topics().get(&key.topic).map_or_else(String::new, |topic| topic.name.as_str().to_owned()),
@@ -240,13 +270,15 @@ impl LedGroups {
             claim: position.claim.get(),
             committed: position.committed.as_ref().map(|committed| v1::Committed {
                 offset: committed.offset.get(),
-                state: within_limit(&committed.state),
+                state: committed.state.clone(),
                 record_time_ms: committed.record_time_ms,
             }),
             log_start: None,
             high_watermark: None,
             read_end: None,
             delayed: 0,
+            oldest_due: None,
+            is_state_left_out: false,
         });
 
         let mut response = v1::DescribeGroupResponse {
@@ -333,6 +365,7 @@ fn forwarded_reset(request: &ResetOffsets) -> v1::ResetGroupRequest {
         entries: request.entries.iter().map(entry).collect(),
         force: request.force,
         goes_back: request.goes_back,
+        states: request.states.clone(),
         direct: true,
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::{rewind, state::State};
+use busbar_delivery::{progress::Progress, state::State};
 use busbar_machine::{
     catalog::Catalog,
     group::{Committed, PartitionKey, ResetEntry},
@@ -20,7 +20,11 @@ pub(crate) use crate::cluster::{
     unfinished::{Backlog, Unfinished, finished_offsets, missing_partitions},
 };
 use crate::{
-    cluster::{LocalNode, unfinished::unreadable_range},
+    cluster::{
+        LocalNode,
+        due_times::DueTimes,
+        unfinished::{progress_of, unreadable_range},
+    },
     groups::Shard,
     partition::readable_end,
 };
@@ -31,6 +35,10 @@ const SEARCH_WAIT: Duration = Duration::from_millis(200);
 const DUE_TIMES_WAIT: Duration = Duration::from_secs(1);
 /// Enough for the delayed records that a member of one partition holds in memory.
 const DUE_TIMES_LOOKUPS: usize = 2;
+
+/// The limits on the clients' states in one description, which must fit gRPC's default message limit of 4 MiB.
+pub(super) const WHOLE_STATES_BYTES_MAX: usize = 1 << 20;
+const SHORT_STATES_BYTES_MAX: usize = 512 << 10;
 
 /// The node that leads a partition.
 pub(crate) fn leader(node: &LocalNode, key: PartitionKey) -> Option<NodeId> {
@@ -66,7 +74,7 @@ pub(super) async fn exclude_unreadable(node: &LocalNode, partitions: &mut [Parti
     let searches: Vec<_> = local.iter().map(readable_end::refresh).collect();
     let _ = tokio::time::timeout(SEARCH_WAIT, join_all(searches)).await;
 
-    for partition in partitions {
+    for partition in partitions.iter_mut().filter(|partition| !partition.is_state_left_out) {
         let Some(known) = key_of(partition).and_then(|key| bounds(node, key)) else { continue };
         let Some(committed) = &mut partition.committed else { continue };
         let offset = Offset::new(committed.offset);
@@ -74,7 +82,7 @@ pub(super) async fn exclude_unreadable(node: &LocalNode, partitions: &mut [Parti
         if let Some((start, end)) = unreadable_range(offset, &committed.state, known)
             && let Ok(mut state) = State::decode(offset, &committed.state)
         {
-            partition.read_end = Some(rewind::read_end(offset, &committed.state).get());
+            partition.read_end.get_or_insert_with(|| Progress::of(offset, &committed.state).read_end().get());
             state.done.insert(start, end);
             committed.state = state.encode(offset);
         }
@@ -105,25 +113,53 @@ pub(crate) async fn backlogs(node: &LocalNode, partitions: &[(PartitionKey, Unfi
     divide()
 }
 
-/// Says in each partition of a description how many of its unfinished records are not due.
-pub(super) async fn count_delayed(node: &LocalNode, partitions: &mut [Partition]) {
-    let mut counts = Vec::new();
+/// Says in each partition of a description how many of its unfinished records are not due, and which is the oldest of
+/// the others. Kafka's consumer groups ignore delivery times.
+pub(super) async fn add_backlogs(node: &LocalNode, partitions: &mut [Partition], is_kafka_group: bool) {
+    let mut described = Vec::new();
     let mut unfinished = Vec::new();
     for partition in partitions {
         let Some(key) = key_of(partition) else { continue };
         let Some(end) = partition.high_watermark.map(Offset::new) else { continue };
-        let committed = partition.committed.clone().unwrap_or_default();
-        let offset = Offset::new(committed.offset);
-        let start = offset.max(Offset::new(partition.log_start.unwrap_or(0)));
-
-        let state = State::decode(offset, &committed.state).unwrap_or_default();
-        unfinished.push((key, Unfinished::within(state, start, end)));
-        counts.push(&mut partition.delayed);
+        let start = Offset::new(partition.log_start.unwrap_or(0));
+        unfinished.push((key, Unfinished::within(Progress::described(partition), start, end)));
+        described.push(partition);
     }
 
-    let backlogs = backlogs(node, &unfinished).await;
-    for (count, backlog) in counts.into_iter().zip(backlogs) {
-        *count = backlog.delayed;
+    let backlogs = if is_kafka_group {
+        let now_ms = node.clock.unix_ms();
+        unfinished.iter().map(|(_, unfinished)| unfinished.backlog(&DueTimes::default(), now_ms)).collect()
+    } else {
+        backlogs(node, &unfinished).await
+    };
+    for (partition, backlog) in described.into_iter().zip(backlogs) {
+        partition.delayed = if is_kafka_group { 0 } else { backlog.delayed };
+        partition.oldest_due = backlog.oldest.map(Offset::get);
+    }
+}
+
+/// Keeps the states of a description within its size. Beyond [`WHOLE_STATES_BYTES_MAX`], a state has only its progress.
+pub(super) fn limit_states(partitions: &mut [Partition]) {
+    let mut whole_bytes = 0;
+    let mut short_bytes = 0;
+    for partition in partitions {
+        let Some(committed) = partition.committed.as_mut().filter(|it| !it.state.is_empty()) else { continue };
+        whole_bytes += committed.state.len();
+        if whole_bytes <= WHOLE_STATES_BYTES_MAX {
+            continue;
+        }
+
+        if short_bytes <= SHORT_STATES_BYTES_MAX {
+            let progress = Progress::of(Offset::new(committed.offset), &committed.state);
+            let state = State { delivered_up_to: progress.read_end(), ..progress.to_state() };
+            committed.state = state.encode(progress.offset());
+            partition.read_end = Some(progress.read_end().get());
+            short_bytes += committed.state.len();
+        }
+        if short_bytes > SHORT_STATES_BYTES_MAX {
+            committed.state = Bytes::new();
+            partition.is_state_left_out = true;
+        }
     }
 }
 
@@ -143,20 +179,10 @@ pub(super) fn skipped_by_reset(
     let mut skipped: u64 = 0;
     for entry in by_partition.into_values() {
         let Some(committed) = commit_of(&entry.key) else { continue };
-        let mut start = committed.offset;
-        let mut end = entry.offset;
-        if let Some(known) = bounds(node, entry.key) {
-            start = start.max(known.log_start);
-            end = end.min(known.readable_end);
-        }
-
-        if start < end {
-            let unfinished = |commit: &Committed| {
-                State::decode(commit.offset, &commit.state).unwrap_or_default().unfinished_within(start, end)
-            };
-            let still_unfinished = kept.get(&entry.key).map_or(0, unfinished);
-            skipped = skipped.saturating_add(unfinished(&committed).saturating_sub(still_unfinished));
-        }
+        let stored = bounds(node, entry.key)
+            .map_or(Offset::ZERO..Offset::new(u64::MAX), |known| known.log_start..known.readable_end);
+        let next = kept.get(&entry.key).map_or_else(|| Progress::at(entry.offset), progress_of);
+        skipped = skipped.saturating_add(progress_of(&committed).change_to(&next, &stored).skipped);
     }
     skipped
 }
@@ -164,4 +190,35 @@ pub(super) fn skipped_by_reset(
 fn key_of(partition: &Partition) -> Option<PartitionKey> {
     let topic = TopicId::from_slice(&partition.topic_id)?;
     Some(PartitionKey { topic, partition: PartitionId::new(partition.partition) })
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn a_large_description_keeps_each_progress_or_says_that_it_does_not() {
+        let described = |state: &State| {
+            let committed = v1::Committed { offset: 0, state: state.encode(Offset::ZERO), record_time_ms: 0 };
+            Partition { committed: Some(committed), ..Partition::default() }
+        };
+        let mut with_identities = State { seen: (0..8_000).collect(), ..State::default() };
+        with_identities.done.insert(Offset::new(1), Offset::new(51));
+        // Each gap and each length takes seven bytes, so few ranges make a large state.
+        let wide = |index: u64| Offset::new(index << 43);
+        let gaps = (0..40_000).map(|index| (wide(2 * index + 1), wide(2 * index + 2)));
+        let with_gaps = State { done: gaps.collect(), ..State::default() };
+
+        let mut partitions = vec![described(&with_identities); 40];
+        partitions.push(described(&with_gaps));
+        limit_states(&mut partitions);
+
+        assert!(partitions.pop().unwrap().is_state_left_out);
+        for partition in &partitions {
+            assert_eq!(Progress::described(partition).finished_from(Offset::ZERO), 50);
+        }
+        assert!(partitions[39].committed.as_ref().unwrap().state.len() < 16);
+    }
 }

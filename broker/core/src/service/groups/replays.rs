@@ -129,9 +129,7 @@ impl ReplayHandler {
         }
 
         // Forcing the reset restarts only these partitions, in which no member has finished a record.
-        LedGroups::new(self.node.clone())
-            .reset(&ResetOffsets { group: group.clone(), entries, force: true, goes_back: None })
-            .await
+        LedGroups::new(self.node.clone()).reset(&ResetOffsets::new(group.clone(), entries, true)).await
     }
 
     fn status(

@@ -5,10 +5,8 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use busbar_machine::{
-    catalog::{Access, Topic},
-    group::Committed,
-};
+use busbar_delivery::progress::Progress;
+use busbar_machine::catalog::{Access, Topic};
 use busbar_macros::boxed;
 use busbar_proto::{GroupName, Offset, Reason, v1};
 use futures::{StreamExt as _, stream};
@@ -18,9 +16,8 @@ use super::{
     survey::{Findings, Ranges},
 };
 use crate::{
-    cluster::{LocalNode, unfinished::Unfinished},
+    cluster::LocalNode,
     env::clock::deadline_after,
-    partition::readable_end::LagBounds,
     queue::settings::{KEY_ORDER, Settings},
     service::{RequestContext, authorization::Authorizer, groups::admin::GroupAdminHandler},
 };
@@ -47,7 +44,7 @@ struct Reader {
 }
 
 struct Position {
-    committed: Option<Committed>,
+    progress: Progress,
     has_scheduled: bool,
 }
 
@@ -55,25 +52,22 @@ impl Reader {
     fn of(described: v1::DescribeGroupResponse, topic: &Topic) -> Self {
         let mut positions = BTreeMap::new();
         for state in described.partitions.into_iter().filter(|state| state.topic_id[..] == topic.id.as_bytes()[..]) {
-            let committed = state.committed.map(|committed| Committed {
-                offset: Offset::new(committed.offset),
-                state: committed.state,
-                record_time_ms: committed.record_time_ms,
-            });
-            positions.insert(state.partition, Position { committed, has_scheduled: state.delayed > 0 });
+            let position = Position { progress: Progress::described(&state), has_scheduled: state.delayed > 0 };
+            positions.insert(state.partition, position);
         }
         Self { name: Some(described.group), has_key_order: !described.is_queue, positions }
     }
 
-    fn committed(&self, partition: u32) -> Option<&Committed> {
-        self.positions.get(&partition)?.committed.as_ref()
+    /// The offset below which the group has finished all records.
+    fn offset(&self, partition: u32) -> Offset {
+        self.positions.get(&partition).map_or(Offset::ZERO, |position| position.progress.offset())
     }
 
     fn unfinished_in(&self, partition: u32, range: &Range<Offset>) -> u64 {
-        // The description shows the records that nobody can read as finished.
-        let end = range.end;
-        let bounds = LagBounds { log_start: range.start, readable_end: end, last_stable: end, high_watermark: end };
-        Unfinished::of(self.committed(partition), bounds).records
+        match self.positions.get(&partition) {
+            Some(position) => position.progress.unfinished_within(range.start, range.end),
+            None => range.end.distance_from(range.start),
+        }
     }
 
     fn unfinished(&self, ranges: &Ranges) -> u64 {
@@ -161,7 +155,7 @@ impl Readers {
         for (&partition, range) in &records.ranges {
             let lagging =
                 self.lagging.iter().filter(|it| counts(it, partition) && it.unfinished_in(partition, range) > 0);
-            let offsets = lagging.map(|it| it.committed(partition).map_or(Offset::ZERO, |committed| committed.offset));
+            let offsets = lagging.map(|it| it.offset(partition));
             ranges.extend(offsets.min().map(|offset| (partition, offset.max(range.start)..range.end)));
         }
         Findings::all(ranges, records.has_all_partitions)

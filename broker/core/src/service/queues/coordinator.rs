@@ -8,8 +8,8 @@ use std::{
 };
 
 use busbar_delivery::{
+    progress::Progress,
     queue_state::{SavedQueue, SavedStage},
-    state::State,
 };
 use busbar_machine::catalog::Topic;
 use busbar_machine::group::{
@@ -268,7 +268,7 @@ pub(crate) fn require_no_workers(node: &LocalNode, shard: &Shard, name: &GroupNa
 }
 
 /// What is done as of a commit, and the counts of its jobs. An old state has no time, and counts from `used_ms`.
-fn saved_status(committed: &Committed, used_ms: i64, now_ms: i64) -> (State, LeaderStatus) {
+fn saved_status(committed: &Committed, used_ms: i64, now_ms: i64) -> (Progress, LeaderStatus) {
     let saved = SavedQueue::decode(committed.offset, &committed.state, used_ms).unwrap_or_default();
     let mut counts = LeaderStatus::default();
     for job in saved.jobs.values() {
@@ -279,7 +279,7 @@ fn saved_status(committed: &Committed, used_ms: i64, now_ms: i64) -> (State, Lea
             _ => {}
         }
     }
-    (State { done: saved.done, delayed: saved.delayed, ..State::default() }, counts)
+    (Progress::of_queue(committed.offset, &saved), counts)
 }
 
 fn shard_of(node: &LocalNode, group: &GroupName) -> Result<Arc<Shard>, Refusal> {
@@ -392,7 +392,7 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
     let now_ms = node.clock.unix_ms();
     let status_of = |committed| saved_status(committed, used_ms, now_ms);
     let mut saved: Vec<_> = commits.iter().map(|it| it.as_ref().map(status_of).unwrap_or_default()).collect();
-    let starts = commits.iter().zip(&saved).map(|(it, (state, _))| start_of_work(it.as_ref(), state, now_ms));
+    let starts = commits.iter().zip(&saved).map(|(it, (progress, _))| start_of_work(it.as_ref(), progress, now_ms));
     let starts: Vec<_> = starts.collect();
 
     // Ask each leader about its partitions. A partition whose leader does not respond is described without counts.
@@ -409,9 +409,9 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
         for (&index, status) in indexes.iter().zip(statuses) {
             let Some(status) = status else { continue };
             let partition = &description.partitions[index];
-            let (state, counts) = std::mem::take(&mut saved[index]);
+            let (progress, counts) = std::mem::take(&mut saved[index]);
             let first = status.log_start.max(partition.offset);
-            unfinished.push((partition.key, Unfinished::within(state, first, status.end)));
+            unfinished.push((partition.key, Unfinished::within(progress, first, status.end)));
             reported.push((index, status, counts));
         }
     }
@@ -453,11 +453,11 @@ fn add_missing_partitions(node: &LocalNode, description: &mut Description, commi
 }
 
 /// The offset from which a partition may have work. Delayed ranges are none until one of them is due.
-fn start_of_work(committed: Option<&Committed>, state: &State, now_ms: i64) -> Offset {
+fn start_of_work(committed: Option<&Committed>, progress: &Progress, now_ms: i64) -> Offset {
     // Only a worker can begin a partition, so its leader must not be asked to open it.
     let Some(committed) = committed else { return Offset::new(u64::MAX) };
-    let has_due_range = state.delayed.iter().any(|range| range.due_ms <= now_ms);
-    if has_due_range { committed.offset } else { state.done.first_missing(committed.offset) }
+    let has_due_range = progress.delayed().iter().any(|range| range.due_ms <= now_ms);
+    if has_due_range { committed.offset } else { progress.first_unfinished() }
 }
 
 /// Completes a partition's description with its leader's status, and the counts of the jobs in its last commit.

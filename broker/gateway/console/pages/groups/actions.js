@@ -27,7 +27,7 @@ const POSITIONS = [
 /** @type {import("../../ui/table.js").Column<Move>[]} */
 const MOVE_COLUMNS = [
   { title: "Partition", kind: "fill", cell: ({ topic, partition }) => `${topic}/${partition}` },
-  { title: "Now", kind: "number", cell: ({ committed }) => count(committed) },
+  { title: "Committed now", kind: "number", cell: ({ committed }) => count(committed) },
   { title: "After the reset", kind: "number", cell: ({ offset }) => count(offset) },
 ];
 
@@ -77,20 +77,18 @@ export function openReset(group, onReset) {
 
 /**
  * @param {Group} group
- * @param {{ offsets: Position[], skipped: number, warnings: string[] }} plan
+ * @param {{ offsets: Position[], skipped: number, repeated: number, warnings: string[] }} plan
  * @param {() => Promise<unknown>} reset
  */
-function confirmReset({ group, members, partitions }, { offsets, skipped, warnings }, reset) {
+function confirmReset({ group, members, partitions }, { offsets, skipped, repeated, warnings }, reset) {
   const key = (/** @type {Move | Position | GroupPartition} */ { topic, partition }) => `${topic}/${partition}`;
   const committed = new Map(partitions.map((row) => [key(row), row.committed]));
   const moves = offsets.map((position) => ({ ...position, committed: committed.get(key(position)) ?? null }));
-  const steps = moves.map((move) => BigInt(move.offset) - BigInt(move.committed ?? move.offset));
-  const repeated = steps.reduce((all, step) => (step < 0n ? all - step : all), 0n);
   const table = createTable({ label: "New offsets", key, columns: MOVE_COLUMNS });
   const body = () => [
     table(moves),
     skipped > 0 && notice("bad", `The group will skip about ${count(skipped)} of its records, and never get them.`),
-    repeated > 0n && notice("warning", `The group will get about ${count(repeated)} of its records again.`),
+    repeated > 0 && notice("warning", `The group will get about ${count(repeated)} of its records again.`),
     members.length > 0 && notice("warning", `Its ${plural(members.length, "member")} will restart at the new offsets.`),
     warnings.map((text) => notice("warning", sentence(visible(text)))),
   ];

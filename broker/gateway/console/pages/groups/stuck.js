@@ -23,9 +23,11 @@ import { reportOutcome } from "./actions.js";
 /** Each `why` asks members and may read dead letters, so the page asks about few partitions, and rarely. */
 const PARTITIONS_MAX = 3;
 const POLL_MS = 10_000;
-/** A committed offset may hold nothing to deliver. At most this many such offsets are passed over. */
+/** The oldest unfinished offset may hold nothing to deliver. At most this many such offsets are passed over. */
 const GAP_MAX = 5;
 const GAPS = ["marker", "aborted", "removed_by_compaction"];
+/** A record in one of these states holds nothing up, so the card does not offer to skip it. */
+const NOT_STUCK = ["delayed", "done", "dead_letter"];
 
 /** @param {Group | GroupPartition} progress */
 const age = (progress) => progress.behind_seconds ?? 0;
@@ -53,6 +55,7 @@ export function createStuck(signal, onSkipped) {
     const { topic, partition, offset } = position;
     const delivery = why.groups.find((found) => found.group === group.group);
     const skip = () => dryRun.run(() => openSkip(group, position, reload));
+    const canSkip = why.record === "stored" && !NOT_STUCK.includes(delivery?.state ?? "");
     return h(
       "li",
       { key: positionName(position) },
@@ -64,7 +67,7 @@ export function createStuck(signal, onSkipped) {
           delivery && stateBadge(delivery),
           muted(`${duration(seconds * 1000)} behind`),
         ),
-        why.record === "stored" && button("Skip", skip, { class: "small destructive" }),
+        canSkip && button("Skip", skip, { class: "small destructive" }),
       ),
       recordNotice(why),
       delivery && reasonView(delivery),
@@ -83,7 +86,11 @@ export function createStuck(signal, onSkipped) {
     return card(
       { title: "Oldest unfinished records", actions },
       errorNotice(dryRun.error),
-      loaded(poll, ({ records }) => h("ul.rows", records.map(recordView))),
+      loaded(poll, ({ records, partitions }) =>
+        records.length === 0 && partitions > 0
+          ? muted("Scheduled records have become due, and wait for a member to read them.")
+          : h("ul.rows", records.map(recordView)),
+      ),
     );
   };
 }
@@ -96,21 +103,20 @@ async function explainOldest(group, signal) {
   // `group` has only the page of partitions that its table shows.
   const partitions = isOverdue(group) ? await api.groupPartitions(group.group) : [];
   const overdue = partitions.filter(isOverdue).sort((a, b) => age(b) - age(a));
-  const records = await Promise.all(overdue.slice(0, PARTITIONS_MAX).map((row) => explain(group.group, row, signal)));
+  const named = overdue.filter((row) => row.oldest_due !== null).slice(0, PARTITIONS_MAX);
+  const records = await Promise.all(named.map((row) => explain(group.group, row, signal)));
   return { records, partitions: overdue.length };
 }
 
 /**
- * Explains the first unfinished record of a partition.
+ * Explains the oldest due record of a partition. The record at the committed offset may be one that is scheduled.
  * @param {string} group
  * @param {GroupPartition} row
  * @param {AbortSignal} signal
  * @returns {Promise<Explained>}
  */
 async function explain(group, row, signal) {
-  const committed = BigInt(row.committed ?? 0);
-  const logStart = BigInt(row.log_start ?? 0);
-  const first = committed > logStart ? committed : logStart;
+  const first = BigInt(row.oldest_due ?? 0);
 
   for (let offset = first; ; offset++) {
     const position = { topic: row.topic, partition: row.partition, offset: String(offset) };

@@ -138,7 +138,7 @@ async fn try_alter(call: &Call, request: AlterShareGroupOffsetsRequest) -> Resul
         // as a queue.
         broker.queue_admin.create(context, &group).await.map_err(Failure::of_creation)?;
         let entries = offsets.into_iter().map(|(key, offset)| ResetEntry { key, offset }).collect();
-        let reset = ResetOffsets { group, entries, force: false, goes_back: None };
+        let reset = ResetOffsets::new(group, entries, false);
         let direct = false;
         broker.group_admin.reset(context, reset, direct).await.map_err(Failure::of_group)?;
     }
