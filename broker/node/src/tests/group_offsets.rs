@@ -80,6 +80,37 @@ async fn a_kafka_group_has_offset_0_in_a_partition_as_soon_as_that_exists() {
     node.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_stores_a_state_only_where_the_group_can_hold_it() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    commit_at(broker, "kafka", broker.clock().unix_ms(), vec![entry(0, 1, None)]).await;
+    let create = Edit::Create { group: "native".parse().unwrap(), now_ms: broker.clock().unix_ms() };
+    let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
+
+    let reset = async |group: &str, state: &'static [u8]| {
+        let entries = vec![group::ResetEntry { key: entry(0, 0, None).key, offset: Offset::ZERO }];
+        let plain = ResetOffsets::new(group.parse().unwrap(), entries, false);
+        broker.group_admin.reset(&CONTEXT, ResetOffsets { states: vec![state.into()], ..plain }, false).await
+    };
+    let committed = async |group: &str| {
+        let mut described = broker.group_admin.describe(&CONTEXT, &group.parse().unwrap(), false).await.unwrap();
+        let committed = described.partitions.remove(0).committed.unwrap();
+        (committed.offset, committed.state.to_vec())
+    };
+    // Version 1, in which the 50 records after the one at the offset are finished.
+    let fifty_finished: &'static [u8] = &[1, 0, 1, 1, 50, 0];
+
+    reset("native", fifty_finished).await.unwrap();
+    assert_eq!(committed("native").await, (0, fifty_finished.to_vec()));
+    let refusal = reset("kafka", fifty_finished).await.unwrap_err();
+    assert_eq!(refusal.error_code(), Some(busbar_proto::ErrorCode::WouldLoseData));
+    assert!(refusal.message.contains("up to 50 finished records"), "{refusal}");
+    assert_eq!(committed("kafka").await, (1, Vec::new()));
+    assert_eq!(reset("native", &[99]).await.unwrap_err().reason, busbar_proto::Reason::InvalidArgument);
+    node.shutdown().await;
+}
+
 fn groups(broker: &Broker) -> Vec<String> {
     broker.shards()[0].read().groups().map(|(name, _)| name.to_string()).collect()
 }
